@@ -155,6 +155,7 @@ nav:
       - internals/design-decisions.md
       - internals/extending.md
       - internals/reliability.md
+      - internals/repair.md
       - internals/releasing.md
       - Code walkthroughs:
           - internals/write-path.md

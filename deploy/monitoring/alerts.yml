@@ -113,6 +113,16 @@ groups:
           description: The member rejects writes until its disk recovers.
           runbook_url: docs/how-to/troubleshooting.md#full-failed-or-hung-disk
 
+      # A member repairs itself at startup, so the counter can increase while it is not scraped.
+      - alert: KvstoreFilesCorrupt
+        expr: increase(kvstore_repairs_total[6h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} has repaired a corrupt file.'
+          description: Its disk may be failing.
+          runbook_url: docs/how-to/troubleshooting.md#corrupt-data-directory
+
       # A snapshot needs as much space as the store.
       - alert: KvstoreDiskSpaceLow
         expr: kvstore_disk_free_bytes < 512 * 1024 * 1024 + etcd_mvcc_db_total_size_in_bytes

@@ -1,4 +1,4 @@
-"""Offline backup operations for the CLI, implemented in `kvstore.store.node.data.restore`."""
+"""Offline backup operations for the CLI, implemented in `kvstore.store.node.data`."""
 
 from kvstore.store.backup.history import Target
 from kvstore.store.node.data.restore import (
@@ -10,14 +10,18 @@ from kvstore.store.node.data.restore import (
     restore,
     snapshot_status,
 )
+from kvstore.store.node.data.salvage import salvage
+from kvstore.store.storage.errors import StorageError
 
 __all__ = (
     "RestoreError",
     "RestoreResult",
     "SnapshotStatus",
+    "StorageError",
     "Target",
     "TargetError",
     "read_prefix",
     "restore",
+    "salvage",
     "snapshot_status",
 )

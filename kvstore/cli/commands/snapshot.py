@@ -274,6 +274,36 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
         )
 
 
+@snapshot.command(
+    cls=CleanUpCommand,
+    examples=("kvstore snapshot salvage --data-dir=/var/lib/kvstore/data salvaged.db",),
+)
+@click.option("--data-dir", required=True, metavar="DIR", help="Data directory of the member.")
+@click.option("--wal-dir", default="", metavar="DIR", help="Its --wal-dir, if it has one.")
+@click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
+def salvage(args: tuple[str, ...], data_dir: str, wal_dir: str, **_options: Any) -> None:
+    """Save a backup of what is intact in the files of a stopped, corrupt member.
+
+    The member's files are not changed. If acknowledged writes may be missing, the command still
+    saves the backup, reports them and exits with status 1.
+    """
+    from kvstore.server.backups import StorageError
+    from kvstore.server.backups import salvage as salvage_files
+
+    target = _target(single_argument(args, "snapshot salvage requires exactly one argument"))
+    try:
+        result = salvage_files(Path(data_dir), Path(wal_dir) if wal_dir else None, target)
+    except (StorageError, OSError) as error:
+        raise CliError(str(error), IO) from None
+    _warn(f"cannot use {each}" for each in result.skipped)
+    click.echo(
+        f"Saved revision {result.revision} at {target}, from {result.source} and "
+        f"{result.entries} log entries"
+    )
+    if result.missing:
+        raise CliError(f"the backup lacks {result.missing}; compare it with your latest backup")
+
+
 def _list(text: str) -> tuple[str, ...]:
     return tuple(part.strip() for part in text.split(",") if part.strip())
 

@@ -125,6 +125,11 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
         "1 if disk operations on this member are stalled.",
         lambda node, _: node.disk_problem == DISK_STALLED.message,
     ),
+    (
+        "kvstore_member_repairing",
+        "1 if this member is recovering a lost part of its log from its peers.",
+        lambda node, _: node.repairing,
+    ),
     ("kvstore_leases", "Current number of leases.", lambda node, _: node.lease_count),
 )
 
@@ -152,6 +157,11 @@ class NodeCollector(_LazyCollector):
             ("etcd_mvcc_delete", "Total number of deletes seen by this member.", machine.deletes),
         ):
             yield CounterMetricFamily(name, text, value=count)
+        text = "Total number of repairs of this member's files, including those before a restart."
+        repairs = CounterMetricFamily("kvstore_repairs", text, labels=["kind"])
+        for kind, count in node.repairs.totals.items():
+            repairs.add_metric([kind], count)
+        yield repairs
         if (keys := node.key_count) is not None:
             yield GaugeMetricFamily(
                 "etcd_debugging_mvcc_keys_total", "Total number of keys.", value=keys

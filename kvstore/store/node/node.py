@@ -23,6 +23,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack, Warn
+from kvstore.store.node.data.repair_history import RepairHistory
 from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
@@ -249,6 +250,11 @@ class Node:
     def repairing(self) -> bool:
         """Whether this member has lost part of its log, and has not recovered it from its peers."""
         return self.runtime.repairing
+
+    @property
+    def repairs(self) -> RepairHistory:
+        """The repairs of this member's files."""
+        return self.runtime.opened.files.repairs
 
     @property
     def revision(self) -> int:

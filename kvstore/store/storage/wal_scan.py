@@ -398,7 +398,7 @@ class SegmentReader:
             raise WalCorruptError(
                 self.path,
                 self.file_bytes,
-                f"the file has {self.file_bytes} bytes, but was created with {self.allocated_bytes}",
+                f"the file has {self.file_bytes} of its {self.allocated_bytes} bytes",
             )
 
     def _diagnose_torn_write(self) -> tuple[str, int]:

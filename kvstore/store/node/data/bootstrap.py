@@ -48,6 +48,7 @@ from kvstore.store.node.transport import Cluster, PeerNetwork
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.fault_points import disk_point
+from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal import Wal, WalIdentity
 from raft.types import ConfState
@@ -99,6 +100,7 @@ async def open_member(
         own = _own_urls(config)
         if config.initial_cluster_state == "existing":
             return await _join(config, files, worker, network, own, report_waiting)
+        await worker.run(lambda: _reject_nearby_member(config, files))
         return await _bootstrap(config, host, files, worker, network, own, report_waiting)
     except BaseException:
         await worker.run(files.close)
@@ -126,6 +128,21 @@ def _own_urls(config: NodeConfig) -> tuple[str, ...]:
 
 
 # ---- a new cluster ----------------------------------------------------------------------------
+
+
+def _reject_nearby_member(config: NodeConfig, files: MemberFiles) -> None:
+    """Rejects a bootstrap if --data-dir misses a member's directory by one level.
+
+    The packages use the subdirectory `data` of their volume, which is easily confused with it.
+    """
+    for directory in (config.data_dir.absolute().parent, config.data_dir / "data"):
+        if files.disk.exists(Layout(directory).store_mark):
+            raise ForeignDataDirError(
+                f"cannot bootstrap a new cluster in {config.data_dir}: {directory} contains a "
+                f"member's data. To use it, move {directory / 'member'} to {config.data_dir} in "
+                f"place of the empty one, or set --data-dir={directory}. Otherwise choose another "
+                "--data-dir."
+            )
 
 
 def initial_members(

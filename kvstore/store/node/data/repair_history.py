@@ -45,7 +45,7 @@ class RepairHistory:
         self._disk = disk
         self._path = path
         self._wall_s = wall_s
-        self.totals: Counter[str] = Counter()
+        self.totals: Counter[str] = Counter(dict.fromkeys(KINDS, 0))
         """The number of repairs of each kind."""
         self.recent: list[Repair] = []
         """The latest repairs, oldest first."""

@@ -116,7 +116,10 @@ class LoopbackTransport:
         peer = self.network.running.get(peer_id)
         if peer is None or frozenset((own, peer_id)) in self.network.cuts:
             return None
-        return peer if peer_id in self.members and own in peer.members else None
+        # A member that knows no others yet dials back those that connect.
+        knows = [other in each.members for each, other in ((self, peer_id), (peer, own))]
+        is_answered = any(knows) and not (self.members and peer.members)
+        return peer if all(knows) or is_answered else None
 
     def send(self, peer_id: int, messages: Sequence[Message]) -> None:
         peer = self._peer(peer_id)

@@ -1,0 +1,128 @@
+"""Writes a backup of what is provably intact in a stopped member's files, without changing them.
+
+The backup has the newest state that passes verification, followed by the log up to its first
+unreadable entry. It is therefore a state that the member once had, unless the last entries were
+never committed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from kvstore.store.backup.bbolt_writer import BoltWriter
+from kvstore.store.backup.exporting import exported_buckets
+from kvstore.store.node.data.directory import DAMAGED_SUFFIX
+from kvstore.store.statemachine import StateMachine
+from kvstore.store.storage import snapshot
+from kvstore.store.storage.disk import OsDisk
+from kvstore.store.storage.errors import DirectoryLockedError, StorageError, WalCorruptError
+from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark
+from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.page_cache import cache_id
+from kvstore.store.storage.verification import verify_content
+from kvstore.store.storage.wal_remains import find_end, intact_entries, segment_files
+from kvstore.store.storage.wal_scan import scan_log
+from kvstore.store.storage.wal_witness import read_witness
+
+
+class Salvaged(NamedTuple):
+    """What a salvaged backup contains."""
+
+    source: Path
+    """The store or snapshot that it starts from."""
+    entries: int
+    """The number of log entries that were applied to it."""
+    revision: int
+    missing: str
+    """What the member may have acknowledged but the backup lacks, or ""."""
+    skipped: list[str]
+    """The files that could not be used, each with the reason."""
+
+
+def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
+    """Creates the backup `target`. Raises StorageError or OSError."""
+    layout, disk = Layout(data_dir, wal_dir), OsDisk()
+    if holder := DirectoryLock.holder(layout.lock_file):
+        raise DirectoryLockedError(data_dir, holder)
+    skipped: list[str] = []
+    with tempfile.TemporaryDirectory(prefix=".kvstore-", dir=target.parent) as scratch:
+        copy, backup = Path(scratch, "store.mdb"), Path(scratch, "backup")
+        source = next(_intact_states(layout, copy, skipped), None)
+        if source is None:
+            reasons = "; ".join(skipped) or "there are none"
+            raise StorageError(
+                f"cannot salvage {data_dir}: no store or snapshot is intact ({reasons}); try "
+                "another member, or restore a backup"
+            )
+        with closing(LmdbStore(copy, StateMachine.TABLES)) as store:
+            machine = StateMachine(store)
+            segments = segment_files(disk, layout.wal, DAMAGED_SUFFIX)
+            entries = intact_entries(disk, segments, (machine.applied_index, machine.applied_term))
+            for start in range(0, len(entries), 1000):
+                batch = machine.begin(entries[start : start + 1000], ())
+                while not batch.step():
+                    pass
+            _write_backup(store, backup)
+        backup.replace(target)
+    disk.sync_dir(target.parent)
+    missing = _describe_missing(layout, machine.applied_index)
+    return Salvaged(source, len(entries), machine.revision, missing, skipped)
+
+
+def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[Path]:
+    """Copies each state that passes verification to `copy`, and yields its source."""
+    disk = OsDisk()
+    trust = StoreMark(disk, layout.store_mark, cache_id(layout.store)).read()
+    stores = [layout.store] if layout.store.exists() else []
+    if stores and not trust.is_trusted:
+        skipped.append(f"{stores.pop()}: {trust.value}")
+    for path in (*stores, *snapshot.snapshots(disk, layout.snap)):
+        try:
+            if path == layout.store:
+                shutil.copyfile(path, copy)
+            else:
+                snapshot.extract_to(disk, path, copy)
+            verify_content(copy)
+        except (StorageError, OSError) as error:
+            skipped.append(f"{path}: {getattr(error, 'reason', error)}")
+        else:
+            yield path
+
+
+def _write_backup(store: LmdbStore, path: Path) -> None:
+    digest, position = hashlib.sha256(), 0
+    with closing(store.read()) as txn, closing(OsDisk().create(path)) as file:
+        for chunk in BoltWriter(exported_buckets(txn, b"")).chunks():
+            digest.update(chunk)
+            file.write_at(position, chunk)
+            position += len(chunk)
+        file.write_at(position, digest.digest())
+        file.datasync()
+
+
+def _describe_missing(layout: Layout, index: int) -> str:
+    """Returns which acknowledged entries may follow `index`, or "" if none can."""
+    disk = OsDisk()
+    witness = read_witness(disk, layout.wal)
+    last, is_known = 0, False
+    if witness is not None:
+        end = find_end(disk, layout.wal, witness)
+        last = (end or witness).last_index
+        is_known = end is not None and end.last_term >= end.repair_term
+    elif segment_files(disk, layout.wal):
+        try:
+            last, is_known = (
+                scan_log(disk, layout.wal, keep_after=index, settle=False).last[0],
+                True,
+            )
+        except WalCorruptError:
+            pass
+    if last > index:
+        return f"log entries {index + 1} to {last}" + ("" if is_known else ", and possibly more")
+    return "" if is_known else f"any log entries after {index}, because the log's end is unknown"

@@ -1,0 +1,266 @@
+"""A member with corrupt files repairs itself, and never lets the cluster lose a write."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvstore.store.node.data import scrubbing
+from kvstore.store.node.data.restore import read_prefix
+from kvstore.store.node.data.salvage import salvage
+from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError, StopKind
+from kvstore.store.node.limits import SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
+from kvstore.store.node.node import Node
+from kvstore.store.storage.errors import WalMissingError
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, crash, get, put, running
+
+NAMES = ("a", "b", "c")
+WRITES = 40
+SLOW_TICKS = {"heartbeat_ms": 2000, "election_ms": 20_000}
+
+
+def files(node: Node, pattern: str) -> list[Path]:
+    return sorted((node.config.data_dir / "member").glob(pattern))
+
+
+def flip(path: Path, marker: bytes) -> None:
+    """Flips a bit in every occurrence of the marker, in place."""
+    content = path.read_bytes()
+    assert marker in content
+    with path.open("r+b") as file:
+        file.write(content.replace(marker, bytes([marker[0] ^ 1]) + marker[1:]))
+
+
+def truncate_log(node: Node) -> None:
+    path = files(node, "wal/*.wal")[-1]
+    content = path.read_bytes()
+    path.write_bytes(content[: content.index(b"value-10")])
+
+
+def erase_end_of_log(node: Node) -> None:
+    path = files(node, "wal/*.wal")[-1]
+    content = path.read_bytes()
+    path.write_bytes(content[: content.index(b"value-10") // 512 * 512].ljust(len(content), b"\0"))
+
+
+def delete_log(node: Node) -> None:
+    for path in files(node, "wal/*.wal"):
+        path.unlink()
+
+
+def flip_log(node: Node) -> None:
+    flip(files(node, "wal/*.wal")[-1], b"value-10")
+
+
+def delete_snapshots(node: Node) -> None:
+    for path in files(node, "snap/*"):
+        path.unlink()
+
+
+LOG_LOSSES = [truncate_log, erase_end_of_log, delete_log, flip_log]
+
+
+async def write(node: Node) -> None:
+    for number in range(WRITES):
+        await put(node, b"k%d" % number, b"value-%d" % number)
+
+
+async def count(node: Node) -> int:
+    return (await get(node, b"k", range_end=b"l")).count
+
+
+async def lose_power(node: Node) -> None:
+    await crash(node)
+    files(node, "db/store.mdb")[0].unlink()
+
+
+async def restart(nodes: Nodes, node: Node) -> Node:
+    return await nodes.start(node.config.name, dict(node.config.initial_cluster))
+
+
+def repairs(node: Node) -> dict[str, int]:
+    return dict(+node.runtime.opened.files.repairs.totals)
+
+
+def others(nodes: Nodes, leader: Node) -> list[Node]:
+    return [node for node in nodes.by_name.values() if node is not leader]
+
+
+@pytest.mark.parametrize("corrupt", [*LOG_LOSSES, delete_snapshots])
+@on_loop
+async def test_member_waits_for_the_only_other_copy(tmp_path: Path, corrupt) -> None:
+    async with running(tmp_path, *NAMES) as nodes:
+        leader = await nodes.leader()
+        victim, absent = others(nodes, leader)
+        await absent.stop()
+        await write(leader)
+        await asyncio.sleep(0.2)
+        await crash(leader)
+        await lose_power(victim)
+        corrupt(victim)
+        for _ in range(2):  # the repair survives a restart
+            victim, absent = await restart(nodes, victim), await restart(nodes, absent)
+            await asyncio.sleep(5)
+            assert victim.repairing and not victim.leader_id and not absent.leader_id
+            await crash(victim)
+            await absent.stop()
+        for node in (victim, absent, leader):
+            await restart(nodes, node)
+        victim = nodes.by_name[victim.config.name]
+        await until_async(lambda: not victim.repairing)
+        await nodes.have_lead(victim)
+        assert await count(victim) == WRITES
+        assert repairs(victim) == {"peers": 1}
+
+
+@on_loop
+async def test_repair_takes_no_election_timeout_and_no_old_term(tmp_path: Path) -> None:
+    async with running(tmp_path, *NAMES) as nodes:
+        leader = await nodes.leader()
+        victim, _ = others(nodes, leader)
+        await write(leader)
+        await asyncio.sleep(0.2)
+        await lose_power(victim)
+        truncate_log(victim)
+        term = leader.term
+        victim = await restart(nodes, victim)
+        assert victim.term > term
+        await until_async(lambda: not victim.repairing, timeout_s=0.9)
+        assert leader.is_leader and await count(victim) == WRITES
+
+
+@pytest.mark.parametrize("corrupt", LOG_LOSSES)
+@on_loop
+async def test_only_member_uses_its_store_after_a_clean_stop(tmp_path: Path, corrupt) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await node.stop()
+        corrupt(node)
+        await lose_power(await restart(nodes, node))
+        node = await restart(nodes, node)
+        assert await count(node) == WRITES
+        assert repairs(node) == {"log": 1}
+
+
+@pytest.mark.parametrize("corrupt", LOG_LOSSES)
+@on_loop
+async def test_only_member_does_not_guess(tmp_path: Path, corrupt) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await asyncio.sleep(0.2)
+        await lose_power(node)
+        nodes.by_name.clear()
+        corrupt(node)
+        before = {path: path.read_bytes() for path in files(node, "wal/*")}
+        with pytest.raises(DataDirUnusableError, match="snapshot salvage"):
+            await restart(nodes, node)
+        assert {path: path.read_bytes() for path in files(node, "wal/*")} == before
+
+
+@pytest.mark.parametrize(("is_clean", "keys"), [(True, WRITES), (False, 10)])
+@on_loop
+async def test_salvage_saves_the_intact_part(tmp_path: Path, is_clean: bool, keys: int) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await (node.stop() if is_clean else lose_power(node))
+        nodes.by_name.clear()
+    flip_log(node)
+    before = {path: path.read_bytes() for path in files(node, "*/*")}
+    result = salvage(node.config.data_dir, None, tmp_path / "backup")
+    assert bool(result.missing) != is_clean
+    assert len(read_prefix(tmp_path / "backup", b"k")[1]) == keys
+    assert {path: path.read_bytes() for path in files(node, "*/*")} == before
+
+
+@pytest.mark.parametrize(("first", "second"), [("a", "a/data"), ("a/data", "a")])
+@on_loop
+async def test_no_bootstrap_beside_a_member(tmp_path: Path, first: str, second: str) -> None:
+    async with running(tmp_path) as nodes:
+        await (await nodes.start("a", nodes.urls("a"), data_dir=tmp_path / first)).stop()
+        with pytest.raises(ForeignDataDirError, match=f"--data-dir={tmp_path / first}"):
+            await nodes.start("a", nodes.urls("a"), data_dir=tmp_path / second)
+
+
+@on_loop
+async def test_member_without_its_identity_must_be_replaced(tmp_path: Path) -> None:
+    async with running(tmp_path, *NAMES) as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await node.stop()
+        files(node, "wal/witness")[0].write_bytes(bytes(512))
+        flip_log(node)
+        with pytest.raises(DataDirUnusableError, match="member replace"):
+            await restart(nodes, node)
+        shutil.rmtree(files(node, "wal")[0])
+        with pytest.raises(WalMissingError, match="member replace"):
+            await restart(nodes, node)
+
+
+@on_loop
+async def test_leader_reveals_a_restored_disk_image(tmp_path: Path) -> None:
+    async with running(tmp_path, *NAMES) as nodes:
+        leader = await nodes.leader()
+        victim, _ = others(nodes, leader)
+        await victim.stop()
+        shutil.copytree(victim.config.data_dir, tmp_path / "image")
+        victim = await restart(nodes, victim)
+        await write(leader)
+        await asyncio.sleep(0.2)
+        await victim.stop()
+        shutil.rmtree(victim.config.data_dir)
+        (tmp_path / "image").rename(victim.config.data_dir)
+        victim = await restart(nodes, victim)
+        assert (await victim.wait_stopped()).kind is StopKind.LOG
+        await victim.stop()
+        victim = await restart(nodes, victim)
+        await until_async(lambda: not victim.repairing)
+        assert await count(victim) == WRITES
+
+
+@on_loop
+async def test_background_check_finds_a_corrupt_store(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", **SLOW_TICKS) as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await asyncio.sleep(5)
+        flip(files(node, "db/store.mdb")[0], b"k17\0\0")
+        async with asyncio.timeout(SCRUB_INTERVAL_S + 1):
+            assert (await node.wait_stopped()).kind is StopKind.STORE
+        await node.stop()
+        node = await restart(nodes, node)
+        assert await count(node) == WRITES
+        assert repairs(node) == {"store": 1}
+
+
+@pytest.mark.parametrize(
+    ("corrupt", "kind"),
+    [
+        *((each, "log") for each in LOG_LOSSES),
+        (lambda node: flip(files(node, "snap/*.kvs")[-1], b"applied"), "snapshot"),
+    ],
+)
+@on_loop
+async def test_running_member_replaces_its_files(
+    tmp_path: Path, corrupt, kind: str, monkeypatch
+) -> None:
+    monkeypatch.setattr(scrubbing, "SCRUB_INTERVAL_S", 1.0)
+    async with running(tmp_path, "a", **SLOW_TICKS) as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await asyncio.sleep(5)
+        corrupt(node)
+        await asyncio.sleep(SCRUB_FILES_EVERY)
+        assert not node.stopped and repairs(node) == {kind: 1}
+        await put(node, b"k-after")
+        await lose_power(node)
+        node = await restart(nodes, node)
+        assert await count(node) == WRITES + 1
+        assert repairs(node) == {kind: 1}

@@ -1,0 +1,122 @@
+"""Tests the page verifier on real LMDB files, with LMDB's own reading as the oracle."""
+
+from __future__ import annotations
+
+import errno
+import random
+from contextlib import closing
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from kvstore.store.storage.errors import DiskError
+from kvstore.store.storage.lmdb_pages import PageVerifier
+from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.store import TableSpec
+
+PAGE = 4096
+TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True), TableSpec("unused"))
+ENGINES = pytest.mark.parametrize("engine", [0, 1], ids=["lmdb 0.9", "lmdb 1.0"])
+
+
+def churn(store: LmdbStore, rng: random.Random, model: dict[bytes, bytes]) -> None:
+    with closing(store.write()) as txn:
+        for _ in range(rng.choice((1, 5, 150))):
+            key = b"key/%d" % rng.randrange(900) * rng.choice((1, 1, 7))
+            if rng.random() < 0.3:
+                txn.delete("plain", key)
+                model.pop(key, None)
+            else:
+                model[key] = rng.randbytes(rng.choice((0, 1, 30, 31, 200, 200, 200, 9000)))
+                txn.put("plain", key, model[key])
+        txn.put("long", bytes([rng.randrange(5)]) * rng.randrange(1, 1000), b"v")
+        txn.commit()
+
+
+def create(path: Path, engine: int) -> LmdbStore:
+    lmdb.open(str(path), subdir=False, lib_version=engine).close()
+    return LmdbStore(path, TABLES)
+
+
+def verify(content: bytes, **options) -> tuple[list, dict[bytes, bytes]]:
+    """Returns the problems and the intact records of one table."""
+    records = {}
+
+    def keep(table: str, key: bytes, value: bytes) -> None:
+        if table == "plain":
+            records[key] = value[:-4]
+
+    def read(offset: int, size: int) -> bytes:
+        return content[offset : offset + size]
+
+    problems = PageVerifier(read, **options).run()
+    assert PageVerifier(read, on_record=keep, **options).run() == problems
+    return problems, records
+
+
+@ENGINES
+def test_every_commit_and_copy_is_intact(tmp_path: Path, engine: int) -> None:
+    rng, model = random.Random(1), {}
+    with closing(create(tmp_path / "store", engine)) as store:
+        assert verify((tmp_path / "store").read_bytes()) == ([], {})
+        for number in range(24):
+            # An open reader makes the free list long.
+            with closing(store.read()):
+                for _ in range(1 + number // 20 * 10):
+                    churn(store, rng, model)
+            assert verify((tmp_path / "store").read_bytes()) == ([], model)
+        store.copy_to(tmp_path / "copy")
+    assert verify((tmp_path / "copy").read_bytes()) == ([], model)
+
+
+@ENGINES
+@pytest.mark.parametrize("times", [60, pytest.param(5000, marks=pytest.mark.nightly)])
+def test_corruption_is_reported_or_harmless(tmp_path: Path, engine: int, times: int) -> None:
+    rng, model = random.Random(2), {}
+    with closing(create(tmp_path / "store", engine)) as store:
+        while len(model) < 150:
+            churn(store, rng, model)
+        store.copy_to(tmp_path / "copy")
+    intact = (tmp_path / "copy").read_bytes()
+    pages, reported = len(intact) // PAGE, 0
+    for _ in range(times):
+        content, at = bytearray(intact), rng.randrange(2, pages) * PAGE
+        kind = rng.choice(("header", "bit", "zeros", "other page", "truncation"))
+        if kind in ("header", "bit"):
+            content[at + rng.randrange(40 if kind == "header" else PAGE)] ^= 1 << rng.randrange(8)
+        elif kind == "truncation":
+            del content[at:]
+        else:
+            other = rng.randrange(pages) * PAGE
+            content[at : at + PAGE] = bytes(PAGE) if kind == "zeros" else intact[other:][:PAGE]
+        problems, records = verify(bytes(content), max_problems=1000)
+        assert records.items() <= model.items(), (kind, at)
+        reported += bool(problems)
+        if not problems:
+            (tmp_path / "copy").write_bytes(content)
+            with (
+                closing(LmdbStore(tmp_path / "copy", TABLES)) as store,
+                closing(store.read()) as txn,
+            ):
+                assert dict(txn.scan("plain")) == model, (kind, at)
+                assert txn.get_many("plain", list(model)) == list(model.values())
+    assert reported > times * 0.6
+
+
+def test_only_an_unreadable_page_is_corrupt(tmp_path: Path) -> None:
+    with closing(create(tmp_path / "store", 0)) as store:
+        churn(store, random.Random(3), {})
+    content = (tmp_path / "store").read_bytes()
+
+    def failing(number: int):
+        def read(offset: int, size: int) -> bytes:
+            if offset >= 2 * PAGE:
+                raise DiskError("reading", "store", "injected", errno=number)
+            return content[offset : offset + size]
+
+        return read
+
+    assert "injected" in PageVerifier(failing(errno.EIO)).run()[0].reason
+    with pytest.raises(DiskError):
+        PageVerifier(failing(errno.ENOMEM)).run()
