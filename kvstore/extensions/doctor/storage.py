@@ -41,6 +41,10 @@ def disks(cluster: ClusterObservation) -> Findings:
         elif free is not None and free < _LOW_DISK_BYTES:
             message = f"only {size(int(free))} of disk space is free"
             yield Finding("warning", name, message, "Free disk space, or enlarge the volume.")
+        if repairs := sum(metrics.by("kvstore_repairs_total", "kind").values()):
+            message = f"corrupt files were repaired {repairs:.0f} times"
+            remedy = "Check the disk. Then delete member/repairs and restart to reset the count."
+            yield Finding("warning", name, message, remedy)
         times = latency(member, "etcd_disk_wal_fsync_duration_seconds")
         if times is None:
             yield not_checked(member, "the fsync times", "metrics")
