@@ -47,7 +47,7 @@ test: setup-dev ## Run the quick tests of every suite; PAUSES=10 pauses tests an
 test-integration: setup-dev ## Run the other regular tests (see `nightly` for the long campaigns); accepts PAUSES
 	@TIER=integration scripts/test
 
-test-compiled: compiled ## Run the tests of the compiled modules against the compiled build (a few minutes)
+test-compiled: compiled ## Run the tests of the compiled modules against the compiled build (a few minutes); accepts QUICK=1
 	@scripts/test-compiled
 
 test-pythons: setup-dev ## Run tests with every installed Python from 3.11 to 3.14 (30 minutes each)

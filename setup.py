@@ -199,4 +199,6 @@ if __name__ == "__main__":
         long_description_content_type="text/markdown",
         ext_modules=extensions() if compiling else [],
         cmdclass={"build": CleanBuild, "build_py": BuildPackage, "build_ext": BuildInParallel},
+        # The unoptimized test build is large, and compressing it takes a tenth of the build's time.
+        options={"bdist_wheel": {"compression": "stored" if OPTIMISED == "0" else "deflated"}},
     )

@@ -25,6 +25,7 @@ import pytest
 
 from kvstore.testing import TemporaryCluster
 from tests.process.test_demo import processes_in
+from tests.support import preloaded
 from tests.support.builds import ROOT, environment
 from tests.support.envoys import envoy
 from tests.support.ports import free_range
@@ -89,7 +90,9 @@ def cluster() -> Iterator[TemporaryCluster]:
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An interpreter whose `kvstore` commands are preloaded. The nightly tests use new ones."""
     path = tmp_path_factory.mktemp("bin") / "python"
-    command = shlex.join([sys.executable, "-m", "tests.support.preloaded_python"])
+    command = shlex.join(
+        [sys.executable, "-m", "tests.support.preloaded_python", preloaded.start()]
+    )
     path.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
     path.chmod(0o755)
     return path

@@ -46,10 +46,13 @@ observers: list[Callable[[subprocess.Popen[Any]], None]] = []
 class _Preloader:
     """The preloader process and its socket."""
 
-    def __init__(self) -> None:
+    def __init__(self, path: str = "") -> None:
+        """Starts a preloader, unless given the socket of one that is running."""
         self.is_used = False
         self.variables = _read_at_start(os.environ)
-        self.path = f"{tempfile.mkdtemp(prefix='kvstore-preloaded-')}/socket"
+        self.path = path or f"{tempfile.mkdtemp(prefix='kvstore-preloaded-')}/socket"
+        if path:
+            return
         with socket.socket(socket.AF_UNIX) as calls:
             calls.bind(self.path)
             calls.listen(64)
@@ -152,9 +155,18 @@ def install() -> None:
     os.waitpid = _wait_for_command
 
 
-def start() -> None:
-    """Starts the preloader now, so that all forks of this process share it."""
-    _started()
+def start() -> str:
+    """Starts the preloader now, so that all forks of this process share it. Returns its socket."""
+    started = _started()
+    assert isinstance(started, _Preloader)
+    return started.path
+
+
+def share(path: str) -> None:
+    """Makes `subprocess` use the preloader that another process has started."""
+    global _preloader
+    _preloader = _Preloader(path)
+    install()
 
 
 def children_cpu_s() -> float:

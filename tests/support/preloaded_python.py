@@ -1,6 +1,6 @@
-"""`python -m tests.support.preloaded_python SCRIPT …` runs a script with preloaded commands.
+"""`python -m tests.support.preloaded_python SOCKET SCRIPT …` runs a script with that preloader.
 
-It fails if the script leaves a process running, which the preloader's exit would otherwise hide.
+It fails if the script leaves a process running, which the preloader would otherwise kill unnoticed.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ if __name__ == "__main__":
     os.environ["PYTHONPATH"] = str(builds.ROOT)  # the examples start their commands with this
     started: list[subprocess.Popen] = []
     preloaded.observers.append(started.append)
-    preloaded.install()
-    del sys.argv[0]
+    preloaded.share(sys.argv[1])
+    del sys.argv[:2]
     runpy.run_path(sys.argv[0], run_name="__main__")
     running = [each.args for each in started if each.poll() is None]
     assert not running, f"the script left processes running: {running}"

@@ -39,6 +39,7 @@ if importlib.util.find_spec("xds"):  # the mesh needs the optional xds-protos
 LIBRARIES = ("aiohttp.web", "grpc._channel", "uvloop", "prometheus_client", "encodings.idna")
 MODULES = (
     "kvstore.extensions.consul.app",
+    "kvstore.extensions.doctor.service",
     "kvstore.extensions.mesh.component",
     "kvstore.extensions.mesh.config_cache",
     "kvstore.extensions.mesh.services.policy_watch",
