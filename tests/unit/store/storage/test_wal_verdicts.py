@@ -370,3 +370,31 @@ def test_error_gives_location_and_remedy() -> None:
     assert caught.value.offset == HEADER_BYTES
     assert "member replace" in str(caught.value)
     assert str(path) in str(caught.value)
+
+
+def log_that_ends_in_zeros(zeros: int) -> tuple[FakeDisk, Path, list[Entry]]:
+    """A start skips the trailing zeros of a segment in chunks, but some belong to this entry."""
+    disk = FakeDisk()
+    wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=4 * 1024**2)
+    written = [*entries(1, 1), Entry(2, 1, EntryKind.NORMAL, b"value" + bytes(zeros))]
+    write(wal, written[:1], HardState(1, 2, 0))
+    write(wal, written[1:])
+    return disk, DIRECTORY / disk.list(DIRECTORY)[0], written
+
+
+@pytest.mark.parametrize("zeros", [0, 500_000, 1024**2, 1_500_000, 3 * 1024**2])
+def test_last_entry_keeps_its_trailing_zeros(zeros: int) -> None:
+    disk, _, written = log_that_ends_in_zeros(zeros)
+    recovered = reopen(disk)
+    assert recovered.torn is None
+    assert recovered.entries == written
+
+
+@pytest.mark.parametrize("offset", [2 * 1024**2, 4 * 1024**2 - 1])
+def test_stray_byte_far_after_the_last_batch_is_noticed(offset: int) -> None:
+    disk, path, written = log_that_ends_in_zeros(0)
+    disk.content(path)[offset] = 1
+    recovered = reopen(disk)
+    assert recovered.torn is not None
+    assert recovered.entries == written
+    assert disk.content(path)[offset] == 0
