@@ -28,7 +28,7 @@ from kvstore.registry.metrics import CatalogCollector
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
 from kvstore.security.signed_tokens import BadKeyError, signed_tokens
-from kvstore.server import startup
+from kvstore.server import root_password, startup
 from kvstore.server.binding import (
     Ports,
     check_file_limit,
@@ -209,6 +209,10 @@ class _Server:
             await api.authenticator.start()
         if config.node.initial_corrupt_check:
             await startup.check_corruption(node)
+
+        if (request := config.node.data_dir / root_password.FILE_NAME).exists():
+            resetting = root_password.reset(node, request, config.logins.bcrypt_cost)
+            self._components.callback(asyncio.create_task(resetting).cancel)
 
         http = HttpServers(
             config, node, self._metrics, api, context.http_context, context.middlewares

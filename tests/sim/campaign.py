@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.base import faults
+from tests.sim import damage
 from tests.sim.counts import record
 from tests.sim.disk import Hang
 from tests.sim.params import (
@@ -96,6 +97,7 @@ _EXPECTED: Final = {
     "users": _USER_KINDS,
     "edges": _EDGE_KINDS,
     "disasters": _DISASTER_KINDS,
+    "damage": (*damage.KINDS, "repair from peers"),
     "stalls": (*STALL_KINDS, "backup saved"),
     "throttled": ("slow syncs", "transfer leader"),
     "growth": ("second member cancelled", "first disk lost", "first disk lost in a partition"),

@@ -102,11 +102,7 @@ class Corruptor:
         if not files[file_kind]:
             return ""
         if file_kind == "store":
-            inode = disk.names.find(files["store"][0])
-            assert inode is not None
-            inode.image_damaged = True
-            disk.fired["store page flipped"] += 1
-            disk.durable_changes += 1
+            disk.damage_store(files["store"][0])
             return "the store"
         segments = sorted(files[file_kind])
         path = rng.pick(segments)

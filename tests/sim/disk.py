@@ -24,7 +24,7 @@ from raft.types import Entry
 from tests.sim.directory_tree import DirectoryTree
 from tests.sim.prng import Prng
 from tests.sim.session import DiskSession, DurableView, ProcessDied, SimFile
-from tests.sim.virtual_file import CrashPolicy, Inode
+from tests.sim.virtual_file import PAGE_BYTES, CrashPolicy, Inode
 
 __all__ = (
     "CrashPolicy",
@@ -278,6 +278,24 @@ class VirtualDisk:
         data = inode.read(sector * SECTOR_BYTES, SECTOR_BYTES, durable=True)
         hit = self._corrupt("write misdirected", other, target_sector * SECTOR_BYTES, data)
         return self.stale_sector(path, sector) or hit
+
+    def damage_store(self, path: Path, *, is_noticed: bool = True) -> None:
+        """Corrupts a store, so that either its next read or only a verification fails."""
+        inode = self._file(path)
+        inode.image_damaged |= is_noticed
+        inode.image_rotten |= not is_noticed
+        self.fired["store page flipped"] += 1
+        self.durable_changes += 1
+
+    def make_unreadable(self, path: Path, offset: int) -> None:
+        """Makes every read of the page at `offset` fail."""
+        self._file(path).unreadable |= {offset // PAGE_BYTES}
+
+    def delete(self, path: Path) -> None:
+        """Durably removes a file."""
+        self.names.unlink(path)
+        self.names.sync(path.parent)
+        self.durable_changes += 1
 
     def _corrupt(self, kind: str, inode: Inode, offset: int, data: bytes) -> bool:
         changed = inode.corrupt(offset, data)

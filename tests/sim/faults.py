@@ -21,6 +21,7 @@ from raft.types import Role
 from tests.sim.client_network import ClientNetwork
 from tests.sim.cluster import Cluster, url_of
 from tests.sim.corruption import Corruptor
+from tests.sim.damage import Damage
 from tests.sim.disk import CrashPolicy, VirtualDisk
 from tests.sim.hardware import Hardware
 from tests.sim.operator import Operator
@@ -96,6 +97,7 @@ class Faults:
         self._undone = 0
         self._decay = Corruptor(cluster, operator.clients.recorder)
         self._hardware = Hardware(self)
+        self._damage = Damage(self).inject
         for decision in decisions:
             if decision.number not in skipped:
                 self._world.at(decision.at_ns, self._inject, decision)

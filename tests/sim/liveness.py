@@ -31,6 +31,7 @@ _START_NS: Final = 20 * SECOND
 """The time allowed for the core to restart and recover, separate from the election deadline."""
 _PENDING_CHANGES_NS: Final = 11 * SECOND
 """The time allowed for pending membership changes to complete."""
+_REPAIR_NS: Final = 60 * SECOND
 _CLIENT: Final = 900
 _LARGE_S: Final = 10
 _LARGE_NS: Final = 3 * _LARGE_S * SECOND
@@ -75,6 +76,9 @@ class LivenessPhase:
         """Returns True if liveness was shown, and False on a violation or if this seed cannot
         require it."""
         world, params = self._world, self.cluster.params
+        if "damage" in params.rates and not self._wait(self._all_are_repaired, _REPAIR_NS):
+            self._chosen = self._members()
+            return self._failed(f"not every member has repaired itself: {self._state()}")
         if not self._wait(self._core_can_be_chosen, _START_NS):
             # The network is fully healed. Let pending changes complete.
             world.run(world.now_ns + _SETTLE_ELECTIONS * self._world.election_ns)
@@ -150,6 +154,24 @@ class LivenessPhase:
             for process in self.cluster.processes.values()
             if process.member_id in members and process.is_healthy
         ]
+
+    def _members(self) -> list[Process]:
+        """Returns the hosts that have data of a member of the latest committed configuration."""
+        members, _ = self._world.decided
+        return [p for p in self.cluster.processes.values() if p.member_id in members]
+
+    def _all_are_repaired(self) -> bool:
+        return all(
+            p.serving
+            and p.runtime is not None
+            and not p.runtime.repairing
+            and not any(
+                inode.image_rotten
+                for path, inode in p.disk.names.paths()
+                if path.endswith("store.mdb")
+            )
+            for p in self._members()
+        )
 
     def _healthy(self) -> list[Process]:
         """Returns the healthy, running members of the latest committed configuration, whether or

@@ -23,6 +23,7 @@ from kvstore.registry.catalog import CatalogEntry as InstanceEntry
 from kvstore.registry.expiry import ExpiryManager
 from kvstore.registry.feeds import Feed
 from kvstore.registry.self_preservation import SelfPreservation
+from kvstore.store.node.data import log_repair
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.join_check import JoinChecker
@@ -58,6 +59,7 @@ from raft.messages import InstallSnapshot
 from raft.state import State
 from raft.types import Entry
 from tests.golden import test_raft_mutants as traces
+from tests.sim.host import SimHost
 
 __all__ = ("MUTANTS", "Mutant", "injected")
 
@@ -140,7 +142,7 @@ def _truncates_corruption() -> Patches:
     def scan_log(*args: Any, applied: int = 0, **more: Any) -> Any:
         return scan(*args, **more)
 
-    def torn_tail(self: Any) -> wal_scan.TornTail | None:
+    def torn_tail(self: Any, _witness: Any) -> wal_scan.TornTail | None:
         used_end = self.used_end()
         if used_end == self.position:
             return None
@@ -148,7 +150,7 @@ def _truncates_corruption() -> Patches:
 
     return [
         patch.object(wal, "scan_log", scan_log),
-        patch.object(wal_scan._SegmentReader, "torn_tail", torn_tail),
+        patch.object(wal_scan.SegmentReader, "torn_tail", torn_tail),
     ]
 
 
@@ -576,3 +578,32 @@ def _persistent_watches_fire_once() -> Patches:
 @_mutant("M55", "watch events overtake the responses to earlier ZooKeeper writes", "znodes")
 def _early_watch_events() -> Patches:
     return [patch.object(zookeeper.Session, "deliver", lambda self, _, frame: self.notify(frame))]
+
+
+@_mutant("M56", "a member votes while it repairs its log", "damage")
+def _votes_during_a_repair() -> Patches:
+    return [patch.object(State, "check_repaired", lambda self: setattr(self, "repair_term", 0))]
+
+
+@_mutant("M57", "a repair starts in a term in which the member may have voted", "damage")
+def _repairs_in_an_old_term() -> Patches:
+    write = log_repair.write_replacement
+
+    def in_old_term(*args: Any, base: Any, hard_state: Any, repair_term: int, **more: Any) -> None:
+        if repair_term:
+            repair_term = base[1] + 1
+            hard_state = hard_state._replace(term=repair_term)
+        write(*args, base=base, hard_state=hard_state, repair_term=repair_term, **more)
+
+    return [patch.object(log_repair, "write_replacement", in_old_term)]
+
+
+@_mutant("M58", "keeps and sends snapshots without verifying their content", "damage")
+def _sends_unverified_snapshots() -> Patches:
+    verify = SimHost.verify_content
+
+    def only_stores(self: SimHost, path: Any, stop: Any) -> None:
+        if path.suffix == ".mdb":
+            verify(self, path, stop)
+
+    return [patch.object(SimHost, "verify_content", only_stores)]

@@ -48,6 +48,7 @@ _MIX = {
     "membership": 1,
     "zookeeper": 1,
     "znodes": 1,
+    "damage": 2,
 }
 """The number of seeds of each profile per round."""
 _FULL_RUN_SEEDS = {
@@ -63,6 +64,7 @@ _FULL_RUN_SEEDS = {
     "membership": 30,
     "zookeeper": 60,
     "znodes": 60,
+    "damage": 100,
 }
 """The seeds per profile that make a full run. Only then is a fault kind that never fired a
 failure."""

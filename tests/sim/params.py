@@ -49,6 +49,7 @@ MIN_SUCCESSFUL_OPERATIONS: Final = {
     "membership": 8,
     "zookeeper": 8,
     "znodes": 8,
+    "damage": 8,
 }
 """Minimum number of successful operations per profile. A seed with fewer is void."""
 PROFILES: Final = {
@@ -64,6 +65,7 @@ PROFILES: Final = {
     "membership": 3_000,
     "zookeeper": 3_000,
     "znodes": 3_000,
+    "damage": 3_000,
     "canary": 2_000,
 }
 """The length of the safety phase in ticks, by profile."""
@@ -536,7 +538,20 @@ def _znodes(params: Params, rng: Prng) -> None:
         params.bounds["kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES"] = 2
 
 
+def _damage(params: Params, rng: Prng) -> None:
+    params.nodes, params.shrinks_by, params.within_atlas = rng.pick((3, 3, 3, 5)), 0, True
+    params.heartbeat_ms = rng.pick((50, 100))
+    params.down_ns = (50 * MS, 1_000 * MS)
+    # This fault alone decides which hosts lose data.
+    params.rates.pop("rot", None)
+    params.rates["damage"] = rng.pick((1.0, 3.0, 6.0))
+    params.bounds["kvstore.store.node.data.scrubbing.SCRUB_INTERVAL_S"] = rng.pick((0.3, 3.0))
+    params.bounds["kvstore.store.node.data.scrubbing.SCRUB_FILES_EVERY"] = rng.pick((1, 3))
+    params.bounds["kvstore.store.node.data.repair_history._DELAY_STEP_S"] = 0.1
+
+
 _VARIANTS: Final = {
+    "damage": _damage,
     "users": _users,
     "edges": _edges,
     "disasters": _disasters,

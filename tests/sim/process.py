@@ -58,7 +58,7 @@ _STOPPED_NS: Final = 60 * SECOND
 """The deadline for a graceful stop, regardless of the state of the disk and peers."""
 _FATAL_DISK_FAULTS: Final = (
     *("flipped", "zeroed", "stale", "misdirected", "EIO", "out of space", "cut short"),
-    *("hung", "lost with all", "left on the machine"),
+    *("hung", "lost with all", "left on the machine", "damaged"),
 )
 """Substrings of the names of disk faults that justify a member's exit."""
 
@@ -166,6 +166,11 @@ class Process:
     def recovered_hard_state(self) -> HardState:
         """Unlike `start`, this is available even if an old log segment is corrupt."""
         return self._parts().opened.start.hard_state
+
+    @property
+    def repair_term(self) -> int:
+        """Nonzero if the current process started with a log that its peers must repair."""
+        return self._parts().opened.start.repair_term
 
     @property
     def session(self) -> DiskSession:
@@ -290,6 +295,8 @@ class Process:
             f"term {start.hard_state.term} "
             f"applied {core.applier.applied_index}"
         )
+        if start.repair_term:
+            world.fire("repair from peers")
         world.note_state(self, core.machine)
         world.notify("started", self)
 

@@ -178,6 +178,8 @@ class SimFile:
         self._disk.spend("read", size_bytes)
         if failure := self._disk.failure_of("read", self.path):
             raise self._session.fail("read", self.path, failure)
+        if self._inode.unreadable and not self._inode.is_readable(offset, size_bytes):
+            raise self._session.fail("read", self.path, errno.EIO)
         return self._inode.read(offset, size_bytes)
 
     def write_at(self, offset: int, data: bytes) -> None:

@@ -14,6 +14,7 @@ PROGRESS = "progress.jsonl"
 _FAULT_POINTS = "tests/process/test_fault_points.py"
 _OVERLOAD = "tests/process/test_overload.py"
 _POLICIES = "tests/compat/test_generated_policies.py"
+_DAMAGE = "tests/process/test_damage.py"
 _GROWTH = "tests/process/test_growth.py"
 
 
@@ -88,12 +89,13 @@ STAGES = (
     Stage("crashes", ("tests/sim/test_sweep.py",), {"recoveries": "recoveries"}, 2),
     Stage("faultpoints", (_FAULT_POINTS,)),
     Stage("stores", ("tests/process/test_store_corruption.py", "-m", "slow"), {"flips": "flips"}),
+    Stage("damage", (_DAMAGE, "-m", "nightly"), {"damages": "damages"}),
     Stage("bounds", ("tests/process/test_bad_input.py", _OVERLOAD)),
     Stage(
         "servers",
         (
             *("tests/contract", "tests/process", "tests/compat", "tests/unit", "-m", "nightly"),
-            *(f"--ignore={_FAULT_POINTS}", f"--ignore={_OVERLOAD}", f"--ignore={_POLICIES}"),
+            *(f"--ignore={each}" for each in (_FAULT_POINTS, _OVERLOAD, _POLICIES, _DAMAGE)),
         ),
     ),
     Stage(

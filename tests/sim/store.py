@@ -12,7 +12,7 @@ import errno
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from kvstore.store.storage.errors import (
     CopyCanceledError,
@@ -20,13 +20,21 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
     StoreFullError,
 )
-from kvstore.store.storage.store import TableSpec
+from kvstore.store.storage.store import ReadTxn, TableSpec
 from tests.sim.prng import Prng
 from tests.sim.session import DiskSession
 from tests.sim.virtual_file import Inode
 from tests.support.memory_store import MemoryReadTxn, MemoryStore, MemoryWriteTxn
 
-__all__ = ("SimStore", "SimStoreEngine")
+__all__ = ("SimStore", "SimStoreEngine", "has_corrupt_pages")
+
+_ROTTEN: Final = b"pages that only a verification notices"
+"""Ends each copy of a store that has such pages."""
+
+
+def has_corrupt_pages(inode: Inode) -> bool:
+    """Returns whether a store, or a copy of one, has corruption that reads do not notice."""
+    return inode.image_rotten or (inode.image is None and _ROTTEN in inode.read(0, inode.size))
 
 
 class TablesImage:
@@ -72,7 +80,8 @@ class SimStore(MemoryStore):
             self._tables = dict(inode.image.tables)
         elif inode.size:
             content = inode.read(0, inode.size)
-            self._tables = MemoryStore.from_image(tables, [content])._tables
+            inode.image_rotten |= content.endswith(_ROTTEN)
+            self._tables = MemoryStore.from_image(tables, [content.removesuffix(_ROTTEN)])._tables
         inode.image = TablesImage(self._tables)
         if not inode.unsynced and inode.image_synced is None:
             inode.image_synced = inode.image
@@ -116,6 +125,17 @@ class SimStore(MemoryStore):
         self._inode.image_synced = self._inode.image
         self._session.finish("store sync", self._path)
 
+    def copy_into(
+        self,
+        txn: ReadTxn,
+        write: Callable[[bytes], object],
+        *,
+        stop: Callable[[], bool] = lambda: False,
+    ) -> None:
+        super().copy_into(txn, write, stop=stop)
+        if self._inode.image_rotten:
+            write(_ROTTEN)
+
     def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
         txn = self.read()
         file = self._session.create(path)
@@ -154,7 +174,7 @@ class SimStoreEngine:
         inode = self._session.disk.names.find(path)
         if inode is None:
             raise FileNotFoundError(path)
-        if inode.image_damaged:
+        if inode.image_damaged or has_corrupt_pages(inode):
             raise StoreCorruptError(path, "a record", "its checksum is wrong")
 
     def open(self, path: Path, tables: Sequence[TableSpec], quota_bytes: int = 0) -> SimStore:

@@ -68,12 +68,14 @@ class Inode:
         "dirty",
         "image",
         "image_damaged",
+        "image_rotten",
         "image_synced",
         "medium",
         "medium_size",
         "number",
         "older",
         "size",
+        "unreadable",
         "unsynced",
     )
 
@@ -93,6 +95,10 @@ class Inode:
         self.image_synced: Image | None = None
         """The last durable commit."""
         self.image_damaged = False
+        self.image_rotten = False
+        """Whether the store has corrupt pages that only a verification notices."""
+        self.unreadable: frozenset[int] = frozenset()
+        """The pages that fail every read until they are overwritten."""
 
     def copy(self) -> Inode:
         """Returns an independent copy of the file."""
@@ -104,7 +110,8 @@ class Inode:
         clone.dirty = self.dirty.copy()
         clone.unsynced = self.unsynced.copy()
         clone.image, clone.image_synced = self.image, self.image_synced
-        clone.image_damaged = self.image_damaged
+        clone.image_damaged, clone.image_rotten = self.image_damaged, self.image_rotten
+        clone.unreadable = self.unreadable
         return clone
 
     def footprint_bytes(self) -> int:
@@ -132,6 +139,13 @@ class Inode:
         for number, page in _pages_with(offset, data, self.cache, self.medium):
             self.cache[number] = page
             self.dirty.add(number)
+            if number in self.unreadable:
+                self.unreadable -= {number}
+
+    def is_readable(self, offset: int, size_bytes: int) -> bool:
+        """Returns whether the range avoids all unreadable pages."""
+        first, last = offset // PAGE_BYTES, (offset + size_bytes - 1) // PAGE_BYTES
+        return not any(first <= number <= last for number in self.unreadable)
 
     def sync(self) -> bool:
         """Flushes dirty pages. Returns False if falsely clean pages remain in the cache."""

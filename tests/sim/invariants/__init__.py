@@ -64,6 +64,8 @@ from tests.sim.invariants.i56_leaders_can_write import LeadersCanWrite
 from tests.sim.invariants.i57_timely_renewals_protect import TimelyRenewalsProtect
 from tests.sim.invariants.i58_backups_are_complete import BackupsAreComplete
 from tests.sim.invariants.i59_bounded_expiry import BoundedExpiry
+from tests.sim.invariants.i60_repair_before_voting import RepairBeforeVoting
+from tests.sim.invariants.i61_damage_is_contained import DamageIsContained
 from tests.sim.observer import Invariant
 from tests.sim.oracle import Oracle
 
@@ -128,5 +130,7 @@ ALL: tuple[type[Invariant], ...] = (
     TimelyRenewalsProtect,
     BackupsAreComplete,
     BoundedExpiry,
+    RepairBeforeVoting,
+    DamageIsContained,
     Oracle,
 )

@@ -1,8 +1,8 @@
 """I27 (FAST'18): a corrupt committed record is never served, voted with, or silently truncated.
 
 A successful start must recover everything that was durable when the member stopped. If corruption
-prevents that, the member must fail to start, which this invariant does not observe. I6 and I8
-compare the recovered entries with the other members'.
+prevents that, the member must start a repair from its peers, which I60 checks, or fail to start.
+I6 and I8 compare the recovered entries with the other members'.
 
 A member that lost its entire disk may start only if the loss cannot affect committed entries.
 """
@@ -44,7 +44,9 @@ class NoSilentTruncation(Invariant):
                     f"{entry.term}: {committed.data[:40]!r} became {entry.data[:40]!r}"
                 )
         before = self._durable.before(p.member_id)
-        if before is not None and not self._loss_is_covered(p):
+        if start.repair_term and not p.has_fatal_fault():
+            raise self.violated(f"{p.name} discarded its log, although its disk had no fault")
+        if before is not None and not (start.repair_term or self._loss_is_covered(p)):
             self._compare(p, before)
 
     def _loss_is_covered(self, p: Process) -> bool:
