@@ -97,7 +97,7 @@ class Damage:
             victim.disk.damage_store(path, is_noticed=how == "flipped")
         elif not _damage_bytes(victim.disk, path, how, rng):
             return False
-        victim.disk.fired["damaged"] += 1
+        victim.disk.fired[f"damaged {kind}"] += 1
         self._cluster.world.fire(f"damage: {kind} {how}")
         self._cluster.world.log(f"{victim.name} damage: {path} {how}")
         return True

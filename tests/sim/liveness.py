@@ -18,7 +18,7 @@ from tests.sim.operator import Operator
 from tests.sim.process import Process
 from tests.sim.registrants import Registrants
 from tests.sim.tracking.instances import instances_of
-from tests.sim.tracking.internals import unapplied_entries
+from tests.sim.tracking.internals import purged_index, snapshot_indexes, unapplied_entries
 from tests.sim.world import MS, SECOND
 
 __all__ = ("LivenessPhase",)
@@ -161,17 +161,7 @@ class LivenessPhase:
         return [p for p in self.cluster.processes.values() if p.member_id in members]
 
     def _all_are_repaired(self) -> bool:
-        return all(
-            p.serving
-            and p.runtime is not None
-            and not p.runtime.repairing
-            and not any(
-                inode.image_rotten
-                for path, inode in p.disk.names.paths()
-                if path.endswith("store.mdb")
-            )
-            for p in self._members()
-        )
+        return all(map(_is_repaired, self._members()))
 
     def _healthy(self) -> list[Process]:
         """Returns the healthy, running members of the latest committed configuration, whether or
@@ -390,6 +380,16 @@ def _voters_after_changes(voters: list[int], entries: Iterable[Entry]) -> list[l
             voters = [each for each in voters if each != change.node_id]
         configurations.append(voters)
     return configurations
+
+
+def _is_repaired(p: Process) -> bool:
+    """Returns whether a member serves from an intact store, which its own files could rebuild."""
+    if not p.serving or p.runtime is None or p.runtime.repairing:
+        return False
+    stores = [inode for path, inode in p.disk.names.paths() if path.endswith("store.mdb")]
+    if any(each.image_rotten or each.image_damaged for each in stores):
+        return False
+    return max(snapshot_indexes(p), default=0) >= purged_index(p)
 
 
 def _state_hash(process: Process) -> int:

@@ -21,8 +21,10 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
-from kvstore.store.storage.checksummed import RESIDUE, crc_reset_bytes, table_seed
+from kvstore.store.storage.checksummed import CRC_BYTES, RESIDUE, crc_reset_bytes, table_seed
 from kvstore.store.storage.errors import DiskError
+from kvstore.store.storage.limits import KEY_BYTES_MAX
+from kvstore.store.storage.long_keys import ID_BYTES, NODES
 
 Read = Callable[[int, int], bytes]
 """Returns the bytes at an offset, up to a length."""
@@ -43,6 +45,8 @@ _BIG_VALUE, _TABLE = 1, 2
 _KEY_FLAGS, _INTEGER_KEYS = 0x7E, 8
 _DEPTH_MAX: Final = 32
 _NO_PAGE: Final = 2**64 - 1
+_TAIL: Final = "/tail"
+"""The suffix of the table that has the rest of another table's long keys (`long_keys`)."""
 _FREE_LIST, _MAIN = "(free list)", "(main)"
 
 
@@ -76,23 +80,18 @@ def _require(condition: object, reason: str) -> None:
 class PageVerifier:
     """Verifies one store. While another process writes to it, a read transaction must be open."""
 
-    def __init__(
-        self,
-        read: Read,
-        *,
-        max_problems: int = 1,
-        on_record: Callable[[str, bytes, bytes], None] | None = None,
-    ) -> None:
-        """`on_record` receives the table, key and stored value of each intact record."""
+    def __init__(self, read: Read, *, max_problems: int = 1) -> None:
         self._read = read
         self._max_problems = max_problems
-        self._on_record = on_record
         self.problems: list[Problem] = []
         self.records: dict[str, int] = {}
         """The number of records that were found in each table."""
         self._header_bytes = self._page_bytes = self._transaction = 0
         self._seen = bytearray()
         self._tables: dict[str, _Database] = {}
+        self._pointers: Counter[str] = Counter()
+        self._nodes: Counter[str] = Counter()
+        """By table, the pointers to long-key nodes, and the recorded number of those nodes."""
         # The database that is being verified.
         self._name = ""
         self._seed = 0
@@ -114,6 +113,10 @@ class PageVerifier:
         self._database(_FREE_LIST, free_list)
         if not self.problems and 0 in self._seen:
             self._report(f"page {self._seen.index(0)}", "it is neither free nor in use")
+        for name, pointers in self._pointers.items():
+            nodes = self._nodes[name]
+            if not self.problems and name + _TAIL in self._tables and pointers != nodes:
+                self._report(f"table {name}", f"{nodes} long-key nodes but {pointers} pointers")
         return self.problems
 
     def _report(self, location: str, reason: object) -> None:
@@ -251,7 +254,11 @@ class PageVerifier:
         if is_padded:
             parts = zip(keys, records, key_spans, strict=True)
             records = [key + record[span:] for key, record, span in parts]
-        is_plain = not (any(flags) or self._on_record or self._name in (_MAIN, _FREE_LIST))
+        table, is_tail = self._name.removesuffix(_TAIL), self._name.endswith(_TAIL)
+        self._pointers[table] += key_sizes.count(KEY_BYTES_MAX + 1 + is_tail * ID_BYTES)
+        if is_tail and keys[0] == NODES:
+            self._nodes[table] = int.from_bytes(records[0][len(NODES) : -CRC_BYTES])
+        is_plain = not (any(flags) or self._name in (_MAIN, _FREE_LIST))
         if is_plain and _extend(self._seed, self._crc_reset.join(records)) == RESIDUE:
             return
         for key, record, size, flag in zip(keys, records, sizes, flags, strict=True):
@@ -287,8 +294,6 @@ class PageVerifier:
                 self._claim(number)
         else:
             _require(_extend(self._seed, key + value) == RESIDUE, "record checksum mismatch")
-            if self._on_record is not None:
-                self._on_record(self._name, key, value)
 
     def _sortable(self, keys: list[bytes]) -> list[bytes]:
         if self._name != _FREE_LIST:

@@ -61,7 +61,8 @@ class IndexesInOrder(Invariant):
             self._purged[p.name] = purged
             # A snapshot that was received but not installed may be ahead of the state.
             covering = [index for index in snapshot_indexes(p) if purged <= index <= applied]
-            if not covering and purged:
+            # The liveness phase requires a host that has lost its snapshots to take a new one.
+            if not covering and purged and not p.disk.fired["damaged snapshot"]:
                 raise self.violated(
                     f"{p.name} purged its log to {purged} and has applied {applied}, but has no "
                     f"snapshot in between: {snapshot_indexes(p)}"

@@ -52,12 +52,18 @@ class Scrubber:
         self._files = runtime.opened.files
         self._is_witness_queued = False
         self._log_changed_at = 0.0
+        self._note_voters()
+
+    def _note_voters(self) -> None:
+        runtime, raft = self._runtime, self._runtime.core.raft
+        is_alone = raft.conf.voters == (runtime.member_id,)
+        runtime.opened.wal.only_voter = is_alone and not raft.repairing
 
     def tick(self) -> None:
         """Writes the witness if the log has changed, and syncs it once the log is idle."""
         runtime = self._runtime
-        wal, raft, now = runtime.opened.wal, runtime.core.raft, runtime.core.clock()
-        wal.only_voter = raft.conf.voters == (runtime.member_id,) and not raft.repairing
+        wal, now = runtime.opened.wal, runtime.core.clock()
+        self._note_voters()
         if wal.is_witness_stale:
             self._log_changed_at = now
         is_idle = now - self._log_changed_at >= WITNESS_SYNC_S

@@ -24,7 +24,7 @@ from kvstore.store.node.errors import (
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import DirectoryLockedError, WalCorruptError, WalMissingError
+from kvstore.store.storage.errors import DirectoryLockedError, WalMissingError
 from kvstore.store.storage.wal import Wal
 from raft.types import HardState
 from tests.support.event_loops import on_loop
@@ -435,7 +435,7 @@ async def test_cluster_with_all_new_addresses_requires_force_new_cluster(tmp_pat
 
 
 @on_loop
-async def test_corrupt_store_is_rebuilt_and_corrupt_wal_is_rejected(tmp_path: Path) -> None:
+async def test_corrupt_store_is_rebuilt_unless_the_wal_is_corrupt_too(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         for number in range(50):
             await put(nodes.by_name["a"], b"k%d" % number)
@@ -446,11 +446,12 @@ async def test_corrupt_store_is_rebuilt_and_corrupt_wal_is_rejected(tmp_path: Pa
     node = (await nodes.start_all("a"))[0]
     assert (await get(node, b"k49")).count == 1
     await nodes.stop_all()
-    segment = next((member / "wal").iterdir())
+    segment = next((member / "wal").glob("*.wal"))
     damaged = bytearray(segment.read_bytes())
-    damaged[2000] ^= 1
+    damaged[damaged.index(b"k25")] ^= 1
     segment.write_bytes(damaged)
-    with pytest.raises(WalCorruptError, match="Replace this member"):
+    store.write_bytes(b"\xff" * store.stat().st_size)
+    with pytest.raises(DataDirUnusableError, match="kvstore snapshot salvage"):
         await nodes.start("a", nodes.urls("a"))
 
 
@@ -461,8 +462,9 @@ async def test_wal_that_lost_applied_entries_is_rejected_on_every_start(
     async with running(tmp_path, "a") as nodes:
         for number in range(20):
             await put(nodes.by_name["a"], b"k%d" % number)
+        await crash(nodes.by_name.pop("a"))
     member = tmp_path / "a" / "member"
-    segment = next((member / "wal").iterdir())
+    segment = next((member / "wal").glob("*.wal"))
     whole = segment.read_bytes()
     used = -(-len(whole.rstrip(b"\0")) // 512) * 512
     # Truncate between two batches, so that the rest looks like a complete log.
@@ -470,14 +472,16 @@ async def test_wal_that_lost_applied_entries_is_rejected_on_every_start(
     nodes = Nodes(tmp_path)
     for boot in ("this boot", "this boot", "after a power loss"):
         monkeypatch.setattr("kvstore.store.node.host.cache_id", lambda _path, boot=boot: boot)
-        with pytest.raises(WalCorruptError, match="acknowledged entries are lost") as error:
+        with pytest.raises(
+            DataDirUnusableError, match="may have lost acknowledged writes"
+        ) as error:
             await nodes.start("a", nodes.urls("a"))
         assert str(segment) in str(error.value)
-        assert "member replace" in str(error.value)
+        assert "kvstore snapshot salvage" in str(error.value)
         assert segment.stat().st_size == used - 6 * 512
     assert [path.name for path in (member / "db").glob("*.aside")] == []
     # With its records restored nothing is lost; missing zero padding is harmless.
-    segment.write_bytes(whole[:used])
+    segment.write_bytes(whole[: used + 512])
     node = (await nodes.start_all("a"))[0]
     assert (await get(node, b"k19")).count == 1
     assert segment.stat().st_size == len(whole)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -110,30 +109,28 @@ async def test_corrupt_store_stops_the_member_even_if_it_cannot_be_moved(
 
 
 @on_loop
-async def test_corruption_copied_into_a_snapshot_is_detected(
+async def test_corruption_is_not_copied_into_a_snapshot(
     tmp_path: Path,
 ) -> None:
-    """The corrupt record was never read, and the snapshot file itself is intact."""
+    """The corrupt record is never read, and a copy would have valid checksums of its own."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         for number in range(100):
             await put(node, b"k%d" % number, b"value %d " % number * 20)
-        await node.runtime.snapshots.make()
+        intact = await node.runtime.snapshots.make()
         await put(node, b"later", b"1")
-        await node.stop()
-        store = store_path(tmp_path / "a")
-        store.write_bytes(store.read_bytes().replace(b"value 50 value 50", b"value 50 valve 50"))
-
-        node = await start_again(nodes)
-        copied = await node.runtime.snapshots.make()
         await put(node, b"last", b"1")
-        reading = asyncio.ensure_future(get(node, b"k50"))
-        assert (await node.wait_stopped()).kind is StopKind.STORE
+        with store_path(tmp_path / "a").open("r+b") as store:
+            corrupt = store.read().replace(b"value 50 value 50", b"value 50 valve 50")
+            store.seek(0)
+            store.write(corrupt)
+
+        with pytest.raises(StoreCorruptError):
+            await node.runtime.snapshots.make()
+        assert max(intact.path.parent.iterdir()) == intact.path
         await node.stop()
-        reading.cancel()
 
         node = await start_again(nodes)
-        assert not copied.path.exists()
         assert (await get(node, b"k50")).kvs[0].value == b"value 50 " * 20
         assert (await get(node, b"later")).count == (await get(node, b"last")).count == 1
 

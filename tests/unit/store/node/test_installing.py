@@ -48,10 +48,10 @@ async def test_member_votes_while_extracting_a_snapshot(
     started, resume = threading.Event(), threading.Event()
     extract = MemberFiles.extract_store
 
-    def slowly(files: MemberFiles, index: int, term: int) -> None:
+    def slowly(files: MemberFiles, *arguments) -> None:
         started.set()
         assert resume.wait(30)
-        extract(files, index, term)
+        extract(files, *arguments)
 
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
         old, name = await leave_one_behind(nodes)

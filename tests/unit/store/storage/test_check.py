@@ -84,7 +84,7 @@ def flip(path: Path, at: int) -> None:
 
 
 def test_corrupt_log_is_reported(layout: Layout) -> None:
-    path = sorted(layout.wal.iterdir())[0]
+    path = sorted(layout.wal.glob("*.wal"))[0]
     flip(path, 700)
     before = contents(layout)
     report = check_data_dir(layout.data_dir)
@@ -94,7 +94,7 @@ def test_corrupt_log_is_reported(layout: Layout) -> None:
 
 
 def test_torn_write_is_only_a_note(layout: Layout) -> None:
-    path = sorted(layout.wal.iterdir())[-1]
+    path = sorted(layout.wal.glob("*.wal"))[-1]
     content = bytearray(path.read_bytes())
     used = -(-len(content.rstrip(b"\0")) // 512) * 512
     content[used + 512 : used + 520] = b"trailing"  # after a batch head that was never written
@@ -106,25 +106,21 @@ def test_torn_write_is_only_a_note(layout: Layout) -> None:
     assert contents(layout) == before
 
 
-def test_truncated_last_segment_is_a_note_and_is_repaired_at_start(layout: Layout) -> None:
-    path = sorted(layout.wal.iterdir())[-1]
+def test_truncated_last_segment_is_reported_unless_only_zeros_are_missing(layout: Layout) -> None:
+    path = sorted(layout.wal.glob("*.wal"))[-1]
     content = path.read_bytes()
-    mark = (len(content.rstrip(b"\0")) - 1) // 512 * 512  # the batch written on close
-    path.write_bytes(content[: mark - 600])
-    before = contents(layout)
+    used = len(content.rstrip(b"\0"))
+    path.write_bytes(content[:used])
     report = check_data_dir(layout.data_dir)
     assert report.clean
-    torn = next(note for note in report.notes if "log: torn" in note)
-    assert f"at byte {mark - 1024} of {path.name} (the file ends inside the batch)" in torn
-    assert "will be truncated at the next start" in torn
-    short = f"{path.name} is {len(content) - mark + 600} bytes shorter than"
+    short = f"{path.name} is {len(content) - used} bytes shorter than"
     assert any(short in note for note in report.notes)
+    path.write_bytes(content[: used - 700])
+    before = contents(layout)
+    (finding,) = check_data_dir(layout.data_dir).problems
+    assert f"{path} is corrupt" in finding.message
+    assert "it had been synced up to byte" in finding.message
     assert contents(layout) == before
-    wal, recovered = Wal.open(OsDisk(), layout.wal, keep_after=20)
-    wal.close()
-    assert [entry.index for entry in recovered.entries] == list(range(21, 39))
-    assert path.stat().st_size == len(content)
-    assert not [note for note in check_data_dir(layout.data_dir).notes if "torn" in note]
 
 
 def test_corrupt_snapshot_and_resulting_gap_are_reported(layout: Layout) -> None:
@@ -151,7 +147,7 @@ def test_truncated_store_is_reported(layout: Layout) -> None:
     assert check_data_dir(layout.data_dir).clean, "the space after the last page is unused"
     os.truncate(layout.store, end - 1)
     (finding,) = check_data_dir(layout.data_dir).problems
-    assert f"the file has {end - 1} bytes of {end}" in finding.message
+    assert "the file is truncated" in finding.message
 
 
 def test_long_key_node_without_pointer_is_reported(layout: Layout) -> None:
@@ -178,7 +174,7 @@ def test_store_that_will_be_rebuilt_is_not_checked(layout: Layout) -> None:
 def test_file_that_is_not_a_store_is_reported(layout: Layout) -> None:
     layout.store.write_bytes(b"nonsense" * 1024)
     report = check_data_dir(layout.data_dir)
-    assert ["page structure" in finding.message for finding in report.problems] == [True]
+    assert ["not an LMDB file" in finding.message for finding in report.problems] == [True]
 
 
 def test_directory_in_use_is_rejected(layout: Layout) -> None:

@@ -76,7 +76,7 @@ def test_every_flipped_bit_is_detected(disk: FakeDisk) -> None:
     content = disk.content(path)
     for bit in range(len(content) * 8):
         content[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(SnapshotCorruptError, match="Move the file away"):
+        with pytest.raises(SnapshotCorruptError, match="sets the file aside"):
             verify(disk, path)
         with pytest.raises(SnapshotCorruptError):
             extract_to(disk, path, Path("/snap/out"))

@@ -14,7 +14,14 @@ from kvstore.store.storage.limits import ZERO_AHEAD_BYTES
 from kvstore.store.storage.wal import Wal, log_exists
 from raft.types import Entry, HardState
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk, FakeFile
-from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
+from tests.unit.store.storage.wal_kit import (
+    DIRECTORY,
+    IDENTITY,
+    entries,
+    reopen,
+    segment_names,
+    write,
+)
 
 
 @pytest.fixture
@@ -56,11 +63,11 @@ def test_space_after_small_batches_is_zeroed_within_the_segment(
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=segment_bytes)
     last = 0
     with patch.object(FakeFile, "write_at", autospec=True, side_effect=FakeFile.write_at) as writes:
-        while len(disk.list(DIRECTORY)) == 1:
+        while len(segment_names(disk)) == 1:
             last += 1
             write(wal, entries(last, last, size_bytes=size_bytes))
     assert sum(not any(call.args[2]) for call in writes.call_args_list) == zeroings
-    assert {len(disk.content(DIRECTORY / name)) for name in disk.list(DIRECTORY)} == {segment_bytes}
+    assert {len(disk.content(DIRECTORY / name)) for name in segment_names(disk)} == {segment_bytes}
     assert reopen(disk).entries == entries(1, last, size_bytes=size_bytes)
 
 
@@ -100,9 +107,9 @@ def test_a_batch_larger_than_a_segment_gets_a_segment_of_its_own(disk: FakeDisk,
 def test_release_drops_whole_segments_and_keeps_the_rest(disk: FakeDisk, wal: Wal) -> None:
     for index in range(1, 31):
         write(wal, entries(index, index, term=index // 10, size_bytes=900), HardState(3, 1, index))
-    segments = len(disk.list(DIRECTORY))
+    segments = len(segment_names(disk))
     wal.release(15)
-    assert 1 < len(disk.list(DIRECTORY)) < segments
+    assert 1 < len(segment_names(disk)) < segments
     wal.close()
     recovered = reopen(disk, keep_after=15)
     assert recovered.base == (15, 1)
@@ -144,7 +151,7 @@ def test_reset_restarts_log_after_snapshot(disk: FakeDisk, wal: Wal) -> None:
     for index in range(1, 20):
         write(wal, entries(index, index, size_bytes=900))
     wal.reset(100, 5, HardState(6, 2, 100))
-    assert len(disk.list(DIRECTORY)) == 1
+    assert len(segment_names(disk)) == 1
     assert wal.size_bytes_since(0) == 0
     write(wal, entries(101, 102, term=6))
     wal.close()
@@ -234,7 +241,7 @@ def test_on_real_files(tmp_path: Path) -> None:
     wal, recovered = Wal.open(disk, tmp_path / "a" / "wal", keep_after=60)
     assert [entry.index for entry in recovered.entries] == list(range(61, 101))
     wal.close()
-    assert all(path.stat().st_size == 64 * 1024 for path in (tmp_path / "a" / "wal").iterdir())
+    assert all(path.stat().st_size == 64 * 1024 for path in (tmp_path / "a" / "wal").glob("*.wal"))
 
 
 def test_segment_renamed_just_before_kill_survives_later_power_loss(
@@ -248,7 +255,7 @@ def test_segment_renamed_just_before_kill_survives_later_power_loss(
     with pytest.raises(Crashed):
         write(wal, entries(6, 9, size_bytes=4000))
     disk.crash_at = -1
-    assert len(disk.list(DIRECTORY)) == 2
+    assert len(segment_names(disk)) == 2
     again, recovered = Wal.open(disk, DIRECTORY, keep_after=0, segment_bytes=4096)
     assert recovered.entries == entries(1, 5)
     write(again, entries(6, 7))

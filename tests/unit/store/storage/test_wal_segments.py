@@ -12,7 +12,7 @@ from kvstore.store.storage.wal_format import parse_name
 from raft.types import Entry, HardState
 from tests.support.sizes import seeds
 from tests.unit.store.storage.fake_disk import FakeDisk
-from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, write
+from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, segment_names, write
 
 SEGMENT = 4096
 
@@ -79,7 +79,7 @@ def test_segment_with_entry_overwritten_by_older_term_is_not_skipped() -> None:
         write(wal, model[index : index + 1], HardState(6, 1, index))
     wal.close()
     wal, recovered = Wal.open(disk, DIRECTORY, keep_after=0, settled=59, segment_bytes=SEGMENT)
-    assert recovered.bytes_read < len(disk.list(DIRECTORY)) * SEGMENT
+    assert recovered.bytes_read < len(segment_names(disk)) * SEGMENT
     assert wal.reader.read(31, 60, 10**9) == model[30:]
     assert recovered.entries == model
 
@@ -101,7 +101,7 @@ def test_bytes_read_at_startup_do_not_grow_with_log() -> None:
 def test_corruption_in_skipped_segment_is_detected_on_read() -> None:
     disk = FakeDisk()
     long_log(disk, 40)
-    name = disk.list(DIRECTORY)[3]
+    name = segment_names(disk)[3]
     parsed = parse_name(name)
     assert parsed is not None
     disk.content(DIRECTORY / name)[700] ^= 4
@@ -116,11 +116,11 @@ def test_corruption_in_skipped_segment_is_detected_on_read() -> None:
 def test_missing_or_truncated_segment_is_detected_at_open() -> None:
     disk = FakeDisk()
     long_log(disk, 40)
-    content = disk.content(DIRECTORY / disk.list(DIRECTORY)[3])
+    content = disk.content(DIRECTORY / segment_names(disk)[3])
     del content[1000:]
     with pytest.raises(WalCorruptError):
         Wal.open(disk, DIRECTORY, keep_after=0, settled=39, segment_bytes=SEGMENT)
-    disk.unlink(DIRECTORY / disk.list(DIRECTORY)[3])
+    disk.unlink(DIRECTORY / segment_names(disk)[3])
     with pytest.raises(WalCorruptError):
         Wal.open(disk, DIRECTORY, keep_after=0, settled=39, segment_bytes=SEGMENT)
 

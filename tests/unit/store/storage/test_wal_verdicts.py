@@ -14,16 +14,26 @@ import pytest
 from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal import Wal, WalIdentity
 from kvstore.store.storage.wal_format import (
+    HEAD,
     HEADER_BYTES,
     RecordKind,
     build_batch,
     build_record,
+    padded,
     read_head,
 )
+from kvstore.store.storage.wal_witness import WITNESS_NAME
 from raft.types import Entry, EntryKind, HardState
 from tests.support.sizes import nightly
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
-from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, reopen, write
+from tests.unit.store.storage.wal_kit import (
+    DIRECTORY,
+    IDENTITY,
+    entries,
+    reopen,
+    segment_names,
+    write,
+)
 
 
 @pytest.fixture
@@ -45,9 +55,10 @@ def small_log(*, close: bool) -> tuple[FakeDisk, Path]:
     write(wal, entries(3, 4, size_bytes=150))
     if close:
         wal.close()
-    return disk, DIRECTORY / disk.list(DIRECTORY)[0]
+    return disk, DIRECTORY / segment_names(disk)[0]
 
 
+WITNESS = DIRECTORY / WITNESS_NAME
 GOOD = entries(1, 2) + entries(3, 4, size_bytes=150)
 
 
@@ -57,39 +68,28 @@ def test_every_truncation_is_classified_correctly_and_log_stays_usable(
     stride: int, close: bool
 ) -> None:
     disk, path = small_log(close=close)
-    whole = bytes(disk.content(path))
-    # Each batch is one sector, and is valid only if everything but its padding is present.
-    ends = [
-        at + len(whole[at : at + 512].rstrip(b"\0"))
-        for at in range(HEADER_BYTES, len(whole), 512)
-        if any(whole[at : at + 512])
-    ]
-    served = [GOOD[:1], GOOD[:2], GOOD, GOOD]
-    edges = {at + near for at in (*ends, *range(0, len(whole), 512)) for near in range(-2, 3)}
+    whole, witness = bytes(disk.content(path)), bytes(disk.content(WITNESS))
+    end = HEADER_BYTES + (4 if close else 3) * 512
+    # Only zeros are provably missing: after the batch that closed the log, or after a zero head.
+    needed = len(whole.rstrip(b"\0")) if close else end + HEAD.size
+    edges = {at + near for at in (needed, *range(0, len(whole), 512)) for near in range(-2, 3)}
     for left in (at for at in range(len(whole)) if at in edges or at % stride == 0):
-        disk.content(path)[:] = whole[:left]
-        if left < HEADER_BYTES:
+        disk.content(path)[:], disk.content(WITNESS)[:] = whole[:left], witness
+        if left < needed:
             with pytest.raises(WalCorruptError):
                 Wal.open(disk, DIRECTORY, keep_after=0)
+            assert disk.content(path) == whole[:left], "a failed open modifies nothing"
             continue
-        batches = sum(end <= left for end in ends)
-        expected = served[batches - 1] if batches else []
-        position = HEADER_BYTES + batches * 512
         wal, recovered = Wal.open(disk, DIRECTORY, keep_after=0)
-        assert recovered.entries == expected, left
-        assert recovered.hard_state == (HardState(1, 2, 0) if batches else HardState(0, 0, 0))
-        assert recovered.refilled_bytes == len(whole) - left
-        is_torn = batches < len(ends) and left > position
-        assert (recovered.torn.offset if recovered.torn else None) == (
-            position if is_torn else None
-        ), left
-        assert disk.content(path) == whole[:position].ljust(len(whole), b"\0"), left
-        new = entries(len(expected) + 1, len(expected) + 1, term=9)
+        assert (recovered.entries, recovered.hard_state) == (GOOD, HardState(1, 2, 0)), left
+        assert (recovered.torn, recovered.refilled_bytes) == (None, len(whole) - left)
+        assert disk.content(path) == whole, left
+        new = entries(5, 5, term=9)
         write(wal, new)
         wal.close()
         again = reopen(disk)
-        assert (again.entries, again.torn, again.refilled_bytes) == (expected + new, None, 0)
-        for name in disk.list(DIRECTORY):  # the closing batch may have had no space
+        assert (again.entries, again.torn, again.refilled_bytes) == (GOOD + new, None, 0)
+        for name in segment_names(disk):  # the closing batch may have had no space
             if DIRECTORY / name != path:
                 disk.unlink(DIRECTORY / name)
 
@@ -103,7 +103,7 @@ def test_crash_while_repairing_truncated_segment_is_harmless(
     choose: Callable[[int], int],
 ) -> None:
     _, _, used = big_last_batch()
-    for left in (*range(1024, used, 211), used - 1, used):
+    for left in range(padded(used) + HEAD.size, 16 * 1024, 3001):
         for step in range(6):
             disk, path, _ = big_last_batch()
             disk.resize(path, left)
@@ -115,7 +115,7 @@ def test_crash_while_repairing_truncated_segment_is_harmless(
                 disk.crash(choose)
             disk.crash_at = -1
             wal, recovered = Wal.open(disk, DIRECTORY, keep_after=0)
-            whole = entries(1, 1) + (entries(2, 2, size_bytes=3000) if left == used else [])
+            whole = entries(1, 1) + entries(2, 2, size_bytes=3000)
             assert recovered.entries == whole, (left, step)
             assert len(disk.content(path)) == 16 * 1024
             write(wal, entries(len(whole) + 1, len(whole) + 1, term=9))
@@ -123,16 +123,16 @@ def test_crash_while_repairing_truncated_segment_is_harmless(
             assert reopen(disk).torn is None
 
 
-def test_truncation_of_applied_entries_is_corrupt() -> None:
-    disk, path = small_log(close=True)
-    disk.resize(path, HEADER_BYTES + 2 * 512 + 100)  # inside the batch of entries 3 and 4
+def test_loss_of_applied_entries_is_corrupt_even_if_the_witness_lags() -> None:
+    disk, path = small_log(close=False)
+    disk.content(path)[HEADER_BYTES + 2 * 512 : HEADER_BYTES + 3 * 512] = bytes(512)  # 3 and 4
     before = bytes(disk.content(path))
     for keep_after in (0, 3, 4):
         with pytest.raises(
             WalCorruptError, match="ends at entry 2, but this member has applied"
         ) as e:
             Wal.open(disk, DIRECTORY, keep_after=keep_after, applied=3)
-        assert "member replace" in str(e.value)
+        assert "start the member, which repairs it" in str(e.value)
         assert (e.value.path, e.value.offset) == (path, HEADER_BYTES + 2 * 512)
     assert disk.content(path) == before, "a failed open modifies nothing"
     assert reopen_with(disk, applied=2) == GOOD[:2]
@@ -168,7 +168,7 @@ def test_short_earlier_segment_and_any_long_segment_are_corrupt(disk: FakeDisk, 
     for index in range(1, 10):
         write(wal, entries(index, index, size_bytes=900))
     wal.close()
-    names = disk.list(DIRECTORY)
+    names = segment_names(disk)
     for number, name in enumerate(names):
         for change in (-1, -700, 1, 512):
             path = DIRECTORY / name
@@ -205,7 +205,7 @@ def big_last_batch() -> tuple[FakeDisk, Path, int]:
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=16 * 1024)
     write(wal, entries(1, 1), HardState(1, 2, 0))
     write(wal, entries(2, 2, size_bytes=3000))
-    path = DIRECTORY / disk.list(DIRECTORY)[0]
+    path = DIRECTORY / segment_names(disk)[0]
     return disk, path, len(disk.content(path).rstrip(b"\0"))
 
 
@@ -230,7 +230,7 @@ def test_zero_value_does_not_make_corruption_look_torn() -> None:
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=16 * 1024)
     zeros = Entry(1, 1, EntryKind.NORMAL, bytes(5000))
     write(wal, [zeros])
-    path = DIRECTORY / disk.list(DIRECTORY)[0]
+    path = DIRECTORY / segment_names(disk)[0]
     assert Wal.open(disk, DIRECTORY, keep_after=0)[1].entries == [zeros]
     disk.content(path)[HEADER_BYTES + 60] ^= 1
     with pytest.raises(WalCorruptError, match="checksum mismatch"):
@@ -242,7 +242,7 @@ def test_missing_sector_is_not_torn_if_next_batch_is_corrupt() -> None:
     wal = Wal.create(disk, DIRECTORY, IDENTITY, segment_bytes=16 * 1024)
     write(wal, entries(1, 1, size_bytes=2000))
     write(wal, entries(2, 2))
-    path = DIRECTORY / disk.list(DIRECTORY)[0]
+    path = DIRECTORY / segment_names(disk)[0]
     content = disk.content(path)
     content[HEADER_BYTES + 512 : HEADER_BYTES + 1024] = bytes(512)
     content[HEADER_BYTES + 5 * 512 + 10] ^= 1
@@ -255,7 +255,7 @@ def test_a_lost_write_at_the_end_of_an_earlier_segment_is_corrupt(disk: FakeDisk
     write(wal, [], HardState(7, 3, 1))
     write(wal, entries(2, 2, size_bytes=2000))
     wal.close()
-    first, second = disk.list(DIRECTORY)
+    first, second = segment_names(disk)
     content = disk.content(DIRECTORY / first)
     end = len(content.rstrip(b"\0")) // 512 * 512
     content[end : end + 512] = bytes(512)  # the vote is lost, as if it had never been written
@@ -288,7 +288,7 @@ def test_corruption_before_last_segment_is_never_torn(disk: FakeDisk, wal: Wal) 
     for index in range(1, 10):
         write(wal, entries(index, index, size_bytes=900))
     wal.close()
-    first = DIRECTORY / disk.list(DIRECTORY)[0]
+    first = DIRECTORY / segment_names(disk)[0]
     content = disk.content(first)
     for sector in range(1, len(content) // 512):
         original = bytes(content)
@@ -303,7 +303,7 @@ def test_missing_swapped_and_foreign_segments_are_corrupt(disk: FakeDisk, wal: W
     for index in range(1, 20):
         write(wal, entries(index, index, size_bytes=900))
     wal.close()
-    names = disk.list(DIRECTORY)
+    names = segment_names(disk)
     contents = [bytes(disk.content(DIRECTORY / name)) for name in names]
     other = FakeDisk()
     foreign = Wal.create(other, DIRECTORY, WalIdentity(0xC1, 0xB), segment_bytes=4096)
@@ -368,7 +368,7 @@ def test_error_gives_location_and_remedy() -> None:
         Wal.open(disk, DIRECTORY, keep_after=0)
     assert caught.value.path == path
     assert caught.value.offset == HEADER_BYTES
-    assert "member replace" in str(caught.value)
+    assert "start the member, which repairs it" in str(caught.value)
     assert str(path) in str(caught.value)
 
 
@@ -379,7 +379,7 @@ def log_that_ends_in_zeros(zeros: int) -> tuple[FakeDisk, Path, list[Entry]]:
     written = [*entries(1, 1), Entry(2, 1, EntryKind.NORMAL, b"value" + bytes(zeros))]
     write(wal, written[:1], HardState(1, 2, 0))
     write(wal, written[1:])
-    return disk, DIRECTORY / disk.list(DIRECTORY)[0], written
+    return disk, DIRECTORY / segment_names(disk)[0], written
 
 
 @pytest.mark.parametrize("zeros", [0, 500_000, 1024**2, 1_500_000, 3 * 1024**2])

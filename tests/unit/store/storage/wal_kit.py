@@ -29,3 +29,7 @@ def reopen(disk: FakeDisk, keep_after: int = 0) -> RecoveredLog:
     wal, recovered = Wal.open(disk, DIRECTORY, keep_after=keep_after, segment_bytes=4096)
     wal.close()
     return recovered
+
+
+def segment_names(disk: FakeDisk) -> list[str]:
+    return [name for name in disk.list(DIRECTORY) if name.endswith(".wal")]
