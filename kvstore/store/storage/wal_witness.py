@@ -1,24 +1,26 @@
 """The witness: a second record of a log's owner, end and highest term.
 
-A log cannot show that its own end is missing. The witness is a single sector, which a disk
-overwrites atomically. It may lag behind the log, but is never ahead of its synced part. See
-docs/internals/repair.md.
+A log cannot show that its own end is missing. The witness may lag behind the log, but is never
+ahead of its synced part. It is written to two sectors in turn, so that a power loss or a bad sector
+leaves the previous version. See docs/internals/repair.md.
 """
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import google_crc32c
 import msgpack
 
-from kvstore.store.storage.disk import Disk
+from kvstore.store.storage.disk import Disk, File
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.limits import SECTOR_BYTES
 from raft.types import HardState
 
 WITNESS_NAME: Final = "witness"
+SLOT_OFFSETS: Final = (0, 4096)
 TERMS_RESERVED: Final = 8
 """How far the term limit is ahead of the term, so that an election rarely waits for the witness."""
 
@@ -43,6 +45,8 @@ class Witness(NamedTuple):
     only_voter: int
     closed: int
     """Whether the log was closed at this position, so that nothing follows."""
+    serial: int = 0
+    """Increases with each write, and selects the slot."""
 
     @property
     def last(self) -> tuple[int, int]:
@@ -55,7 +59,7 @@ class Witness(NamedTuple):
 
 
 def encode_witness(witness: Witness) -> bytes:
-    """Encodes the file: a CRC-32C, and a msgpack array that is padded with zeros."""
+    """Encodes a slot: a CRC-32C, and a msgpack array that is padded with zeros."""
     body: bytes = msgpack.packb([int(field) for field in witness]).ljust(SECTOR_BYTES - 4, b"\0")
     crc: int = google_crc32c.value(body)
     return crc.to_bytes(4, "big") + body
@@ -67,12 +71,16 @@ def read_witness(disk: Disk, directory: Path) -> Witness | None:
         file = disk.open(directory / WITNESS_NAME)
     except FileNotFoundError:
         return None
+    with closing(file):
+        found = filter(None, (_read_slot(file, offset) for offset in SLOT_OFFSETS))
+        return max(found, key=lambda witness: witness.serial, default=None)
+
+
+def _read_slot(file: File, offset: int) -> Witness | None:
     try:
-        sector = file.read_at(0, SECTOR_BYTES)
+        sector = file.read_at(offset, SECTOR_BYTES)
     except DiskError:
         return None
-    finally:
-        file.close()
     crc, body = int.from_bytes(sector[:4]), sector[4:]
     if len(sector) < SECTOR_BYTES or google_crc32c.value(body) != crc:
         return None

@@ -27,7 +27,13 @@ from kvstore.store.storage.wal_format import (
 )
 from kvstore.store.storage.wal_index import RecordMark
 from kvstore.store.storage.wal_segments import SegmentInfo
-from kvstore.store.storage.wal_witness import WITNESS_NAME, Witness, encode_witness, read_witness
+from kvstore.store.storage.wal_witness import (
+    SLOT_OFFSETS,
+    WITNESS_NAME,
+    Witness,
+    encode_witness,
+    read_witness,
+)
 
 _ZERO_CHUNK: Final = bytes(1024**2)
 
@@ -52,6 +58,8 @@ class SegmentWriter:
         self._marked = 0
         """The synced offset recorded in the latest batch head."""
         self._witness_file: File | None = None
+        self._witness_serial = 0
+        self._in_both_slots: tuple[int, ...] = ()
         self.sequence = 0
         """The sequence number of the open segment; 0 if there is none yet."""
 
@@ -141,18 +149,26 @@ class SegmentWriter:
         path = self.directory / WITNESS_NAME
         if self._witness_file is not None:
             self._witness_file.close()
-        if read_witness(self._disk, self.directory) is None:
+        found = read_witness(self._disk, self.directory)
+        self._witness_serial, self._in_both_slots = 0 if found is None else found.serial, ()
+        if found is None:
             self._disk.unlink(path)
-            self._disk.create(path, SECTOR_BYTES).close()
+            self._disk.create(path, SLOT_OFFSETS[-1] + SECTOR_BYTES).close()
         self._witness_file = self._disk.open(path, writable=True)
         self._disk.sync_dir(self.directory)
 
     def write_witness(self, witness: Witness, sync: bool) -> None:
-        """Overwrites the witness."""
+        """Overwrites the older slot, and then the other if falling back to it would be unsafe."""
         assert self._witness_file is not None
-        self._witness_file.write_at(0, encode_witness(witness))
-        if sync:
-            self._witness_file.datasync()
+        essential = witness.sequence, witness.term_limit, witness.closed
+        to_both = essential != self._in_both_slots
+        for _ in range(1 + to_both):
+            self._witness_serial = serial = self._witness_serial + 1
+            sector = encode_witness(witness._replace(serial=serial))
+            self._witness_file.write_at(SLOT_OFFSETS[serial % 2], sector)
+            if sync or to_both:
+                self._witness_file.datasync()
+        self._in_both_slots = essential
 
     def sync(self) -> None:
         """Makes everything written so far durable."""

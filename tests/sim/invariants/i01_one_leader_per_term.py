@@ -44,7 +44,10 @@ class OneLeaderPerTerm(Invariant):
             self._record(raft.term, p.member_id)
 
     def sent(self, p: Process, message: Message) -> None:
-        if type(message) in _LEADER_MESSAGES:
+        # A member that repairs its log sends TimeoutNow to depose a leader of an earlier term.
+        if type(message) in _LEADER_MESSAGES and not (
+            type(message) is TimeoutNow and p.raft.repairing
+        ):
             self._record(message.term, message.sender)
 
     def _record(self, term: int, member_id: int) -> None:

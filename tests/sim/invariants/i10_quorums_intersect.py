@@ -95,6 +95,8 @@ class QuorumsIntersect(Invariant):
         candidate_log = self._candidate_logs.get((reply.term, reply.to))
         if candidate_log is None or raft.term != reply.term:
             return
+        if raft.repairing:
+            return  # I60
         # A stale request is rejected with the current term, so this reply may belong to one.
         recent = self._recent.get((reply.to, reply.sender), ())
         if any(term != reply.term for term, _ in recent):

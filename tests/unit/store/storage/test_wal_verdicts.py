@@ -22,7 +22,7 @@ from kvstore.store.storage.wal_format import (
     padded,
     read_head,
 )
-from kvstore.store.storage.wal_witness import WITNESS_NAME
+from kvstore.store.storage.wal_witness import SLOT_OFFSETS, WITNESS_NAME, read_witness
 from raft.types import Entry, EntryKind, HardState
 from tests.support.sizes import nightly
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
@@ -398,3 +398,14 @@ def test_stray_byte_far_after_the_last_batch_is_noticed(offset: int) -> None:
     assert recovered.torn is not None
     assert recovered.entries == written
     assert disk.content(path)[offset] == 0
+
+
+@pytest.mark.parametrize("offset", SLOT_OFFSETS)
+def test_either_slot_of_the_witness_bounds_the_votes(disk: FakeDisk, wal: Wal, offset: int) -> None:
+    wal.close()
+    wal, _ = Wal.open(disk, DIRECTORY, keep_after=0)
+    write(wal, entries(1, 1), HardState(50, 2, 0))
+    disk.content(WITNESS)[offset + 10] ^= 1
+    witness = read_witness(disk, DIRECTORY)
+    assert witness.term_limit >= 50
+    assert not witness.closed
