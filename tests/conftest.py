@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.support import builds, nightly_seeds, preloaded, side_by_side
+from tests.support import builds, heap, nightly_seeds, preloaded, side_by_side
 
 pytest_plugins = ("tests.support.cpu_times", "tests.support.pauses")
 
@@ -92,9 +92,8 @@ def pytest_make_collect_report():
 
 
 def pytest_collection_finish() -> None:
-    """Freezes the collected tests and their imports so that the garbage collector skips them."""
-    gc.collect()
-    gc.freeze()
+    """The collected tests and their imports last for the whole run, and all workers share them."""
+    heap.freeze()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
