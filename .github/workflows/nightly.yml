@@ -18,6 +18,7 @@ jobs:
           - mutants determinism checkers properties logs crashes fuzz
           - nemesis faultpoints stores bounds servers policies growth
           - soak
+          - compiled
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:

@@ -21,14 +21,14 @@ BEFORE_BOOTSTRAP_CHECK = "610a8519add923cb159f4808abf82fbfeb95fad5"
 respond to peers until then."""
 
 
-def require(commit: str, target: Path) -> Path:
+def require(commit: str, target: Path, *, to_run: bool = True) -> Path:
     """Like `sources`, but skips the test if the Git history lacks the commit.
 
     That happens in a source archive or a shallow clone. With KVSTORE_REQUIRE_ALL=1 the test fails
     instead.
     """
     try:
-        return sources(commit, target)
+        return sources(commit, target, to_run=to_run)
     except (OSError, subprocess.CalledProcessError) as error:
         reason = f"commit {commit[:7]} is not in the Git history ({error})"
         if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
@@ -36,12 +36,14 @@ def require(commit: str, target: Path) -> Path:
         pytest.skip(reason)
 
 
-def sources(commit: str, target: Path) -> Path:
+def sources(commit: str, target: Path, *, to_run: bool = True) -> Path:
     """Extracts the commit's packages into `target`, for use in PYTHONPATH."""
     command = ["git", "archive", commit, "kvstore", "raft"]
     archive = subprocess.run(command, cwd=ROOT, check=True, capture_output=True).stdout
     target.mkdir()
     subprocess.run(["tar", "-x"], cwd=target, input=archive, check=True)
+    if not to_run:
+        return target
     # Compile the bytecode once instead of in every server that starts concurrently.
     importing = [sys.executable, "-c", "import kvstore.cli.main, kvstore.daemon"]
     subprocess.run(importing, env={**os.environ, "PYTHONPATH": str(target)}, check=True, cwd=target)

@@ -52,7 +52,7 @@ GONE = {
 @pytest.mark.parametrize("commit", EARLIER)
 def test_modules_and_exported_names_of_earlier_versions_resolve(commit, tmp_path):
     """Both paths must give the same module, because a second copy would break `except`."""
-    checkout = commits.require(commit, tmp_path / "old")
+    checkout = commits.require(commit, tmp_path / "old", to_run=False)
     missing, copies = [], []
     for path in sorted((checkout / "kvstore").rglob("*.py")):
         old = ".".join(path.relative_to(checkout).with_suffix("").parts).removesuffix(".__init__")

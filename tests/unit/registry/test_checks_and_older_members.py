@@ -51,7 +51,7 @@ CHECKS: tuple[tuple[Check, tuple[str, ...]], ...] = (
     "version", [BEFORE_TLS, pytest.param(BEFORE_EXTENDED, marks=pytest.mark.slow)]
 )
 def test_older_member_preserves_checks_that_it_cannot_run(tmp_path: Path, version: str) -> None:
-    old = commits.require(version, tmp_path / "old")
+    old = commits.require(version, tmp_path / "old", to_run=False)
     plain = Instance("default", "web", "w", "10.0.0.1", {"main": 80}, ttl_s=9, lease=7)
     written = [plain._replace(checks=(check,)) for check, _ in CHECKS]
     answers = subprocess.run(
