@@ -105,6 +105,8 @@ def random_history(seed: int, steps: int = 200) -> None:
     with checkpointing(seed=seed) as sim:
         promised: dict[int, int] = {}
         """Lease → the time until which it was promised, measured from the request."""
+        granted_by: dict[int, int] = {}
+        """Lease → a log index that includes its grant, which followers learn of later."""
         busy: set[int] = set()
 
         def renew(member, lease_id):
@@ -126,6 +128,7 @@ def random_history(seed: int, steps: int = 200) -> None:
             )
             if granted.status is CallStatus.OK and _is_gone(revoked):
                 promised[lease_id] = sent_ns + 12 * SECOND
+                granted_by[lease_id] = member.raft.commit_index
                 busy.discard(lease_id)
 
         checkpoints = 0
@@ -143,12 +146,12 @@ def random_history(seed: int, steps: int = 200) -> None:
                 sim.run(0.5)
                 old.launch()
             sim.run(0.3)
-            leases = max(
-                serving, key=lambda p: p.serving and p.machine.applied_index
-            ).machine.leases
+            newest = max(serving, key=lambda p: p.serving and p.machine.applied_index).machine
+            leases = newest.leases
             checkpoints += any(0 < lease.remaining_s < 12 for lease in leases.values())
             early = [id_ for id_, end in promised.items() if end > sim.world.now_ns]
-            assert not set(early) - leases.keys()
+            known = {id_ for id_ in early if granted_by[id_] <= newest.applied_index}
+            assert not known - leases.keys()
         assert checkpoints
 
 
