@@ -176,6 +176,7 @@ class _Server:
             self._metrics.registry.register(self._security)
         cipher = await startup.open_cipher(config.secrets_key_file)
         self.node = node = self._create_node()
+        startup.record_crashes(config.node.data_dir)
         # Starting the member can take hours, so serve HTTP probes meanwhile.
         probed, tls = [*ports.http, *ports.metrics], self._tls_acceptor("http")
         async with serving_probes(probed, tls, config.host_whitelist, lambda: node.waits_for):

@@ -47,6 +47,7 @@ POLL_S: Final = 0.02
 CATCHING_UP: Final = "this member has not caught up with the cluster yet and is not serving clients"
 REPAIRING: Final = "this member is repairing its log from its peers and is not serving clients"
 _LOG_AFTER_S: Final = 1.0
+_WAS_HANDLING_FAULTS: Final = faulthandler.is_enabled()
 
 
 # ---- ports, files and keys -----------------------------------------------------------------------
@@ -148,11 +149,14 @@ async def start_node(node: Node, config: ServerConfig) -> None:
 
 
 def record_crashes(data_dir: Path) -> None:
-    """Writes the traceback of a fatal signal to a file, which the next start evaluates."""
-    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
+    """Writes the traceback of a fatal signal to a file, which the next start evaluates.
+
+    Does nothing in a new directory. Call it again after the start, which may remove the file.
+    """
+    layout, flags = Layout(data_dir), os.O_WRONLY | os.O_APPEND | os.O_CREAT
     try:
-        if not faulthandler.is_enabled():
-            faulthandler.enable(os.open(Layout(data_dir).crashes, flags, 0o600))
+        if layout.store_mark.exists() and not _WAS_HANDLING_FAULTS:
+            faulthandler.enable(os.open(layout.crashes, flags, 0o600))
     except OSError as error:
         _LOG.warning("cannot record crashes in %s: %s", error.filename, error.strerror)
 
