@@ -157,6 +157,17 @@ tests:
         eval_time: 3m
         exp_samples: []
 
+  - name: a member repairs a file during a restart
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_repairs_total{job="kvstore", instance="a", kind="peers"}', values: 0 0 _ 1 1}
+      - {series: 'kvstore_repairs_total{job="kvstore", instance="b", kind="peers"}', values: 2x4}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="KvstoreFilesCorrupt", instance="a"}', value: 1}
+
   - name: a member is down or has no leader; other jobs and short elections are ignored
     interval: 1m
     input_series:

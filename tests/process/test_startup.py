@@ -1,9 +1,10 @@
-"""A member that starts with a corrupt WAL exits, and one without its store rebuilds it."""
+"""The only member of a cluster starts with whatever its intact files prove, and never guesses."""
 
 from __future__ import annotations
 
 import re
 import shutil
+import signal
 import subprocess
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 from tests.support.power_loss import log_end, newest_segment
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
+from tests.support.traffic import metric
 
 pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
 
@@ -28,7 +30,7 @@ def ends_with(server: Server, *patterns: str) -> int:
     return code
 
 
-def test_corrupt_wal_is_rejected_and_never_truncated(tmp_path: Path) -> None:
+def test_corrupt_wal_without_a_store_is_rejected_and_never_truncated(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
@@ -43,7 +45,8 @@ def test_corrupt_wal_is_rejected_and_never_truncated(tmp_path: Path) -> None:
             file.seek(middle)
             file.write(bytes((byte ^ 0x10,)))
         damaged = segment.stat()
-        assert ends_with(server, r"corrupt|damaged", segment.name, r"replace|member") != 0
+        (server.data_dir / "member" / "db" / "store.mdb").unlink()
+        assert ends_with(server, r"corrupt|damaged", segment.name, "snapshot salvage") != 0
         found = segment.stat()
         assert (found.st_size, found.st_mtime_ns) == (damaged.st_size, damaged.st_mtime_ns), (
             "a corrupt WAL must not be modified"
@@ -71,3 +74,17 @@ def test_lost_database_file_is_rebuilt(tmp_path: Path) -> None:
         with Rpc(server.endpoint) as rpc:
             assert rpc.hash_kv().hash == before
             assert rpc.get("k39") == b"v39"
+
+
+def test_repeated_crashes_rebuild_the_store(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster:
+        server = cluster.servers[0]
+        with Rpc(server.endpoint) as rpc:
+            rpc.put("k", "v")
+        for rebuilds in (0, 1):
+            server.signal(signal.SIGBUS)
+            server.wait()
+            server.start()
+            assert metric(server.http, 'kvstore_repairs_total{kind="store"}') == rebuilds
+        with Rpc(server.endpoint) as rpc:
+            assert rpc.get("k") == b"v"

@@ -6,6 +6,7 @@ A stub has only the attributes that invariants read. It uses a real `RaftLog` an
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -61,6 +62,7 @@ class StubRaft:
     def __init__(self, member_id: int) -> None:
         log = RaftLog((GENESIS, GENESIS), [], commit=GENESIS, applied=GENESIS)
         self.role = Role.FOLLOWER
+        self.repairing = False
         self.term = GENESIS
         self.vote = NO_NODE
         self.leader_id = NO_NODE
@@ -116,6 +118,8 @@ class StubProcess:
         self.alive = True
         self.paused = False
         self.outdated = False
+        self.repair_term = 0
+        self.disk: Any = SimpleNamespace(fired=Counter())
         self.raft = StubRaft(member_id)
         self.machine = StateMachine(MemoryStore(StateMachine.TABLES))
         members = [Member(number, (f"http://n{number}",)) for number in (1, 2, 3)]

@@ -44,6 +44,8 @@ from tests.sim.invariants.i39_expiry_in_own_term import ExpiryInOwnTerm
 from tests.sim.invariants.i40_revocation_is_exact import RevocationIsExact
 from tests.sim.invariants.i54_no_renewal_after_revocation import NoRenewalAfterRevocation
 from tests.sim.invariants.i59_bounded_expiry import BoundedExpiry
+from tests.sim.invariants.i60_repair_before_voting import RepairBeforeVoting
+from tests.sim.tracking.committed_log import committed_log_of
 from tests.sim.observer import Invariant
 from tests.sim.prng import Prng
 from tests.sim.stubs import StubProcess, StubWorld, apply, command, entry, expect_violation
@@ -281,6 +283,22 @@ def test_i27_lost_disk_is_allowed_if_a_majority_has_the_entries(world: StubWorld
     p.start.votes_from_term = 0
     with expect_violation("I27"):
         invariant.started(p)
+
+
+def test_i60_repair_before_voting(world: StubWorld) -> None:
+    p, invariant = StubProcess(world), make(RepairBeforeVoting, world)
+    recorder = durable_logs(world)  # type: ignore[arg-type]
+    recorder.set_for_test(p, DurableLog(HardState(2, 3, 1), (1, 1), [2, 2]))  # type: ignore[arg-type]
+    recorder.end(p)  # type: ignore[arg-type]
+    committed_log_of(world).record_applied(p, [entry(2, 2)])  # type: ignore[arg-type]
+    p.repair_term = 11
+    invariant.started(p)
+    invariant.sent(p, VoteReply(1, 3, 12, False))
+    with expect_violation("I60"):
+        invariant.sent(p, VoteReply(1, 3, 12, True))
+    p.raft.append(entry(2, 2))
+    p.raft.log.stable = 2
+    invariant.sent(p, VoteReply(1, 3, 12, True))  # entry 3 was never committed
 
 
 # ---- revisions and versions

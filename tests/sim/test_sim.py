@@ -31,6 +31,7 @@ SHORT = int(os.environ.get("KVSTORE_SIM_SHORT", "1000"))
 USERS = int(os.environ.get("KVSTORE_SIM_USERS", "100"))
 EDGES = int(os.environ.get("KVSTORE_SIM_EDGES", "100"))
 DISASTERS = int(os.environ.get("KVSTORE_SIM_DISASTERS", "50"))
+DAMAGE = int(os.environ.get("KVSTORE_SIM_DAMAGE", "500"))
 ZOOKEEPER = int(os.environ.get("KVSTORE_SIM_ZOOKEEPER", "100"))
 
 GRAY_FAILURE_SEED = 11
@@ -159,6 +160,17 @@ def test_multi_acls_and_persistent_watches_keep_their_guarantees_through_crashes
     assert outcome.faults["kill"]
     for what in SUBTREE_COVERAGE:
         assert outcome.faults[f"zookeeper: {what}"], what
+
+
+@pytest.mark.integration
+def test_damaged_members_repair_themselves() -> None:
+    def change(params: Params) -> None:
+        params.ticks, params.nodes, params.rates = 1_000, 3, {"damage": 8.0, "kill": 1.0}
+
+    outcome = run_seed(3, "damage", change=change)
+    assert outcome.ok, str(outcome)
+    assert outcome.live
+    assert outcome.faults["repair from peers"]
 
 
 @pytest.mark.sim
@@ -304,3 +316,10 @@ def test_many_disasters() -> None:
 @pytest.mark.parametrize("profile", ["zookeeper", "znodes"])
 def test_many_zookeeper_seeds(profile: str) -> None:
     _assert_full_coverage(campaign(profile, range(1_000, 1_000 + ZOOKEEPER)))
+
+
+@pytest.mark.slow
+@pytest.mark.sim
+@pytest.mark.timeout(36_000)
+def test_many_seeds_with_damage() -> None:
+    _assert_full_coverage(campaign("damage", range(1_000, 1_000 + DAMAGE)))

@@ -44,9 +44,9 @@ class NoSilentTruncation(Invariant):
                     f"{entry.term}: {committed.data[:40]!r} became {entry.data[:40]!r}"
                 )
         before = self._durable.before(p.member_id)
-        if start.repair_term and not p.has_fatal_fault():
+        if p.repair_term and not p.has_fatal_fault():
             raise self.violated(f"{p.name} discarded its log, although its disk had no fault")
-        if before is not None and not (start.repair_term or self._loss_is_covered(p)):
+        if before is not None and not (p.repair_term or self._loss_is_covered(p)):
             self._compare(p, before)
 
     def _loss_is_covered(self, p: Process) -> bool:
