@@ -16,8 +16,8 @@ table. Records missing from the history make the member's hash differ from the o
 missing only from the key index, above the compact revision, do not. The long run counts those cases
 and fails if there are more than a few per thousand.
 
-Manual repair: a file that crashes LMDB does so at every start, because a crash alone does not mark
-the file as untrusted. The operator must move it away (docs/how-to/operations.md).
+These limits apply only until the next background check or start, which verifies the pages. No flip
+needs an operator.
 """
 
 from __future__ import annotations
@@ -86,11 +86,6 @@ class Campaign:
         self.seen[outcome] += 1
         if outcome == "harmless":
             return
-        if not (outcome.startswith("noticed") or outcome == "refused at the start"):
-            # Only the hash or a crash reveals this, so an operator moves the file away.
-            again = self._run("restart", copy)
-            self.seen["and again at the next start"] += again["outcome"] in ("crashed", "hung")
-            (copy / self._store).unlink(missing_ok=True)
         repaired = self._run("restart", copy)
         assert repaired["outcome"] == "read", (region, at, bit, outcome, repaired)
         assert repaired["reading"] == self.truth
