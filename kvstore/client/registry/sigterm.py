@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
@@ -16,6 +17,8 @@ from typing import Any
 from kvstore.client.threads import is_patched
 
 __all__ = ("SigtermHandler",)
+
+_RESEND_S = 0.2
 
 
 class SigtermHandler:
@@ -50,7 +53,7 @@ class SigtermHandler:
             self._installed
             and not self._deregistering
             and threading.current_thread() is threading.main_thread()
-            and signal.getsignal(signal.SIGTERM) == self._received
+            and self._is_current()
         ):
             signal.signal(signal.SIGTERM, self._previous)
             self._installed = False
@@ -65,12 +68,23 @@ class SigtermHandler:
         elif main is not None:
             # Signal the main thread directly, so that it is woken from any system call.
             signal.pthread_kill(main, signal.SIGTERM)
+            # Python does not notice a signal that arrives just before the thread blocks.
+            while threading.get_ident() != main:
+                time.sleep(_RESEND_S)
+                if not self._is_current():
+                    break
+                signal.pthread_kill(main, signal.SIGTERM)
+
+    def _is_current(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) == self._received
 
     def _received(self, number: int, frame: FrameType | None) -> None:
         # A forked child inherits the handler, but has no instances and no thread to deregister
         # them.
         if not self._deregistering and self._pid == os.getpid():
             self._deregistering = True
+            if self._previous is signal.SIG_DFL and self._is_current():
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the kernel cannot miss a signal
             self._deregister()
             return
         previous = self._previous

@@ -191,7 +191,8 @@ client = Client(sys.argv[1])
 client.registry.register("payment", port=1, drain=float(sys.argv[3]), handle_sigterm=True)
 client.registry.register("invoice", port=2, drain=float(sys.argv[3]), handle_sigterm=True)
 print("up", flush=True)
-threading.Event().wait()
+while True:
+    threading.Event().wait(2)  # Python misses a signal that arrives just before it blocks
 """
 AWAITED = """
 import asyncio, signal, sys
@@ -258,6 +259,20 @@ def test_sigterm_waits_for_subscribers_then_runs_previous_handler(
         until(lambda: not fake.instances)
         assert process.wait(10) == 3
         assert time.monotonic() - begun >= 0.5
+        assert process.stdout is not None
+        assert process.stdout.read() == "handler\n"
+
+
+@pytest.mark.integration
+@pytest.mark.process
+def test_forwarded_sigterm_is_repeated_until_the_main_thread_notices(fake: FakeRegistry) -> None:
+    misses_one = (
+        "import signal; kill = signal.pthread_kill\n"
+        "signal.pthread_kill = lambda *_: setattr(signal, 'pthread_kill', kill)\n"
+    )
+    with RegisteredProcess(misses_one + BLOCKING, fake, "handler", 0.0) as process:
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(30) == 3
         assert process.stdout is not None
         assert process.stdout.read() == "handler\n"
 
