@@ -5,7 +5,7 @@ A corrupt log may only recover to one of its earlier states, which must include 
 member has applied.
 
 The loss of whole trailing batches is undetectable from the log alone, because the result is a valid
-shorter log. The applied index (`applied`) and the other members' copies protect against it.
+shorter log. The witness, the applied index (`applied`) and the other members protect against it.
 """
 
 from __future__ import annotations
@@ -67,16 +67,15 @@ def test_every_truncation_gets_the_right_verdict(kind: str, step: int) -> None:
         for known in (0, applied):
             disk.replace(path, whole[:left])
             verdict = actual_verdict(disk, applied=known)
-            assert verdict == log.cut(left, applied=known), (left, known)
+            assert verdict == log.cut(left), (left, known)
             if verdict.state is None:
                 seen["corrupt"] += 1
                 assert disk.content(path) == whole[:left], "a rejected log must not be modified"
                 continue
-            seen["clean" if verdict.torn is None else "torn"] += 1
-            end = log.batches[log.states.index(verdict.state) - 1].end if verdict.state[1] else 512
-            assert disk.content(path)[:end] == whole[:end]
-            assert len(disk.content(path)) == LOG_BYTES
-    assert min(seen[verdict] for verdict in ("clean", "torn", "corrupt")) > 100 // step
+            seen["clean"] += 1
+            assert disk.content(path) == whole
+    assert seen["corrupt"] > 100 // step
+    assert seen["clean"] > 100 // step or kind == "full"
     counts.record(f"wal-truncations-{kind}", truncations=seen.total(), **seen)
 
 

@@ -1,9 +1,9 @@
 """A 4 KiB WAL with a known layout, and the expected verdict for each kind of corruption.
 
-The verdicts follow the specification. A log is torn if its last batch is incomplete (a sector is
-missing or the file ends inside it) and nothing records that batch as synced. Anything else is
-corruption. The model uses only how the log was written and parses no headers or checksums, so it
-cannot share a bug with the product.
+The verdicts follow the specification. A log is torn if a sector of its last batch is missing, and
+nothing records that batch as synced. A short file must show that it lacks only zeros. Anything else
+is corruption. The model uses only how the log was written and parses no headers or checksums, so
+it cannot share a bug with the product.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ __all__ = (
 DIRECTORY: Final = Path("/wal")
 LOG_BYTES: Final = 4096
 SECTOR: Final = 512
+_HEAD_BYTES: Final = 36
+_WITNESS: Final = DIRECTORY / "witness"
 _IDENTITY: Final = WalIdentity(0xC1, 0xA)
 
 
@@ -72,6 +74,8 @@ class Log:
     batches: list[Batch] = field(default_factory=list)
     segment_bytes: int = LOG_BYTES
     synced: int = SECTOR
+    is_closed: bool = False
+    """Whether the witness has the end of the log. Otherwise it has the start."""
 
     def __post_init__(self) -> None:
         self.disk.session().make_dir(DIRECTORY)
@@ -82,7 +86,7 @@ class Log:
     @property
     def path(self) -> Path:
         """The path of the last segment."""
-        return DIRECTORY / self.disk.session().list(DIRECTORY)[-1]
+        return _segments(self.disk)[-1]
 
     def write(
         self, entries: list[Entry], hard_state: HardState | None = None, *, sync: bool
@@ -99,6 +103,7 @@ class Log:
     def close(self) -> None:
         """Closes the log, which records the final sync if the segment has space."""
         self.wal.close()
+        self.is_closed = True
         before = self.batches[-1].end
         self.synced = before
         self._measure()
@@ -124,7 +129,7 @@ class Log:
 
     def lost(self, at: int) -> Verdict:
         """Returns the expected verdict with the nonzero sector at `at` zeroed."""
-        if at < SECTOR:
+        if at < SECTOR or self.is_closed:
             return CORRUPT
         number = next(n for n, batch in enumerate(self.batches) if batch.start <= at < batch.end)
         batch = self.batches[number]
@@ -134,27 +139,27 @@ class Log:
         is_gone = not later and batch.end - batch.start == SECTOR
         return Verdict(self.states[number], torn=None if is_gone else batch.start)
 
-    def cut(self, left: int, *, applied: int = 0) -> Verdict:
+    def cut(self, left: int) -> Verdict:
         """Returns the expected verdict with the log truncated to `left` bytes."""
-        if left < SECTOR:
-            return CORRUPT
-        whole = sum(batch.used <= left for batch in self.batches)
-        state = self.states[whole]
-        if len(state.entries) < applied:
-            return CORRUPT
-        if whole < len(self.batches) and left > self.batches[whole].start:
-            return Verdict(state, torn=self.batches[whole].start)
-        return Verdict(state)
+        last = self.batches[-1]
+        needed = last.used if self.is_closed else min(last.end + _HEAD_BYTES, LOG_BYTES)
+        return CORRUPT if left < needed else Verdict(self.states[-1])
+
+
+def _segments(disk: VirtualDisk) -> list[Path]:
+    return [DIRECTORY / name for name in disk.session().list(DIRECTORY) if name.endswith(".wal")]
 
 
 def actual_verdict(disk: VirtualDisk, *, applied: int = 0) -> Verdict:
-    """Opens the log with the product's code and returns the actual verdict."""
+    """Opens the log with the product's code and returns the verdict. Keeps the old witness."""
+    witness = disk.content(_WITNESS)
     try:
         _, recovered = Wal.open(
             disk.session(), DIRECTORY, keep_after=0, applied=applied, segment_bytes=LOG_BYTES
         )
     except WalCorruptError:
         return CORRUPT
+    disk.replace(_WITNESS, witness)
     torn = None if recovered.torn is None else recovered.torn.offset
     return Verdict(State(recovered.hard_state, tuple(recovered.entries)), torn)
 
@@ -227,8 +232,7 @@ class LongLog:
 
     def files(self) -> dict[Path, bytes]:
         """Returns the contents of each segment."""
-        names = self.disk.session().list(DIRECTORY)
-        return {DIRECTORY / name: self.disk.content(DIRECTORY / name) for name in names}
+        return {path: self.disk.content(path) for path in _segments(self.disk)}
 
     def _crash_in_a_write(self, wal: Wal) -> Wal:
         old = self.states[-1]
