@@ -255,15 +255,14 @@ class State:
         """Pending reads from the caller's log files; see `fetching`."""
         self.fetching_backlog = False
         """Whether entries to apply locally are being fetched."""
-        self.repair_term = config.repair_term
-        """Nonzero while this node is repairing a lost log; see `Config`."""
-        assert self.term >= self.repair_term, "a repair must start in its term"
+        self.repair_term: int = config.repair_term  # 0 once the repair has ended
         self.check_repaired()
         self.set_conf(conf)
         self._restart_election_timer()
 
     def check_repaired(self) -> None:
         """Ends a repair once the disk has an entry of a leader that was elected after the loss."""
+        assert self.term >= self.repair_term, "a repair must start in its term"
         stable_term = self.log.term_at(self.log.stable) or 0
         if stable_term >= self.repair_term and self.pending_snapshot is None:
             self.repair_term = 0

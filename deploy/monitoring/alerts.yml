@@ -116,6 +116,7 @@ groups:
       # A member repairs itself at startup, so the counter can increase while it is not scraped.
       - alert: KvstoreFilesCorrupt
         expr: increase(kvstore_repairs_total[6h]) > 0
+        for: 0m
         labels:
           severity: warning
         annotations:

@@ -107,6 +107,18 @@ def test_corrupt_alarm(tmp_path: Path) -> None:
         monitor.resolves("KvstoreClusterCorrupt")
 
 
+def test_repaired_store(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster, prometheus(tmp_path, cluster) as monitor:
+        assert_quiet(monitor)
+        until(lambda: monitor.query("kvstore_repairs_total"), "the first scrape")
+        (server,) = cluster.servers
+        assert server.stop() == 0
+        with (server.data_dir / "member/db/store.mdb").open("r+b") as store:
+            store.write(bytes(4096))
+        server.start()
+        assert monitor.fires("KvstoreFilesCorrupt")["labels"]["kind"] == "store"
+
+
 def test_member_without_a_target(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster, prometheus(tmp_path, cluster) as monitor:
         assert_quiet(monitor)

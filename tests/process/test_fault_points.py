@@ -90,8 +90,8 @@ def torn(data_dir: Path) -> None:
 
 
 def cut_short(data_dir: Path) -> None:
-    """The preallocated zeros at the end of the last segment are missing."""
-    os.truncate(newest_segment(data_dir), log_end(data_dir))
+    """Most preallocated zeros at the end of the last segment are missing."""
+    os.truncate(newest_segment(data_dir), log_end(data_dir) + 512)
 
 
 PASTS: dict[Damage, tuple[str | None, str]] = {

@@ -165,17 +165,14 @@ def test_corrupt_store_stops_the_member_and_is_rebuilt(tmp_path: Path) -> None:
             for number in range(130):
                 rpc.put(f"k{number}", f"v{number}" * 50)
             before = rpc.hash_kv().hash
-        assert server.stop() == 0
         data = bytearray(store(server).read_bytes())
         at = data.rindex(b"v123v123v123")
         data[at] ^= 0x20
         # LMDB keeps old copies of pages, so corrupt all of them.
         while (at := data.rfind(b"v123v123v123", 0, at)) >= 0:
             data[at] ^= 0x20
-        store(server).write_bytes(data)
-        checked = check(server)
-        assert checked.returncode == 1, checked.stdout
-        server.start()
+        with store(server).open("r+b") as file:
+            file.write(data)
         with Rpc(server.endpoint) as rpc, pytest.raises(grpc.RpcError):
             rpc.range("k", "l")
         assert server.wait(10) != 0

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.power_loss import log_end, newest_segment
+from tests.support.power_loss import newest_segment
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
 from tests.support.traffic import metric
@@ -38,7 +38,7 @@ def test_corrupt_wal_without_a_store_is_rejected_and_never_truncated(tmp_path: P
                 rpc.put(f"k{number}", "v" * 100)
         server.kill()
         segment = newest_segment(server.data_dir)
-        middle = log_end(server.data_dir) // 2
+        middle = segment.read_bytes().index(b"k20")
         with segment.open("r+b") as file:
             file.seek(middle)
             (byte,) = file.read(1)

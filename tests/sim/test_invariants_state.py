@@ -45,11 +45,11 @@ from tests.sim.invariants.i40_revocation_is_exact import RevocationIsExact
 from tests.sim.invariants.i54_no_renewal_after_revocation import NoRenewalAfterRevocation
 from tests.sim.invariants.i59_bounded_expiry import BoundedExpiry
 from tests.sim.invariants.i60_repair_before_voting import RepairBeforeVoting
-from tests.sim.tracking.committed_log import committed_log_of
 from tests.sim.observer import Invariant
 from tests.sim.prng import Prng
 from tests.sim.stubs import StubProcess, StubWorld, apply, command, entry, expect_violation
 from tests.sim.tracking.canonical_history import canonical_history_of
+from tests.sim.tracking.committed_log import committed_log_of
 from tests.sim.tracking.durable import DurableLog, durable_logs, image_of
 from tests.unit.store.storage.wal_kit import DIRECTORY
 

@@ -29,6 +29,8 @@ ALLOWED = {
     "kvstore/extensions/audit/log.py": 1,
     # The log time in expiry entries timestamps the journal but does not expire anything.
     "kvstore/store/node/lifecycle.py": 1,
+    # Repairs are dated for `kvstore doctor`, and to delay frequent ones across restarts.
+    "kvstore/store/node/data/directory.py": 1,
     # Display only: the time of a health check and the age of files and events.
     "kvstore/agent/health.py": 1,
     "kvstore/model/checks/probes.py": 1,

@@ -37,8 +37,12 @@ def test_has_data(
         each: Member(each)._replace(client_urls=("http://a:1",) * (each in published))
         for each in members
     }
-    node = SimpleNamespace(member_id=1, revision=revision, machine=SimpleNamespace(members=by_id))
+    node = SimpleNamespace(
+        member_id=1, revision=revision, machine=SimpleNamespace(members=by_id), repairing=False
+    )
     assert has_data(cast("Node", node)) is expected
+    node.repairing = True
+    assert has_data(cast("Node", node)) is False
 
 
 def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(

@@ -147,7 +147,6 @@ class StoreSwaps:
                 raise STOPPED
             self._prepared = None  # The copy overwrites the prepared store.
             await runtime.backups.detach_from_store()
-            await runtime.copies.run(lambda: None)  # Keep serving until a check or copy has ended.
             runtime.core.pause()
             await self._quiesce()
             machine = runtime.core.machine
