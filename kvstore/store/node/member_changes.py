@@ -175,10 +175,19 @@ class MemberChanges:
         except EtcdError as error:
             if error.outcome_known:
                 raise
-            if error != errors.MEMBER_NOT_LEARNER:
+            if error != errors.MEMBER_NOT_LEARNER and not await self._is_voter(member_id):
                 raise errors.TIMEOUT from None
             # It was a learner a moment ago, so an earlier attempt without a response succeeded.
         return await self._members_with_voter(member_id)
+
+    async def _is_voter(self, member_id: int) -> bool:
+        """A new leader can reject a retry because it has not applied the first attempt yet."""
+        try:
+            members = await self._node.members(True)
+        except EtcdError as error:
+            detach(error)
+            return False
+        return any(each.id == member_id and not each.is_learner for each in members)
 
     async def _members_with_voter(self, member_id: int) -> list[Member]:
         """Returns the members after waiting, with a timeout, for the promotion to be applied."""
