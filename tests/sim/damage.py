@@ -95,6 +95,8 @@ class Damage:
         if kind == "store" and how != "deleted":
             how = rng.pick(("flipped", "flipped unnoticed"))
             victim.disk.damage_store(path, is_noticed=how == "flipped")
+            if rng.chance(1, 2):
+                self._faults.take_snapshot(victim)  # before the background check notices
         elif not _damage_bytes(victim.disk, path, how, rng):
             return False
         victim.disk.fired[f"damaged {kind}"] += 1

@@ -492,7 +492,10 @@ class Faults:
         return True
 
     def _snapshot(self, rng: Prng) -> bool:
-        victim = self.victim(rng)
+        return self.take_snapshot(self.victim(rng))
+
+    def take_snapshot(self, victim: Process | None) -> bool:
+        """Makes a member take a snapshot, if it is serving."""
         if victim is None or not victim.serving:
             return False
         running = victim.runtime

@@ -73,6 +73,9 @@ KNOWN: dict[str, int] = {
     "M53": 1,
     "M54": 1,
     "M55": 1,
+    "M56": 2,
+    "M57": 2,
+    "M58": 14,
 }
 """For each mutant, a seed of its profile that detects it, usually within a second."""
 
@@ -91,6 +94,7 @@ QUICK = {
     "M41",
     "M49",
     "M50",
+    "M56",
 }
 """The sample of mutants that runs on every change. The others run nightly."""
 

@@ -155,7 +155,7 @@ def test_multi_acls_and_persistent_watches_keep_their_guarantees_through_crashes
         params.ticks, params.nodes, params.zookeeper_clients = 1_000, 3, 4
         params.heartbeat_ms, params.rates = 100, {"kill": 2.0, "isolate leader": 1.0}
 
-    outcome = run_seed(1, "znodes", change=change)
+    outcome = run_seed(5, "znodes", change=change)
     assert outcome.ok, str(outcome)
     assert outcome.faults["kill"]
     for what in SUBTREE_COVERAGE:
