@@ -182,7 +182,7 @@ async def test_salvage_saves_the_intact_part(tmp_path: Path, is_clean: bool, key
 
 @pytest.mark.parametrize(("first", "second"), [("a", "a/data"), ("a/data", "a")])
 @on_loop
-async def test_no_bootstrap_beside_a_member(tmp_path: Path, first: str, second: str) -> None:
+async def test_no_bootstrap_next_to_a_member(tmp_path: Path, first: str, second: str) -> None:
     async with running(tmp_path) as nodes:
         await (await nodes.start("a", nodes.urls("a"), data_dir=tmp_path / first)).stop()
         with pytest.raises(ForeignDataDirError, match=f"--data-dir={tmp_path / first}"):
