@@ -15,6 +15,8 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+import google_crc32c
+
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
@@ -27,7 +29,9 @@ from kvstore.store.storage.lmdb_pages import PageVerifier, Read
 from kvstore.store.storage.subprocesses import lower_priority, start_module
 
 _IN_THREAD_BYTES: Final = 4 * 1024**2
-_PREFETCH_BYTES: Final = 1024**2
+_READ_BYTES: Final = 120 * 1024
+_SEAL_SUFFIX: Final = ".sum"
+_SEALED_BYTES_MAX: Final = 1024**3
 _POLL_S: Final = 0.05
 
 
@@ -43,12 +47,13 @@ def open_image(path: Path) -> Iterator[Read]:
 
 
 def verify_content(path: Path, stop: Callable[[], bool] | None = None) -> None:
-    """Raises StoreCorruptError unless all pages and records are intact.
+    """Raises StoreCorruptError unless all pages and records are intact, or unchanged since `seal`.
 
     A running member passes `stop`, which cancels the check with CopyCanceledError.
     """
-    if stop is None:
-        _prefetch(path)
+    # This reads the file sequentially, which is much faster on a cold disk than in key order.
+    if stop is None and _matches_seal(path):
+        return
     if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
         problem = _first_problem(path)
     else:
@@ -57,11 +62,28 @@ def verify_content(path: Path, stop: Callable[[], bool] | None = None) -> None:
         raise StoreCorruptError(path, *problem)
 
 
-def _prefetch(path: Path) -> None:
-    """Reads the file sequentially, which is much faster on a cold disk than in key order."""
-    with closing(OsDisk().open(path)) as file, suppress(DiskError):
-        for offset in range(0, file.size(), _PREFETCH_BYTES):
-            file.read_at(offset, _PREFETCH_BYTES)
+def seal(path: Path) -> None:
+    """Records the checksum of a closed store, so that the next start need not parse its pages.
+
+    Small files do not need it, and very large ones would delay the shutdown.
+    """
+    with suppress(OSError, DiskError):
+        if _IN_THREAD_BYTES < path.stat().st_size <= _SEALED_BYTES_MAX:
+            path.with_suffix(_SEAL_SUFFIX).write_bytes(_checksum(path))
+
+
+def _matches_seal(path: Path) -> bool:
+    with suppress(OSError, DiskError):
+        return _checksum(path) == path.with_suffix(_SEAL_SUFFIX).read_bytes()
+    return False
+
+
+def _checksum(path: Path) -> bytes:
+    crc = 0
+    with closing(OsDisk().open(path)) as file:
+        for offset in range(0, file.size(), _READ_BYTES):
+            crc = google_crc32c.extend(crc, file.read_at(offset, _READ_BYTES))
+        return b"%d %08x\n" % (file.size(), crc)
 
 
 def _first_problem(path: Path) -> list[str]:

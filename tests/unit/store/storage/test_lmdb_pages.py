@@ -10,10 +10,11 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvstore.store.storage.errors import DiskError
+from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from kvstore.store.storage.lmdb_pages import PageVerifier
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec
+from kvstore.store.storage.verification import seal, verify_content
 
 PAGE = 4096
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True), TableSpec("unused"))
@@ -109,3 +110,17 @@ def test_only_an_unreadable_page_is_corrupt(tmp_path: Path) -> None:
     assert "injected" in PageVerifier(failing(errno.EIO)).run()[0].reason
     with pytest.raises(DiskError):
         PageVerifier(failing(errno.ENOMEM)).run()
+
+
+def test_a_seal_skips_the_verification_only_of_an_unchanged_file(tmp_path: Path) -> None:
+    path = tmp_path / "store.mdb"
+    path.write_bytes(b"not a store" * 500_000)
+    seal(path)
+    verify_content(path)
+    with pytest.raises(StoreCorruptError):
+        verify_content(path, stop=lambda: False)  # the background check
+    with path.open("r+b") as file:
+        file.seek(5_000_000)
+        file.write(b"!")
+    with pytest.raises(StoreCorruptError):
+        verify_content(path)
