@@ -33,7 +33,7 @@ FILES = {
     "segment": "wal/*.wal",
     "store": "db/store.mdb",
     "snapshot": "snap/*.kvs",
-    "witness": "wal/witness",
+    "witness": "wal/witness*",
     "store mark": "db/store.mark",
     "history of repairs": "repairs",
 }

@@ -33,7 +33,7 @@ DIRECTORY: Final = Path("/wal")
 LOG_BYTES: Final = 4096
 SECTOR: Final = 512
 _HEAD_BYTES: Final = 36
-_WITNESS: Final = DIRECTORY / "witness"
+_WITNESS: Final = DIRECTORY / "witness.wal.tmp"
 _IDENTITY: Final = WalIdentity(0xC1, 0xA)
 
 

@@ -257,6 +257,7 @@ class MemberRuntime:
             on_removed=self.removal_notified.set,
             join_status=lambda requester_id: self.join_status(requester_id),
             admits=lambda member_id, urls: self._peer_history.admits(member_id, urls),
+            repairing=lambda: self.repairing,
         )
 
     def _cluster(self) -> Cluster:

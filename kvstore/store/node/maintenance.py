@@ -248,17 +248,17 @@ class BackgroundTasks:
     async def _report_repair(self) -> None:
         """Logs what a repair from peers is waiting for, and its end."""
         runtime, logged_at = self._runtime, self._node.clock()
-        if not runtime.repairing:
+        if not runtime.opened.wal.has_repair_segments:
             return
         while runtime.repairing:
             await asyncio.sleep(VERSION_CHECK_S)
             if self._node.clock() - logged_at >= REPAIR_LOG_INTERVAL_S and not self._node.leader_id:
                 logged_at = self._node.clock()
                 _LOG.error(
-                    "cannot repair this member yet: the other voters have no leader, and its lost "
-                    "entries may exist only on members that are down or corrupt. Start them. If "
-                    "a majority of intact members is lost for good, use --force-new-cluster on "
-                    "an intact one, or %s",
+                    "cannot repair this member yet: it reaches no leader, and its lost entries "
+                    "may exist only on members that are down or corrupt. Start them, and check "
+                    "the network. Only if a majority of intact members is lost for good, use "
+                    "--force-new-cluster on an intact one, or %s",
                     how_to_salvage(runtime.config),
                 )
         _LOG.warning("this member has been repaired from its peers; check its disk")

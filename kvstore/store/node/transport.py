@@ -122,6 +122,8 @@ class LocalMember:
     """Called before `on_snapshot`. Raises StorageError if the snapshot cannot be accepted now."""
     admits: Callable[[int, Sequence[str]], bool] = lambda _member_id, _urls: True
     """Returns whether an unknown peer may connect, given its ID and peer URLs."""
+    repairing: Callable[[], bool] = lambda: False
+    """Returns whether a repair has taken the member list back, so that its URLs may be outdated."""
 
 
 class PeerTransport(Protocol):

@@ -384,6 +384,8 @@ class Peers:
             )
             self._unknown_peers[sender] = self._link(sender, hello.peer_urls)
         else:
+            if hello.peer_urls and self.local.repairing():
+                link.urls = tuple(hello.peer_urls)
             link.nudge()
 
     def disconnected(self, inbound: InboundConnection, hello: Hello) -> None:

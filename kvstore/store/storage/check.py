@@ -134,6 +134,8 @@ class _Check:
         )
         if scan.last[1] < scan.segments[-1].header.repair_term:
             self.notes.append("log: incomplete; the member is repairing it from its peers")
+        if scan.witness is None:
+            self.notes.append("log: no intact witness; the next start will write one")
         if scan.torn is not None:
             self.notes.append(
                 f"log: torn write at byte {scan.torn.offset} of {scan.torn.path.name} "

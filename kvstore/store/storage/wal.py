@@ -141,6 +141,8 @@ class Wal:
         """Whether this member is the only voter. The caller sets it, and the witness records it."""
         self.repair_term = 0
         """See `SegmentHeader`."""
+        self.has_repair_segments = False
+        """Whether the log had segments with a repair term when it was opened."""
         self._unusable_reason: str | None = None
         self._index = index
         self.reader = reader
@@ -228,6 +230,7 @@ class Wal:
             reader=scan.reader,
         )
         wal.repair_term = scan.segments[-1].header.repair_term
+        wal.has_repair_segments = any(each.header.repair_term for each in scan.segments)
         if scan.witness is not None:
             wal._term_limit, wal.only_voter = scan.witness.term_limit, bool(scan.witness.only_voter)
         wal.update_witness(sync=True)

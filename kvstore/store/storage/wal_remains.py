@@ -7,7 +7,7 @@ log before it, so it does not matter what the corrupt parts contained.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
@@ -58,7 +58,7 @@ def find_end(disk: Disk, directory: Path, witness: Witness) -> Witness | None:
         data = _read_file(disk, path)
         with suppress(WalCorruptError):
             return _read_to_end(path, data, witness)
-    # An older version may have appended to the log since it was closed.
+    # The witness may have been restored from an older copy.
     is_last = sequence <= witness.sequence and data.find(BATCH_MAGIC, witness.offset) < 0
     return witness if witness.closed and is_last else None
 
@@ -109,6 +109,20 @@ def intact_entries(disk: Disk, paths: Sequence[Path], after: tuple[int, int]) ->
     return entries if entries and entries[0].term >= after[1] else []
 
 
+def committed_entries(disk: Disk, paths: Sequence[Path], entries: list[Entry]) -> list[Entry]:
+    """Returns those of `intact_entries` that no entry in an unreadable part can have replaced."""
+    terms: dict[int, int] = {}
+    committed: set[tuple[int, int]] = set()
+    for found in _entry_records(
+        disk, paths, lambda index: committed.add((index, terms.get(index, 0)))
+    ):
+        if not found:
+            terms.clear()
+        terms.update((entry.index, entry.term) for entry in found)
+    counts = (n for n, entry in enumerate(entries, 1) if (entry.index, entry.term) in committed)
+    return entries[: max(counts, default=0)]
+
+
 def readable_headers(disk: Disk, paths: Sequence[Path]) -> Iterator[SegmentHeader]:
     """Yields the intact headers of these segments."""
     for path in paths:
@@ -123,8 +137,13 @@ def highest_term(disk: Disk, paths: Sequence[Path]) -> int:
     return max(terms, default=0)
 
 
-def _entry_records(disk: Disk, paths: Sequence[Path]) -> Iterator[list[Entry]]:
-    """Yields the entries of each intact record, and an empty list where records are missing."""
+def _entry_records(
+    disk: Disk, paths: Sequence[Path], on_commit: Callable[[int], None] = lambda _index: None
+) -> Iterator[list[Entry]]:
+    """Yields the entries of each intact record, and an empty list where records are missing.
+
+    `on_commit` receives the commit index in a batch, after the batch's entries.
+    """
     chain = 0
     for path in paths:
         data = _read_file(disk, path)
@@ -143,9 +162,14 @@ def _entry_records(disk: Disk, paths: Sequence[Path]) -> Iterator[list[Entry]]:
             records = batch_records(SegmentInfo(path, header, seed), data, position, head, chain)
             if records is None:
                 yield []
+            commit = 0
             for kind, last, mark, end in records or ():
+                payload = data[mark.at + RECORD.size : end]
                 if kind == RecordKind.ENTRIES:
-                    yield decode_entries(mark, last, data[mark.at + RECORD.size : end])
+                    yield decode_entries(mark, last, payload)
+                elif kind == RecordKind.HARD_STATE:
+                    commit = HardState(*msgpack.unpackb(payload)).commit
+            on_commit(commit)
             chain = head.crc
             position += padded(HEAD.size + head.length)
 

@@ -389,10 +389,7 @@ class SegmentReader:
                 f"{self.stop or 'the log ends here'}, but it had been synced up to byte "
                 f"{witness.offset} of segment {witness.sequence}",
             )
-        # Version 1.0 wrote no witness, and accepted a file that ends after a complete batch.
-        is_last_batch = witness is None or (
-            witness.closed and end == (witness.sequence, witness.offset)
-        )
+        is_last_batch = witness and witness.closed and end == (witness.sequence, witness.offset)
         lost_zeros = is_clean and (is_last_batch or self.file_bytes >= self.position + HEAD.size)
         if self.file_bytes < self.allocated_bytes and not lost_zeros:
             raise WalCorruptError(

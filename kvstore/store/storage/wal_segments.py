@@ -16,6 +16,7 @@ from kvstore.store.storage.wal_format import (
     read_head,
 )
 from kvstore.store.storage.wal_index import RecordMark
+from kvstore.store.storage.wal_witness import WITNESS_NAME
 
 
 class SegmentInfo(NamedTuple):
@@ -30,7 +31,8 @@ def segments_of(disk: Disk, directory: Path) -> tuple[list[SegmentInfo], list[Pa
     """Returns the live segments in order, and the obsolete files."""
     names = disk.list(directory)
     found = sorted((*parsed, name) for name in names if (parsed := parse_name(name)) is not None)
-    leftovers = [directory / name for name in names if name.endswith(".wal.tmp")]
+    unfinished = (name for name in names if name.endswith(".wal.tmp") and name != WITNESS_NAME)
+    leftovers = [directory / name for name in unfinished]
     if not found:
         raise WalMissingError(directory)
     segments: list[SegmentInfo] = []

@@ -19,7 +19,8 @@ from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.limits import SECTOR_BYTES
 from raft.types import HardState
 
-WITNESS_NAME: Final = "witness"
+WITNESS_NAME: Final = "witness.wal.tmp"
+"""Earlier versions delete a file with this suffix at startup. They would not keep it up to date."""
 SLOT_OFFSETS: Final = (0, 4096)
 TERMS_RESERVED: Final = 8
 """How far the term limit is ahead of the term, so that an election rarely waits for the witness."""

@@ -75,7 +75,7 @@ def repair_log(
         )
     else:
         _LOG.error("%s; repairing this member from its peers", problem)
-        # An older version may have used the log since the witness was written.
+        # The witness may have been restored from an older copy.
         seen = max(base[1], (end or witness).term, highest_term(disk, old_segments))
         kind, repair_term = FROM_PEERS, max(witness.term_limit, seen + TERMS_RESERVED) + 1
         hard_state, entries = HardState(repair_term, NO_NODE, base[0]), []

@@ -1,8 +1,8 @@
 """Writes a backup of what is provably intact in a stopped member's files, without changing them.
 
 The backup has the newest state that passes verification, followed by the log up to its first
-unreadable entry. It is therefore a state that the member once had, unless the last entries were
-never committed.
+unreadable entry. Entries that an unreadable part may have replaced are left out. The last entries
+may have had an unknown outcome.
 """
 
 from __future__ import annotations
@@ -21,14 +21,18 @@ from kvstore.store.node.data.directory import DAMAGED_SUFFIX
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import DirectoryLockedError, StorageError, WalCorruptError
+from kvstore.store.storage.errors import DirectoryLockedError, StorageError
 from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.verification import verify_content
-from kvstore.store.storage.wal_remains import find_end, intact_entries, segment_files
-from kvstore.store.storage.wal_scan import scan_log
-from kvstore.store.storage.wal_witness import read_witness
+from kvstore.store.storage.wal_remains import (
+    committed_entries,
+    find_end,
+    intact_entries,
+    segment_files,
+)
+from kvstore.store.storage.wal_witness import Witness, read_witness
 
 
 class Salvaged(NamedTuple):
@@ -51,6 +55,9 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
     if holder := DirectoryLock.holder(layout.lock_file):
         raise DirectoryLockedError(data_dir, holder)
     skipped: list[str] = []
+    witness = read_witness(disk, layout.wal)
+    end = witness and find_end(disk, layout.wal, witness)
+    known = end or witness
     with tempfile.TemporaryDirectory(prefix=".kvstore-", dir=target.parent) as scratch:
         copy, backup = Path(scratch, "store.mdb"), Path(scratch, "backup")
         source = next(_intact_states(layout, copy, skipped), None)
@@ -64,6 +71,9 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
             machine = StateMachine(store)
             segments = segment_files(disk, layout.wal, DAMAGED_SUFFIX)
             entries = intact_entries(disk, segments, (machine.applied_index, machine.applied_term))
+            # The leader of the last term cannot have replaced its own entries.
+            if entries and not (known and entries[-1].term >= known.last_term):
+                entries = committed_entries(disk, segments, entries)
             for start in range(0, len(entries), 1000):
                 batch = machine.begin(entries[start : start + 1000], ())
                 while not batch.step():
@@ -71,7 +81,7 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
             _write_backup(store, backup)
         backup.replace(target)
     disk.sync_dir(target.parent)
-    missing = _describe_missing(layout, machine.applied_index)
+    missing = _describe_missing(machine.applied_index, known, end)
     return Salvaged(source, len(entries), machine.revision, missing, skipped)
 
 
@@ -106,23 +116,10 @@ def _write_backup(store: LmdbStore, path: Path) -> None:
         file.datasync()
 
 
-def _describe_missing(layout: Layout, index: int) -> str:
+def _describe_missing(index: int, known: Witness | None, end: Witness | None) -> str:
     """Returns which acknowledged entries may follow `index`, or "" if none can."""
-    disk = OsDisk()
-    witness = read_witness(disk, layout.wal)
-    last, is_known = 0, False
-    if witness is not None:
-        end = find_end(disk, layout.wal, witness)
-        last = (end or witness).last_index
-        is_known = end is not None and end.last_term >= end.repair_term
-    elif segment_files(disk, layout.wal):
-        try:
-            last, is_known = (
-                scan_log(disk, layout.wal, keep_after=index, settle=False).last[0],
-                True,
-            )
-        except WalCorruptError:
-            pass
-    if last > index:
-        return f"log entries {index + 1} to {last}" + ("" if is_known else ", and possibly more")
+    is_known = end is not None and end.last_term >= end.repair_term
+    if known is not None and known.last_index > index:
+        more = "" if is_known else ", and possibly more"
+        return f"log entries {index + 1} to {known.last_index}{more}"
     return "" if is_known else f"any log entries after {index}, because the log's end is unknown"

@@ -195,7 +195,7 @@ async def test_member_without_its_identity_must_be_replaced(tmp_path: Path) -> N
         node = await nodes.leader()
         await write(node)
         await node.stop()
-        files(node, "wal/witness")[0].write_bytes(bytes(512))
+        files(node, "wal/witness*")[0].write_bytes(bytes(512))
         flip_log(node)
         with pytest.raises(DataDirUnusableError, match="member replace"):
             await restart(nodes, node)
