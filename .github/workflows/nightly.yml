@@ -16,7 +16,7 @@ jobs:
         stages:
           - seeds
           - mutants determinism checkers properties logs crashes fuzz
-          - nemesis faultpoints stores bounds servers policies growth
+          - nemesis faultpoints stores damage bounds servers policies growth
           - soak
           - compiled
     runs-on: ubuntu-24.04

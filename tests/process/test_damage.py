@@ -16,9 +16,11 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
+from kvstore.store.storage.wal_witness import WITNESS_NAME
 from tests.process.lmdb_pages import PAGE_BYTES, regions
 from tests.sim import counts
-from tests.support import nightly_seeds
+from tests.support import commits, nightly_seeds
+from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.sizes import nightly
@@ -142,3 +144,36 @@ def test_a_damaged_member_repairs_itself(tmp_path: Path, damages: int) -> None:
                 supervise(server, model)
         assert len(set(settled_hashes(cluster))) == 1
     counts.record("damage", damages=applied.total(), **applied)
+
+
+def test_repair_reaches_peers_whose_urls_have_changed(tmp_path: Path) -> None:
+    """The repair starts from a snapshot that has the old URLs."""
+    with make_cluster(tmp_path, size=3) as cluster:
+        victim, *peers = cluster.servers
+        model = Model(cluster, random.Random(1))
+        model.write(20)
+        for peer in peers:
+            (peer.peer_port,) = free_ports(1)
+            with Rpc(peer.endpoint, timeout_s=30) as rpc:
+                member_id = rpc.status().header.member_id
+                update = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=[peer.peer_url])
+                rpc.call("Cluster", "MemberUpdate", update)
+            peer.stop()
+            peer.start()
+        victim.kill()
+        for pattern in ("db/store.mdb", "wal/*.wal"):
+            for path in (victim.data_dir / "member").glob(pattern):
+                path.unlink()
+        supervise(victim, model)
+
+
+@pytest.mark.slow
+def test_an_earlier_version_leaves_no_outdated_witness(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster:
+        (server,) = cluster.servers
+        witness = server.data_dir / "member" / "wal" / WITNESS_NAME
+        assert server.stop() == 0
+        assert witness.exists()
+        server.variables = {"PYTHONPATH": str(commits.require("631d81da", tmp_path / "old"))}
+        server.start()
+        assert not witness.exists()

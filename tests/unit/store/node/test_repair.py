@@ -14,7 +14,9 @@ from kvstore.store.node.data.salvage import salvage
 from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError, StopKind
 from kvstore.store.node.limits import SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
 from kvstore.store.node.node import Node
+from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import WalMissingError
+from kvstore.store.storage.wal_remains import readable_headers
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, crash, get, put, running
@@ -264,3 +266,26 @@ async def test_running_member_replaces_its_files(
         node = await restart(nodes, node)
         assert await count(node) == WRITES + 1
         assert repairs(node) == {kind: 1}
+
+
+@on_loop
+async def test_restart_removes_the_segments_of_a_finished_repair(tmp_path: Path) -> None:
+    """Earlier versions reject them."""
+
+    def repair_terms() -> list[int]:
+        headers = readable_headers(OsDisk(), files(victim, "wal/*.wal"))
+        return [header.repair_term for header in headers]
+
+    async with running(tmp_path, *NAMES) as nodes:
+        leader = await nodes.leader()
+        victim, _ = others(nodes, leader)
+        await write(leader)
+        await lose_power(victim)
+        delete_log(victim)
+        victim = await restart(nodes, victim)
+        await victim.background_tasks.stop()
+        await until_async(lambda: not victim.repairing)
+        await victim.stop()
+        assert any(repair_terms())
+        await restart(nodes, victim)
+        await until_async(lambda: not any(repair_terms()))

@@ -22,6 +22,7 @@ from kvstore.store.storage.wal_format import (
     padded,
     read_head,
 )
+from kvstore.store.storage.wal_remains import committed_entries, intact_entries
 from kvstore.store.storage.wal_witness import SLOT_OFFSETS, WITNESS_NAME, read_witness
 from raft.types import Entry, EntryKind, HardState
 from tests.support.sizes import nightly
@@ -409,3 +410,26 @@ def test_either_slot_of_the_witness_bounds_the_votes(disk: FakeDisk, wal: Wal, o
     witness = read_witness(disk, DIRECTORY)
     assert witness.term_limit >= 50
     assert not witness.closed
+
+
+def test_truncation_between_batches_is_corrupt_without_a_witness() -> None:
+    disk, path = small_log(close=False)
+    disk.unlink(WITNESS)
+    disk.resize(path, HEADER_BYTES + 2 * 512)
+    with pytest.raises(WalCorruptError, match="the file has 1536 of its"):
+        Wal.open(disk, DIRECTORY, keep_after=0)
+
+
+def test_entries_that_an_unreadable_batch_replaced_are_not_committed(
+    disk: FakeDisk, wal: Wal
+) -> None:
+    write(wal, entries(1, 4), HardState(1, 2, 2))
+    write(wal, entries(3, 4, term=2), HardState(2, 3, 2))
+    write(wal, [], HardState(2, 3, 4))
+    paths = [DIRECTORY / name for name in segment_names(disk)]
+    found = intact_entries(disk, paths, (0, 0))
+    assert committed_entries(disk, paths, found) == entries(1, 2) + entries(3, 4, term=2)
+    disk.content(paths[0])[HEADER_BYTES + 512 + 60] ^= 1
+    found = intact_entries(disk, paths, (0, 0))
+    assert found == entries(1, 4)
+    assert committed_entries(disk, paths, found) == entries(1, 2)
