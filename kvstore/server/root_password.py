@@ -61,5 +61,6 @@ async def _change(node: Node, hashed: str) -> None:
             await node.users.change(change, request.SerializeToString(), MEMBER)
             return
         except EtcdError as error:
-            _LOG.warning("the root password is not reset yet: %s; retrying", detach(error))
+            _LOG.warning("the root password is not reset yet: %s; retrying", error)
+            detach(error)
         await asyncio.sleep(_RETRY_S)
