@@ -191,8 +191,10 @@ client = Client(sys.argv[1])
 client.registry.register("payment", port=1, drain=float(sys.argv[3]), handle_sigterm=True)
 client.registry.register("invoice", port=2, drain=float(sys.argv[3]), handle_sigterm=True)
 print("up", flush=True)
-while True:
-    threading.Event().wait(2)  # Python misses a signal that arrives just before it blocks
+# Python misses a signal that arrives just before it blocks, so block only after the first one.
+while not client.registry._heartbeater._sigterm._deregistering:
+    threading.Event().wait(0.01)
+threading.Event().wait()
 """
 AWAITED = """
 import asyncio, signal, sys
