@@ -123,7 +123,7 @@ def hunt(number: str, seeds_max: int) -> int | None:
 
 
 def test_every_mutant_has_a_known_seed() -> None:
-    assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 56)}
+    assert set(MUTANTS) == set(KNOWN) == {f"M{number}" for number in range(1, 59)}
 
 
 def test_every_mutant_can_be_injected() -> None:

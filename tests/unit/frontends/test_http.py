@@ -106,6 +106,7 @@ class FakeNode:
     local_error: EtcdError | None = None
     silent: bool = False
     fenced: bool = False
+    repairing: bool = False
     disk_problem: str = ""
     requests: list[Any] = field(default_factory=list)
     watches: FakeWatches = field(default_factory=FakeWatches)
