@@ -76,7 +76,12 @@ class Damage:
         if hosts and len(bad) < (cluster.params.nodes - 1) // 2:
             bad = [rng.pick(hosts)]
             self._spares_log.setdefault(bad[0].name, rng.chance(1, 6))
-        return rng.pick(bad) if bad else None
+        # An added voter cannot vote before a leader admits it, so it counts toward the minority.
+        voters = [cluster.of_member(m.id) for m in cluster.members().values() if not m.is_learner]
+        unstarted = sum(p is None or not p.initialized for p in voters)
+        if not bad or (unstarted and 2 * (unstarted + len(self._spares_log)) >= len(voters)):
+            return None
+        return rng.pick(bad)
 
     def _damage(self, victim: Process, rng: Prng) -> bool:
         files: dict[str, list[Path]] = {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -169,6 +170,26 @@ def test_i42_instance_expires_promptly() -> None:
     harness.at(14)
     harness.change("missed_heartbeat", silent=True)
     harness.at(21)
+    with expect_violation("I42"):
+        harness.remove("expired")
+
+
+@pytest.mark.parametrize(("sent_s", "is_in_flight"), [(9, True), (10, False)])
+def test_i42_only_a_heartbeat_during_faults_outlasts_its_client(
+    sent_s: int, is_in_flight: bool
+) -> None:
+    """Seed 1225 (damage): a follower delivered a heartbeat 3 s after its client's timeout."""
+    harness = Harness(TimelyInstanceExpiry)
+    harness.register()
+    harness.at(10)
+    harness.invariant.phase_ended("liveness")
+    harness.invariant.registry_completed(
+        RegistryCall("beat", ONE, sent_s * S, 11 * S, Outcome.UNKNOWN)
+    )
+    harness.at(18)
+    with nullcontext() if is_in_flight else expect_violation("I42"):
+        harness.change("missed_heartbeat", silent=True)
+    harness.at(30)
     with expect_violation("I42"):
         harness.remove("expired")
 

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from kvstore.registry.limits import REMOVAL_RETRY_S
+from kvstore.store.node import timing
 from raft.types import Role
 from tests.linear.history import Outcome
 from tests.sim.observer import Invariant
@@ -56,6 +57,8 @@ class TimelyInstanceExpiry(Invariant):
         """The (send time, response time) of each instance's acknowledged heartbeats."""
         self._touched: dict[str, int] = {}
         """The latest time at which a request for each instance may have been in flight."""
+        self._healed_ns: int | None = None
+        """The time at which the faults ended."""
         self._calm_ns: int | None = None
         """The time since which there have been no faults or leader changes."""
         self._term = 0
@@ -67,7 +70,12 @@ class TimelyInstanceExpiry(Invariant):
 
     def registry_completed(self, call: RegistryCall) -> None:
         assert call.completed_ns is not None
-        self._touched[call.name] = max(call.completed_ns, self._touched.get(call.name, 0))
+        ended_ns = call.completed_ns
+        if call.outcome is Outcome.UNKNOWN and call.invoked_ns < (self._healed_ns or ended_ns):
+            # A follower that a fault has cut off forwards the request until its own timeout.
+            request_ns = int(timing.REQUEST_TIMEOUT_BASE_S * _NS) + 2 * self.world.election_ns
+            ended_ns = max(ended_ns, call.invoked_ns + request_ns)
+        self._touched[call.name] = max(ended_ns, self._touched.get(call.name, 0))
         if call.outcome is Outcome.OK and call.kind in ("register", "beat") and call.ttl_s:
             heartbeats = self._heartbeats.setdefault(call.name, deque(maxlen=_HEARTBEATS_MAX))
             heartbeats.append((call.invoked_ns, call.completed_ns))
@@ -148,7 +156,7 @@ class TimelyInstanceExpiry(Invariant):
 
     def phase_ended(self, name: str) -> None:
         if name == "liveness":
-            self._calm_ns = self.world.now_ns
+            self._healed_ns = self._calm_ns = self.world.now_ns
             self._self_preservation_seen = any(
                 self._history.self_preservation_at(service, self._canon.last_revision)
                 for service in self._history.self_preservation
