@@ -285,7 +285,7 @@ def _directory_seeds() -> list[bytes]:
         txn.commit()
         store.close()
         StoreMark(disk, layout.store_mark, boot_id()).set_clean()
-        log = next(layout.wal.iterdir()).read_bytes()
+        log = next(layout.wal.glob("*.wal")).read_bytes()
         mark, content = layout.store_mark.read_bytes(), layout.store.read_bytes()
     snapshot = next(each for each in ON_DISK if each.name == "snapshot file").seeds()[1]
     parts = {b"log": log, b"snapshot": snapshot, b"mark": mark, b"store": content}

@@ -136,7 +136,6 @@ class Wal:
         self._term_limit = 0
         self._witnessed: tuple[int, bool] = (chain, False)
         """The CRC and `only_voter` in the witness."""
-        self.is_witness_synced = True
         self.only_voter = False
         """Whether this member is the only voter. The caller sets it, and the witness records it."""
         self.repair_term = 0
@@ -336,7 +335,7 @@ class Wal:
         """Whether `update_witness` has anything to record. Usable from any thread."""
         return self._witnessed != (self._written_crc, self.only_voter)
 
-    def update_witness(self, *, sync: bool) -> None:
+    def update_witness(self, *, sync: bool = False) -> None:
         """Records the end of the log in the witness."""
         self._check_usable()
         with self._fail_permanently():
@@ -470,7 +469,6 @@ class Wal:
             closed=int(closed),
         )
         writer.write_witness(witness, sync)
-        self.is_witness_synced = sync
 
     def _header(
         self,

@@ -89,3 +89,11 @@ def _read_slot(file: File, offset: int) -> Witness | None:
     unpacker.feed(body)
     # A later version may append fields.
     return Witness(*unpacker.unpack()[: len(Witness._fields)])
+
+
+def sync_witness(disk: Disk, directory: Path) -> None:
+    """Makes the witness durable. Any thread may call this."""
+    path = directory / WITNESS_NAME
+    if disk.exists(path):  # or else the background check restores it
+        with closing(disk.open(path, writable=True)) as file:
+            file.datasync()

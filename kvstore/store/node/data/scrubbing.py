@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from functools import partial
 from itertools import count
+from math import inf
 from typing import Protocol
 
 from kvstore.store.node.data.interfaces import StorageContext
@@ -23,6 +25,7 @@ from kvstore.store.node.limits import (
     SCRUB_LOG_DELAY_S,
     WITNESS_SYNC_S,
 )
+from kvstore.store.node.threads import Report
 from kvstore.store.storage.errors import (
     CopyCanceledError,
     DiskError,
@@ -31,6 +34,7 @@ from kvstore.store.storage.errors import (
     WalCorruptError,
     WalMissingError,
 )
+from kvstore.store.storage.wal_witness import sync_witness
 
 _LOG = logging.getLogger(__name__)
 
@@ -43,6 +47,8 @@ class _Runtime(StorageContext, Protocol):
     @property
     def repairing(self) -> bool: ...
 
+    def submit_disk_read(self, operation: Callable[[], object], report: Report) -> None: ...
+
 
 class Scrubber:
     """Verifies the store periodically, and the other files less often."""
@@ -51,7 +57,7 @@ class Scrubber:
         self._runtime = runtime
         self._files = runtime.opened.files
         self._is_witness_queued = False
-        self._log_changed_at = 0.0
+        self._sync_at = inf
         self._note_voters()
 
     def _note_voters(self) -> None:
@@ -65,15 +71,20 @@ class Scrubber:
         wal, now = runtime.opened.wal, runtime.core.clock()
         self._note_voters()
         if wal.is_witness_stale:
-            self._log_changed_at = now
-        is_idle = now - self._log_changed_at >= WITNESS_SYNC_S
-        is_due = wal.is_witness_stale or (is_idle and not wal.is_witness_synced)
-        if is_due and not self._is_witness_queued:
-            self._is_witness_queued = True
-            runtime.loop.disk.submit(partial(wal.update_witness, sync=is_idle), self._witnessed)
+            self._sync_at = now + WITNESS_SYNC_S
+            if not self._is_witness_queued:
+                self._is_witness_queued = True
+                runtime.loop.disk.submit(wal.update_witness, self._witnessed)
+        elif now >= self._sync_at and not self._is_witness_queued:
+            # The log's own thread would make the next write wait for this.
+            self._sync_at, files = inf, self._files
+            runtime.submit_disk_read(partial(sync_witness, files.disk, files.log_dir), self._report)
 
-    def _witnessed(self, _result: object, error: BaseException | None) -> None:
+    def _witnessed(self, result: object, error: BaseException | None) -> None:
         self._is_witness_queued = False
+        self._report(result, error)
+
+    def _report(self, _result: object, error: BaseException | None) -> None:
         if error is not None:
             self._runtime.loop.fail(error)
 
