@@ -57,7 +57,8 @@ class Host(Protocol):
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         """Raises StoreCorruptError if a store file, or the image in a snapshot, is corrupt.
 
-        A running member passes `stop`, which cancels the check with CopyCanceledError.
+        A running member passes `stop`, which cancels the check with CopyCanceledError. Without it,
+        the pages of the store that have not changed since their last check are not parsed again.
         """
 
     def worker(self, name: str) -> Worker:
@@ -106,7 +107,7 @@ class OsHost:
         seal(path)
 
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
-        verify_content(path, stop)
+        verify_content(path, stop, only_changes=stop is None)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

@@ -11,7 +11,7 @@
     <data-dir>/member/snap/          snapshot files
     <data-dir>/member/db/store.mdb   the live store
     <data-dir>/member/db/store.mark  how the store was last closed
-    <data-dir>/member/db/store.sum   the checksum of a large store at its last clean shutdown
+    <data-dir>/member/db/store.sum   the checksums of a large store's pages when last known good
 
 Store commits are not synced. They survive a process crash in the page cache, but if the cache is
 lost too, the file may mix old and new pages. The marker distinguishes these cases. While a process
@@ -36,6 +36,7 @@ from kvstore.store.storage.disk import Disk, make_directory
 from kvstore.store.storage.errors import DirectoryLockedError, DiskError, EtcdDirectoryError
 from kvstore.store.storage.fault_points import disk_point
 
+STORE_NAME: Final = "store.mdb"
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -48,7 +49,7 @@ class Layout:
         self.wal = wal_dir if wal_dir is not None else self.member / "wal"
         self.snap = self.member / "snap"
         self.db = self.member / "db"
-        self.store = self.db / "store.mdb"
+        self.store = self.db / STORE_NAME
         self.store_mark = self.db / "store.mark"
         self.lock_file = self.member / "lock"
         self.bootstrap_marker = self.member / "beginning"

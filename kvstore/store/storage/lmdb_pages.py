@@ -13,10 +13,11 @@ records, and every page is either free or referenced once.
 from __future__ import annotations
 
 import struct
+from array import array
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import islice
-from operator import add, lt
+from operator import add, itemgetter, lt
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -37,6 +38,8 @@ _META: Final = struct.Struct("=II16x48s48sQQ")
 _DATABASE: Final = struct.Struct("=IHHQQQQQ")
 _BOUNDS: Final = struct.Struct("=HHH")
 _NODE: Final = struct.Struct("=IHH")
+_FLAGS_AT, _KEY_SIZE_HIGH_AT = 4, 7
+"""Bytes of a little-endian node: the low one of its flags, and the high one of its key's size."""
 _NUMBER: Final = struct.Struct("=Q")
 _BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 1, 2, 4, 8
 _PAGE_KINDS: Final = 0x6F
@@ -80,8 +83,12 @@ def _require(condition: object, reason: str) -> None:
 class PageVerifier:
     """Verifies one store. While another process writes to it, a read transaction must be open."""
 
-    def __init__(self, read: Read, *, max_problems: int = 1) -> None:
+    def __init__(self, read: Read, *, max_problems: int = 1, trusted: Sequence[int] = ()) -> None:
+        """`trusted` has CRCs by page number. The records of a leaf that matches are not read."""
         self._read = read
+        self._trusted = trusted
+        self.checksums = array("I")
+        """The CRC of each leaf by page number, and 0 for the other pages."""
         self._max_problems = max_problems
         self.problems: list[Problem] = []
         self.records: dict[str, int] = {}
@@ -158,6 +165,7 @@ class PageVerifier:
         is_plausible = last < 2**40 and self._read(max(last - 2**20, 0) * page_bytes, 1)
         _require(last and is_plausible, "invalid size")
         self._seen = bytearray(last + 1)
+        self.checksums = array("I", [0]) * (last + 1)
         self._claim(0, 2)
         return free_list, main
 
@@ -196,14 +204,18 @@ class PageVerifier:
         try:
             self._claim(number)
             page = self._read_page(number, kind)
+            crc = self.checksums[number] = _extend(0, page) if depth == 1 else 0
+            is_trusted = crc and number < len(self._trusted) and self._trusted[number] == crc
             _, lower, upper = _BOUNDS.unpack_from(page, header - _BOUNDS.size)
             if header == _HEADER_BYTES[3]:  # its offsets exclude the header
                 page = page[header:]
                 header = 0
             _require(header < lower <= upper and lower % 2 == 0, "invalid bounds")
             offsets = memoryview(page)[header:lower].cast("H").tolist()
-            _require(min(offsets) == upper and len(set(offsets)) == len(offsets), "invalid nodes")
             self._found[kind] += 1
+            if is_trusted and self._skim(page, offsets, low, high):
+                return
+            _require(min(offsets) == upper and len(set(offsets)) == len(offsets), "invalid nodes")
             (self._leaf if depth == 1 else self._branch)(page, offsets, depth, low, high)
         except (_CorruptPageError, struct.error, UnicodeDecodeError, DiskError) as error:
             self._report(f"table {self._name}, page {number}", error)
@@ -231,6 +243,20 @@ class PageVerifier:
         _require_order(lows, low, high)
         for node, first, stop in zip(nodes, lows, [*lows[1:], high], strict=True):
             self._page(node[0] | node[1] << 32, depth - 1, first, stop)
+
+    def _skim(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> bool:
+        """Verifies a trusted leaf's place in its table. Returns False if it must be read, because
+        it may refer to other pages or to long keys."""
+        if self._name in (_MAIN, _FREE_LIST) or self._name.endswith(_TAIL) or len(offsets) < 2:
+            return False
+        of_nodes = itemgetter(*offsets)
+        if any(of_nodes(page[_FLAGS_AT:])) or any(of_nodes(page[_KEY_SIZE_HIGH_AT:])):
+            return False
+        first, last = offsets[0] + _NODE.size, offsets[-1] + _NODE.size
+        keys = [page[at : at + page[at - 2]] for at in (first, last)]
+        _require_order(keys, low, high)
+        self._found[0] += len(offsets)
+        return True
 
     def _leaf(
         self, page: bytes, offsets: list[int], _depth: int, low: bytes, high: bytes | None

@@ -7,15 +7,17 @@ loop for the GIL. The subprocess prints the first problem as JSON.
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from array import array
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-import google_crc32c
+from google_crc32c import value as crc32c
 
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
@@ -25,12 +27,14 @@ from kvstore.store.storage.errors import (
     StoreCorruptError,
     StoreFailedError,
 )
+from kvstore.store.storage.layout import STORE_NAME
 from kvstore.store.storage.lmdb_pages import PageVerifier, Read
 from kvstore.store.storage.subprocesses import lower_priority, start_module
 
 _IN_THREAD_BYTES: Final = 4 * 1024**2
-_READ_BYTES: Final = 120 * 1024
-_SEAL_SUFFIX: Final = ".sum"
+_READ_PAGES: Final = 30
+_SUMS_SUFFIX: Final = ".sum"
+"""A CRC for each page. A wrong or outdated one only makes a check slower."""
 _SEALED_BYTES_MAX: Final = 1024**3
 _POLL_S: Final = 0.05
 
@@ -46,16 +50,23 @@ def open_image(path: Path) -> Iterator[Read]:
             yield file.read_at
 
 
-def verify_content(path: Path, stop: Callable[[], bool] | None = None) -> None:
-    """Raises StoreCorruptError unless all pages and records are intact, or unchanged since `seal`.
+def verify_content(
+    path: Path, stop: Callable[[], bool] | None = None, *, only_changes: bool = False
+) -> None:
+    """Raises StoreCorruptError unless all pages and records are intact.
 
-    A running member passes `stop`, which cancels the check with CopyCanceledError.
+    A running member passes `stop`, which cancels the check with CopyCanceledError. `only_changes`
+    trusts the pages that have not changed since the last check or `seal`.
     """
-    # This reads the file sequentially, which is much faster on a cold disk than in key order.
-    if stop is None and _matches_seal(path):
-        return
+    trusted = array("I")
+    if only_changes and sys.byteorder == "little":
+        with suppress(OSError, DiskError, ValueError):
+            trusted.frombytes(path.with_suffix(_SUMS_SUFFIX).read_bytes())
+            # This reads the file sequentially, which is much faster on a cold disk than key order.
+            if trusted and trusted == _checksums(path):
+                return
     if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
-        problem = _first_problem(path)
+        problem = _first_problem(path, trusted)
     else:
         problem = _in_subprocess(path, stop)
     if problem:
@@ -63,33 +74,33 @@ def verify_content(path: Path, stop: Callable[[], bool] | None = None) -> None:
 
 
 def seal(path: Path) -> None:
-    """Records the checksum of a closed store, so that the next start need not parse its pages.
+    """Records the checksums of a closed store's pages, so that the next start need not parse them.
 
     Small files do not need it, and very large ones would delay the shutdown.
     """
     with suppress(OSError, DiskError):
         if _IN_THREAD_BYTES < path.stat().st_size <= _SEALED_BYTES_MAX:
-            path.with_suffix(_SEAL_SUFFIX).write_bytes(_checksum(path))
+            path.with_suffix(_SUMS_SUFFIX).write_bytes(_checksums(path))
 
 
-def _matches_seal(path: Path) -> bool:
-    with suppress(OSError, DiskError):
-        return _checksum(path) == path.with_suffix(_SEAL_SUFFIX).read_bytes()
-    return False
-
-
-def _checksum(path: Path) -> bytes:
-    crc = 0
+def _checksums(path: Path) -> array[int]:
+    sums, size = array("I"), mmap.PAGESIZE
     with closing(OsDisk().open(path)) as file:
-        for offset in range(0, file.size(), _READ_BYTES):
-            crc = google_crc32c.extend(crc, file.read_at(offset, _READ_BYTES))
-        return b"%d %08x\n" % (file.size(), crc)
+        for offset in range(0, file.size(), _READ_PAGES * size):
+            data = file.read_at(offset, _READ_PAGES * size)
+            sums.extend([crc32c(data[at : at + size]) for at in range(0, len(data), size)])
+    return sums
 
 
-def _first_problem(path: Path) -> list[str]:
+def _first_problem(path: Path, trusted: Sequence[int] = ()) -> list[str]:
     with open_image(path) as read:
-        problems = PageVerifier(read).run()
-    return list(problems[0]) if problems else []
+        verifier = PageVerifier(read, trusted=trusted)
+        if problems := verifier.run():
+            return list(problems[0])
+    with suppress(OSError):
+        if path.name == STORE_NAME and path.stat().st_size > _IN_THREAD_BYTES:
+            path.with_suffix(_SUMS_SUFFIX).write_bytes(verifier.checksums)
+    return []
 
 
 def _in_subprocess(path: Path, stop: Callable[[], bool]) -> list[str]:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import lmdb
 import pytest
+from google_crc32c import value as crc32c
 
 from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from kvstore.store.storage.lmdb_pages import PageVerifier
@@ -46,17 +47,24 @@ def verify(content: bytes, **options):
     return verifier.run(), verifier.records.get("plain")
 
 
+def checksums(content: bytes) -> list[int]:
+    return [crc32c(content[at : at + PAGE]) for at in range(0, len(content), PAGE)]
+
+
 @ENGINES
 def test_every_commit_and_copy_is_intact(tmp_path: Path, engine: int) -> None:
     rng, model = random.Random(1), {}
     with closing(create(tmp_path / "store", engine)) as store:
         assert verify((tmp_path / "store").read_bytes()) == ([], 0)
         for number in range(24):
+            before = checksums((tmp_path / "store").read_bytes())
             # An open reader makes the free list long.
             with closing(store.read()):
                 for _ in range(1 + number // 20 * 10):
                     churn(store, rng, model)
-            assert verify((tmp_path / "store").read_bytes()) == ([], len(model))
+            content = (tmp_path / "store").read_bytes()
+            for trusted in ((), before, checksums(content)):
+                assert verify(content, trusted=trusted) == ([], len(model))
         store.copy_to(tmp_path / "copy")
     assert verify((tmp_path / "copy").read_bytes()) == ([], len(model))
 
@@ -70,7 +78,7 @@ def test_corruption_is_reported_or_harmless(tmp_path: Path, engine: int, times: 
             churn(store, rng, model)
         store.copy_to(tmp_path / "copy")
     intact = (tmp_path / "copy").read_bytes()
-    pages, reported = len(intact) // PAGE, 0
+    pages, reported, trusted = len(intact) // PAGE, 0, checksums(intact)
     for _ in range(times):
         content, at = bytearray(intact), rng.randrange(2, pages) * PAGE
         kind = rng.choice(("header", "bit", "zeros", "other page", "truncation"))
@@ -83,6 +91,7 @@ def test_corruption_is_reported_or_harmless(tmp_path: Path, engine: int, times: 
             content[at : at + PAGE] = bytes(PAGE) if kind == "zeros" else intact[other:][:PAGE]
         problems, _ = verify(bytes(content), max_problems=1000)
         reported += bool(problems)
+        assert verify(bytes(content), max_problems=1000, trusted=trusted)[0] == problems
         if not problems:
             (tmp_path / "copy").write_bytes(content)
             with (
@@ -116,11 +125,33 @@ def test_a_seal_skips_the_verification_only_of_an_unchanged_file(tmp_path: Path)
     path = tmp_path / "store.mdb"
     path.write_bytes(b"not a store" * 500_000)
     seal(path)
-    verify_content(path)
+    verify_content(path, only_changes=True)
     with pytest.raises(StoreCorruptError):
         verify_content(path, stop=lambda: False)  # the background check
     with path.open("r+b") as file:
         file.seek(5_000_000)
         file.write(b"!")
     with pytest.raises(StoreCorruptError):
-        verify_content(path)
+        verify_content(path, only_changes=True)
+
+
+def test_a_start_after_a_crash_parses_only_the_changed_leaves(tmp_path, monkeypatch) -> None:
+    path, parsed, parse = tmp_path / "store.mdb", [], PageVerifier._leaf
+    with closing(create(path, 0)) as store:
+        for keys in (range(20_000), range(0, 20_000, 5_000)):
+            verify_content(path)
+            with closing(store.write()) as txn:
+                for key in keys:
+                    txn.put("plain", b"%08d" % key, b"%d" % len(keys) * 50)
+                txn.commit()
+    monkeypatch.setattr(PageVerifier, "_leaf", lambda *args: parsed.append(parse(*args)))
+    verify_content(path, only_changes=True)
+    assert 4 <= len(parsed) < 10
+    verify_content(path)
+    assert len(parsed) > 1000
+
+    content = bytearray(path.read_bytes())
+    content[content.index(b"00012345") + 20] ^= 1
+    path.write_bytes(content)
+    with pytest.raises(StoreCorruptError, match="checksum mismatch"):
+        verify_content(path, only_changes=True)
