@@ -12,12 +12,13 @@ records, and every page is either free or referenced once.
 
 from __future__ import annotations
 
+import mmap
 import struct
 from array import array
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import islice
-from operator import add, itemgetter, lt
+from operator import add, lt, or_
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -38,8 +39,6 @@ _META: Final = struct.Struct("=II16x48s48sQQ")
 _DATABASE: Final = struct.Struct("=IHHQQQQQ")
 _BOUNDS: Final = struct.Struct("=HHH")
 _NODE: Final = struct.Struct("=IHH")
-_FLAGS_AT, _KEY_SIZE_HIGH_AT = 4, 7
-"""Bytes of a little-endian node: the low one of its flags, and the high one of its key's size."""
 _NUMBER: Final = struct.Struct("=Q")
 _BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 1, 2, 4, 8
 _PAGE_KINDS: Final = 0x6F
@@ -83,12 +82,12 @@ def _require(condition: object, reason: str) -> None:
 class PageVerifier:
     """Verifies one store. While another process writes to it, a read transaction must be open."""
 
-    def __init__(self, read: Read, *, max_problems: int = 1, trusted: Sequence[int] = ()) -> None:
-        """`trusted` has CRCs by page number. The records of a leaf that matches are not read."""
+    def __init__(self, read: Read, *, max_problems: int = 1, unchanged: bytes = b"") -> None:
+        """`unchanged` has a 1 for each page that is the same as when the store was known to be
+        intact. The records of such leaves are only counted."""
         self._read = read
-        self._trusted = trusted
-        self.checksums = array("I")
-        """The CRC of each leaf by page number, and 0 for the other pages."""
+        self._unchanged = unchanged
+        self._skipped_overflow_pages = 0
         self._max_problems = max_problems
         self.problems: list[Problem] = []
         self.records: dict[str, int] = {}
@@ -118,9 +117,12 @@ class PageVerifier:
             self._database(name, table)
             self.records[name] = self._found[0]
         self._database(_FREE_LIST, free_list)
-        if not self.problems and 0 in self._seen:
-            self._report(f"page {self._seen.index(0)}", "it is neither free nor in use")
-        for name, pointers in self._pointers.items():
+        known = self._seen
+        if self._unchanged and known.count(0) == self._skipped_overflow_pages:
+            known = bytearray(map(or_, known, self._unchanged))
+        if not self.problems and (0 in known or self._seen.count(0) < self._skipped_overflow_pages):
+            self._report(f"page {known.find(0)}", "it is neither free nor in use")
+        for name, pointers in () if self._unchanged else self._pointers.items():
             nodes = self._nodes[name]
             if not self.problems and name + _TAIL in self._tables and pointers != nodes:
                 self._report(f"table {name}", f"{nodes} long-key nodes but {pointers} pointers")
@@ -165,7 +167,8 @@ class PageVerifier:
         is_plausible = last < 2**40 and self._read(max(last - 2**20, 0) * page_bytes, 1)
         _require(last and is_plausible, "invalid size")
         self._seen = bytearray(last + 1)
-        self.checksums = array("I", [0]) * (last + 1)
+        is_usable = self._unchanged and page_bytes == mmap.PAGESIZE
+        self._unchanged = self._unchanged.ljust(last + 1, b"\0") if is_usable else b""
         self._claim(0, 2)
         return free_list, main
 
@@ -188,6 +191,9 @@ class PageVerifier:
             self._report(f"the record of table {name}", "invalid flags or depth")
         elif record.depth:
             self._page(record.root, record.depth, b"", None)
+        if self._unchanged and record.overflow_pages > self._found[_OVERFLOW]:
+            self._skipped_overflow_pages += record.overflow_pages - self._found[_OVERFLOW]
+            self._found[_OVERFLOW] = record.overflow_pages
         found = tuple(self._found[kind] for kind in (_BRANCH, _LEAF, _OVERFLOW, 0))
         if len(self.problems) == known and found != record[3:7]:
             self._report(
@@ -204,19 +210,22 @@ class PageVerifier:
         try:
             self._claim(number)
             page = self._read_page(number, kind)
-            crc = self.checksums[number] = _extend(0, page) if depth == 1 else 0
-            is_trusted = crc and number < len(self._trusted) and self._trusted[number] == crc
             _, lower, upper = _BOUNDS.unpack_from(page, header - _BOUNDS.size)
             if header == _HEADER_BYTES[3]:  # its offsets exclude the header
                 page = page[header:]
                 header = 0
             _require(header < lower <= upper and lower % 2 == 0, "invalid bounds")
             offsets = memoryview(page)[header:lower].cast("H").tolist()
-            self._found[kind] += 1
-            if is_trusted and self._skim(page, offsets, low, high):
-                return
             _require(min(offsets) == upper and len(set(offsets)) == len(offsets), "invalid nodes")
-            (self._leaf if depth == 1 else self._branch)(page, offsets, depth, low, high)
+            self._found[kind] += 1
+            if depth > 1:
+                self._branch(number, page, offsets, depth, low, high)
+            elif self._may_skip(number) and self._found[0]:  # a table's first leaf proves its name
+                self._found[0] += len(offsets)
+                ends = [(at + _NODE.size, _NODE.unpack_from(page, at)[2]) for at in _ends(offsets)]
+                _require_order([page[at : at + size] for at, size in ends], low, high)
+            else:
+                self._leaf(page, offsets, low, high)
         except (_CorruptPageError, struct.error, UnicodeDecodeError, DiskError) as error:
             self._report(f"table {self._name}, page {number}", error)
 
@@ -233,34 +242,46 @@ class PageVerifier:
             _require(written_in <= self._transaction, "invalid transaction")
         return page
 
+    def _may_skip(self, number: int) -> bool:
+        return self._unchanged[number : number + 1] == b"\1" and self._name not in (
+            _MAIN,
+            _FREE_LIST,
+        )
+
     def _branch(
-        self, page: bytes, offsets: list[int], depth: int, low: bytes, high: bytes | None
+        self,
+        number: int,
+        page: bytes,
+        offsets: list[int],
+        depth: int,
+        low: bytes,
+        high: bytes | None,
     ) -> None:
         nodes = [_NODE.unpack_from(page, at) for at in offsets]
         _require_filled(page, offsets, [node[2] for node in nodes])
         keys = [page[at + 8 : at + 8 + node[2]] for at, node in zip(offsets, nodes, strict=True)]
         lows = [low, *self._sortable(keys[1:])]  # LMDB ignores the first key
         _require_order(lows, low, high)
-        for node, first, stop in zip(nodes, lows, [*lows[1:], high], strict=True):
-            self._page(node[0] | node[1] << 32, depth - 1, first, stop)
+        # Only the outer leaves of an unchanged branch have bounds that may have changed.
+        inner = range(1, len(nodes) - 1) if depth == 2 and self._may_skip(number) else ()
+        seen, unchanged, skipped = self._seen, self._unchanged, []
+        for at, (node, first, stop) in enumerate(zip(nodes, lows, [*lows[1:], high], strict=True)):
+            child = node[0] | node[1] << 32
+            if at in inner and child < len(seen) and unchanged[child] and not seen[child]:
+                seen[child] = 1
+                skipped.append(child)
+            else:
+                self._page(child, depth - 1, first, stop)
+        self._count(skipped)
 
-    def _skim(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> bool:
-        """Verifies a trusted leaf's place in its table. Returns False if it must be read, because
-        it may refer to other pages or to long keys."""
-        if self._name in (_MAIN, _FREE_LIST) or self._name.endswith(_TAIL) or len(offsets) < 2:
-            return False
-        of_nodes = itemgetter(*offsets)
-        if any(of_nodes(page[_FLAGS_AT:])) or any(of_nodes(page[_KEY_SIZE_HIGH_AT:])):
-            return False
-        first, last = offsets[0] + _NODE.size, offsets[-1] + _NODE.size
-        keys = [page[at : at + page[at - 2]] for at in (first, last)]
-        _require_order(keys, low, high)
-        self._found[0] += len(offsets)
-        return True
+    def _count(self, leaves: list[int]) -> None:
+        """Counts leaves and their records from the ends of their offsets."""
+        read, size, header = self._read, self._page_bytes, self._header_bytes
+        ends = array("H", b"".join([read(each * size + header - 4, 2) for each in leaves]))
+        self._found[0] += (sum(ends) - len(leaves) * header * (header == _HEADER_BYTES[1])) // 2
+        self._found[_LEAF] += len(leaves)
 
-    def _leaf(
-        self, page: bytes, offsets: list[int], _depth: int, low: bytes, high: bytes | None
-    ) -> None:
+    def _leaf(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> None:
         unpack = _NODE.unpack_from
         sizes, flags, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
         self._found[0] += len(offsets)
@@ -325,6 +346,10 @@ class PageVerifier:
         if self._name != _FREE_LIST:
             return keys
         return [_NUMBER.unpack(key)[0].to_bytes(8) for key in keys]
+
+
+def _ends(offsets: list[int]) -> list[int]:
+    return offsets[:: max(1, len(offsets) - 1)]
 
 
 def _require_filled(page: bytes, offsets: list[int], lengths: list[int]) -> None:

@@ -12,8 +12,9 @@ import os
 import subprocess
 import sys
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from operator import eq
 from pathlib import Path
 from typing import Final
 
@@ -58,15 +59,8 @@ def verify_content(
     A running member passes `stop`, which cancels the check with CopyCanceledError. `only_changes`
     trusts the pages that have not changed since the last check or `seal`.
     """
-    trusted = array("I")
-    if only_changes and sys.byteorder == "little":
-        with suppress(OSError, DiskError, ValueError):
-            trusted.frombytes(path.with_suffix(_SUMS_SUFFIX).read_bytes())
-            # This reads the file sequentially, which is much faster on a cold disk than key order.
-            if trusted and trusted == _checksums(path):
-                return
     if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
-        problem = _first_problem(path, trusted)
+        problem = _first_problem(path, only_changes)
     else:
         problem = _in_subprocess(path, stop)
     if problem:
@@ -92,14 +86,24 @@ def _checksums(path: Path) -> array[int]:
     return sums
 
 
-def _first_problem(path: Path, trusted: Sequence[int] = ()) -> list[str]:
+def _first_problem(path: Path, only_changes: bool = False) -> list[str]:
+    sums_path, sums, before = path.with_suffix(_SUMS_SUFFIX), array("I"), array("I")
+    if path.name == STORE_NAME and path.stat().st_size > _IN_THREAD_BYTES:
+        with suppress(OSError, DiskError, ValueError):
+            # This reads the file sequentially, which is much faster on a cold disk than key order.
+            sums = _checksums(path)
+            if only_changes:
+                before.frombytes(sums_path.read_bytes())
+    if before and before == sums:
+        return []
     with open_image(path) as read:
-        verifier = PageVerifier(read, trusted=trusted)
-        if problems := verifier.run():
-            return list(problems[0])
-    with suppress(OSError):
-        if path.name == STORE_NAME and path.stat().st_size > _IN_THREAD_BYTES:
-            path.with_suffix(_SUMS_SUFFIX).write_bytes(verifier.checksums)
+        problems = PageVerifier(read, unchanged=bytes(map(eq, before, sums))).run()
+    if problems:
+        # Only a complete verification condemns a store.
+        return _first_problem(path) if before else list(problems[0])
+    if sums:
+        with suppress(OSError):
+            sums_path.write_bytes(sums)
     return []
 
 

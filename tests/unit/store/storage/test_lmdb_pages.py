@@ -9,7 +9,6 @@ from pathlib import Path
 
 import lmdb
 import pytest
-from google_crc32c import value as crc32c
 
 from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from kvstore.store.storage.lmdb_pages import PageVerifier
@@ -47,8 +46,9 @@ def verify(content: bytes, **options):
     return verifier.run(), verifier.records.get("plain")
 
 
-def checksums(content: bytes) -> list[int]:
-    return [crc32c(content[at : at + PAGE]) for at in range(0, len(content), PAGE)]
+def same_pages(before: bytes, after: bytes) -> bytes:
+    starts = range(0, min(len(before), len(after)), PAGE)
+    return bytes(before[at : at + PAGE] == after[at : at + PAGE] for at in starts)
 
 
 @ENGINES
@@ -57,14 +57,14 @@ def test_every_commit_and_copy_is_intact(tmp_path: Path, engine: int) -> None:
     with closing(create(tmp_path / "store", engine)) as store:
         assert verify((tmp_path / "store").read_bytes()) == ([], 0)
         for number in range(24):
-            before = checksums((tmp_path / "store").read_bytes())
+            before = (tmp_path / "store").read_bytes()
             # An open reader makes the free list long.
             with closing(store.read()):
                 for _ in range(1 + number // 20 * 10):
                     churn(store, rng, model)
             content = (tmp_path / "store").read_bytes()
-            for trusted in ((), before, checksums(content)):
-                assert verify(content, trusted=trusted) == ([], len(model))
+            assert verify(content) == ([], len(model))
+            assert verify(content, unchanged=same_pages(before, content)) == ([], len(model))
         store.copy_to(tmp_path / "copy")
     assert verify((tmp_path / "copy").read_bytes()) == ([], len(model))
 
@@ -78,7 +78,7 @@ def test_corruption_is_reported_or_harmless(tmp_path: Path, engine: int, times: 
             churn(store, rng, model)
         store.copy_to(tmp_path / "copy")
     intact = (tmp_path / "copy").read_bytes()
-    pages, reported, trusted = len(intact) // PAGE, 0, checksums(intact)
+    pages, reported = len(intact) // PAGE, 0
     for _ in range(times):
         content, at = bytearray(intact), rng.randrange(2, pages) * PAGE
         kind = rng.choice(("header", "bit", "zeros", "other page", "truncation"))
@@ -91,7 +91,8 @@ def test_corruption_is_reported_or_harmless(tmp_path: Path, engine: int, times: 
             content[at : at + PAGE] = bytes(PAGE) if kind == "zeros" else intact[other:][:PAGE]
         problems, _ = verify(bytes(content), max_problems=1000)
         reported += bool(problems)
-        assert verify(bytes(content), max_problems=1000, trusted=trusted)[0] == problems
+        if problems:
+            assert verify(bytes(content), unchanged=same_pages(intact, content))[0], (kind, at)
         if not problems:
             (tmp_path / "copy").write_bytes(content)
             with (
@@ -155,3 +156,19 @@ def test_a_start_after_a_crash_parses_only_the_changed_leaves(tmp_path, monkeypa
     path.write_bytes(content)
     with pytest.raises(StoreCorruptError, match="checksum mismatch"):
         verify_content(path, only_changes=True)
+
+
+@ENGINES
+def test_skipping_leaves_hides_no_corruption_of_a_table_record(tmp_path: Path, engine: int) -> None:
+    """The records of the main database have no checksums, and every commit rewrites them."""
+    rng, model = random.Random(4), {}
+    with closing(create(tmp_path / "store", engine)) as store:
+        while len(model) < 60:
+            churn(store, rng, model)
+        store.copy_to(tmp_path / "copy")
+    intact = (tmp_path / "copy").read_bytes()
+    start = intact.index(b"plain")
+    for at in range(start, start + 54):
+        content = intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :]
+        quick = verify(content, unchanged=same_pages(intact, content))
+        assert bool(quick[0]) == bool(verify(content)[0]), at - start
