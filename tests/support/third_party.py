@@ -90,9 +90,15 @@ def libraries(name: str, *packages: str) -> Path:
     mark = directory / ".installed"
     requirements = "\n".join(packages)
     if not mark.exists() or mark.read_text() != requirements:
-        pip = [sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check"]
-        pip += ["--upgrade", "--no-compile", "--target", str(directory)]
-        installed = subprocess.run([*pip, *packages], capture_output=True, text=True)
+        # uv takes a fraction of pip's CPU time, but may not be installed.
+        for installer in (
+            ("uv", "pip", "install", "--python", sys.executable),
+            ("pip", "install", "--disable-pip-version-check", "--no-compile"),
+        ):
+            command = [sys.executable, "-m", *installer, "-q", "--upgrade", f"--target={directory}"]
+            installed = subprocess.run([*command, *packages], capture_output=True, text=True)
+            if installed.returncode == 0:
+                break
         if installed.returncode != 0:
             text = f"{name} could not be installed: {installed.stderr[-500:]}"
             if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
