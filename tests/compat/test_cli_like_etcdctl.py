@@ -3,17 +3,32 @@
 Runs the scripts in scripts/ and cli_scripts/. The etcdctl output is recorded, as described in
 `test_etcdctl`. Each deviation from etcdctl 3.4 needs an entry with a reason in DIFFERENCES, and an
 unused entry also fails the test.
+
+Regular runs execute the short commands in this process. Nightly runs start a process for each.
 """
 
 from __future__ import annotations
 
+import os
 import re
+import socket
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from kvstore import __version__
-from tests.compat.test_etcdctl import ALL_SCRIPTS, Difference, recorded, run_script, unexplained
+from kvstore.cli.main import cli
+from tests.compat.test_etcdctl import (
+    ALL_SCRIPTS,
+    HERE,
+    Difference,
+    recorded,
+    run_script,
+    unexplained,
+)
 from tests.support import preloaded
 from tests.support.tools import require
 
@@ -99,21 +114,52 @@ def without_usage(lines: list[str]) -> list[str]:
     return text.split("\n")
 
 
+def serve(script: socket.socket, directory: Path) -> None:
+    """Executes the commands that in_process.sh requests, until the socket is shut down."""
+    while script.recv(1):
+        stdin, *words = (directory / "request").read_bytes().split(b"\0")[:-1]
+        result = CliRunner().invoke(
+            cli, [*map(os.fsdecode, words)], stdin, catch_exceptions=False, prog_name="kvstore"
+        )
+        (directory / "output").write_bytes(result.output_bytes)
+        script.sendall(b"%d\n" % result.exit_code)
+
+
+def run_in_process(script: Path, argv: tuple[str, ...], directory: Path, tool: str) -> list[str]:
+    """Like `run_script`. The commands get the main thread, because they set signal handlers."""
+    ours, theirs = socket.socketpair()
+    with theirs, ThreadPoolExecutor(1) as executor, ours:
+        lib = HERE / "in_process.sh"
+        output = executor.submit(run_script, script, argv, directory, tool, lib, theirs.fileno())
+        output.add_done_callback(lambda _: theirs.shutdown(socket.SHUT_WR))
+        serve(ours, directory)
+    return output.result()
+
+
 # tests/golden covers these in the quick suite
 NIGHTLY_SCRIPTS = ("maintenance", "limits", "forms", "users")
 CASES = [
-    pytest.param(path, marks=pytest.mark.nightly if path.stem in NIGHTLY_SCRIPTS else ())
-    for path in ALL_SCRIPTS
+    *(
+        pytest.param(path, run_in_process, id=path.stem)
+        for path in ALL_SCRIPTS
+        if path.stem not in NIGHTLY_SCRIPTS
+    ),
+    *(
+        pytest.param(path, run_script, id=f"{path.stem}-processes", marks=pytest.mark.nightly)
+        for path in ALL_SCRIPTS
+    ),
 ]
 
 
-@pytest.mark.parametrize("script", CASES, ids=lambda p: p.stem)
-def test_output_matches_etcdctl(script: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("script", "run"), CASES)
+def test_output_matches_etcdctl(
+    script: Path, run: Callable[..., list[str]], tmp_path: Path
+) -> None:
     ours_path = tmp_path / "kvstore"
     ours_path.write_text(f'#!/bin/sh\nexec {preloaded.shell_command()} "$@"\n')
     ours_path.chmod(0o755)
     theirs = without_usage(recorded(script))
-    ours = without_usage(run_script(script, (require("etcd"),), tmp_path, str(ours_path)))
+    ours = without_usage(run(script, (require("etcd"),), tmp_path, str(ours_path)))
     explained = [entry for entry, _ in DIFFERENCES if entry.script == script.stem]
     left, unused = unexplained(theirs, ours, explained)
     assert not left, "unexplained differences:\n" + "\n".join(left)

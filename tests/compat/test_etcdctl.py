@@ -103,7 +103,14 @@ def normalize(text: str, replacements: dict[str, str]) -> list[str]:
     return [line.rstrip() for line in text.split("\n")]
 
 
-def run_script(script: Path, argv: tuple[str, ...], directory: Path, tool: str = "") -> list[str]:
+def run_script(
+    script: Path,
+    argv: tuple[str, ...],
+    directory: Path,
+    tool: str = "",
+    lib: Path = HERE / "scripts" / "lib.sh",
+    stdin: int = subprocess.DEVNULL,
+) -> list[str]:
     """Runs a script with `tool` (default: etcdctl) against the server `argv`; returns its
     output."""
     etcdctl = tool or require("etcdctl")
@@ -118,8 +125,9 @@ def run_script(script: Path, argv: tuple[str, ...], directory: Path, tool: str =
                 "ENDPOINT": server.endpoint,
                 "ETCDCTL": etcdctl,
                 "SCRATCH": str(scratch),
-                "LIB": str(HERE / "scripts" / "lib.sh"),
+                "LIB": str(lib),
             },
+            stdin=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             timeout=150,

@@ -3,7 +3,8 @@
 export ETCDCTL_API=3
 cd "$SCRATCH"
 
-ctl() { timeout "${LIMIT_S:-20}" "$ETCDCTL" --endpoints="$ENDPOINT" "$@" 2>&1; }
+spawn() { timeout "${LIMIT_S:-20}" "$ETCDCTL" --endpoints="$ENDPOINT" "$@" 2>&1; }
+ctl() { spawn "$@"; }
 
 t() {
   printf '$ etcdctl %s\n' "$*"
