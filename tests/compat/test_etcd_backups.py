@@ -71,6 +71,7 @@ def binaries(request: pytest.FixtureRequest) -> EtcdBinaries:
 FIRST_SEED, *MORE_SEEDS = fresh(20 if NIGHT else 2)
 SEEDS = (FIRST_SEED, *(pytest.param(each, marks=pytest.mark.slow) for each in MORE_SEEDS))
 STEPS = 300
+CHEAP_HASHES = "--bcrypt-cost=4"
 
 
 def write_backup(bench: Bench, path: Path, time_marks: bytes = b"") -> None:
@@ -175,7 +176,7 @@ def test_kvstore_backup_restores_into_etcd(
 def backup_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Returns a backup of a member that has users, a service and a leased key."""
     path = tmp_path_factory.mktemp("taken") / "backup.db"
-    with make_cluster(path.parent) as cluster:
+    with make_cluster(path.parent, extra=[CHEAP_HASHES]) as cluster:
         where = f"--endpoints={cluster.endpoints}"
         lease = kvstore(where, "lease", "grant", "3600").split()[1]
         kvstore(where, "put", "greeting", "hello", f"--lease={lease}")
@@ -203,26 +204,28 @@ def test_etcd_tools_verify_backup_and_report_same_status(
     assert theirs.items() <= ours.items()
 
 
-def test_users_are_restored_into_etcd(backup_file: Path, binaries: EtcdBinaries) -> None:
+@pytest.fixture(scope="module")
+def restored(backup_file: Path, binaries: EtcdBinaries) -> Iterator[str]:
+    """Yields the `--endpoints` flag for an etcd restored from the backup. Tests only read it."""
     with running_etcd(backup_file, *binaries) as etcd:
+        yield f"--endpoints={etcd.address}"
 
-        def get(user: str, key: str) -> str:
-            args = (f"--user={user}:secret", "get", key, "--print-value-only")
-            return etcdctl(f"--endpoints={etcd.address}", *args)
 
-        assert get("ann", "greeting") == "hello\n"
-        with pytest.raises(AssertionError, match="permission denied"):
-            get("ann", "other")
-        assert "ann" in etcdctl(f"--endpoints={etcd.address}", "--user=root:secret", "user", "list")
+def test_users_are_restored_into_etcd(restored: str) -> None:
+    def get(user: str, key: str) -> str:
+        return etcdctl(restored, f"--user={user}:secret", "get", key, "--print-value-only")
+
+    assert get("ann", "greeting") == "hello\n"
+    with pytest.raises(AssertionError, match="permission denied"):
+        get("ann", "other")
+    assert "ann" in etcdctl(restored, "--user=root:secret", "user", "list")
 
 
 def test_kvstore_specific_data_survives_round_trip_through_etcd(
-    backup_file: Path, binaries: EtcdBinaries, tmp_path: Path
+    backup_file: Path, restored: str, tmp_path: Path
 ) -> None:
     """Uses the service history, which is stored in a separate bucket."""
-    with running_etcd(backup_file, *binaries) as etcd:
-        args = ("--user=root:secret", "snapshot", "save", str(tmp_path / "back.db"))
-        etcdctl(f"--endpoints={etcd.address}", *args)
+    etcdctl(restored, "--user=root:secret", "snapshot", "save", str(tmp_path / "back.db"))
     assert list(journal(tmp_path / "back.db")) == list(journal(backup_file)) != []
 
 
@@ -260,7 +263,7 @@ def test_database_of_killed_etcd_is_rejected_if_wal_is_ahead(tmp_path: Path) -> 
 def test_requests_that_change_no_key_do_not_block_a_restore(
     tmp_path: Path, binaries: EtcdBinaries
 ) -> None:
-    with running_etcd(None, *binaries) as etcd:
+    with running_etcd(None, *binaries, CHEAP_HASHES) as etcd:
         failing = TxnRequest(
             compare=[{"key": b"k", "target": "VERSION", "version": 0}],
             success=[{"request_put": {"key": b"k"}}],
@@ -318,7 +321,7 @@ def test_a_single_lost_request_is_detected(
 def test_a_user_and_a_role_that_were_recreated_are_compared_in_detail(
     tmp_path: Path, kill: bool
 ) -> None:
-    with running_etcd(None, "etcd", "etcdctl", "--backend-batch-interval=1h") as etcd:
+    with running_etcd(None, "etcd", "etcdctl", "--backend-batch-interval=1h", CHEAP_HASHES) as etcd:
         for args in (
             "user add u:old",
             "role add r",
