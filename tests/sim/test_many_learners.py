@@ -14,6 +14,7 @@ from tests.sim.client_network import CallStatus
 from tests.sim.cluster import url_of
 from tests.sim.process import Process
 from tests.sim.scripted_cluster import DirectedCluster, directed
+from tests.support.sizes import sized
 
 pytestmark = pytest.mark.integration
 
@@ -72,10 +73,14 @@ def test_thirty_learners_keep_up_through_crashes_promotion_and_failover() -> Non
         sim.until(lambda: caught_up(sim), 10)
 
 
-def test_learner_partitioned_from_voters_replicates_through_a_relay() -> None:
-    with directed(3, max_learners=LEARNER_FAN_OUT + 1) as sim:
+@sized("fan_out", 2, LEARNER_FAN_OUT)
+def test_learner_partitioned_from_voters_replicates_through_a_relay(
+    fan_out: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.store.node.learner_relay.LEARNER_FAN_OUT", fan_out)
+    with directed(3, max_learners=fan_out + 1) as sim:
         voters = sim.members
-        learners = [add_learner(sim) for _ in range(LEARNER_FAN_OUT + 1)]
+        learners = [add_learner(sim) for _ in range(fan_out + 1)]
         sim.settle()
         last = max(learners, key=lambda each: each.member_id)
         first = min(learners, key=lambda each: each.member_id)
