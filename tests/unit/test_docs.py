@@ -99,40 +99,55 @@ FOREIGN_FLAGS = {
 LIBRARY_METRICS = {"process_resident_memory_bytes"}
 
 
+@cache
 def text_of(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
+@cache
 def spans(path: Path) -> list[str]:
     """Returns the inline code spans outside fenced blocks, without a trailing `()`."""
     return [span.removesuffix("()") for span in SPAN.findall(FENCE.sub("", text_of(path)))]
 
 
+@cache
 def blocks(path: Path) -> str:
     """Returns the text of all fenced blocks."""
     return "\n".join(FENCE.findall(text_of(path)))
 
 
 @cache
-def modules() -> dict[str, tuple[str, set[str]]]:
-    """Returns each module's text, and the words in its text and its name."""
+def modules() -> dict[str, str]:
+    """Returns each module's text."""
     texts = {}
     for top in ("raft", "kvstore", "benchmarks", "tests"):
         for path in (ROOT / top).rglob("*.py"):
             if not path.name.endswith("_pb2.py"):
                 parts = path.relative_to(ROOT).with_suffix("").parts
                 texts[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = text_of(path)
-    separators = bytes.maketrans(b"().,:=", b" " * 6)
-    return {
-        name: (text, set(f"{name} {text}".encode().translate(separators).decode().split()))
-        for name, text in texts.items()
-    }
+    return texts
+
+
+@cache
+def modules_by_scope() -> dict[str, list[str]]:
+    """Returns the modules by the last part of their name, and by the names of their classes."""
+    found: dict[str, list[str]] = {}
+    for module, text in modules().items():
+        for scope in (module.rpartition(".")[2], *re.findall(r"\nclass (\w+)", text)):
+            found.setdefault(scope, []).append(module)
+    return found
 
 
 @cache
 def code(top: str = "kvstore") -> str:
     """Returns all source text, for finding names in string literals."""
     return "\n".join(text_of(path) for path in (ROOT / top).rglob("*.py"))
+
+
+@cache
+def metric_names() -> str:
+    """Returns the words in the source that look like metric names."""
+    return " ".join(set(re.findall(METRIC.pattern.strip("^$"), code())))
 
 
 def bound_names(body: Iterable[ast.stmt]) -> Iterator[str]:
@@ -159,25 +174,39 @@ def attributes_of(body: ast.ClassDef) -> Iterator[str]:
 
 
 @cache
-def qualified_names(module: str) -> set[str]:
-    """Returns the names that a module defines, each with a leading dot."""
-    body = ast.parse(modules()[module][0]).body
-    names = set(bound_names(body))
+def body_of(module: str) -> list[ast.stmt]:
+    return ast.parse(modules()[module]).body
+
+
+def qualified_names(module: str) -> Iterator[str]:
+    """Yields the names that a module defines, each with a leading dot."""
+    yield f".{module}"
+    body = body_of(module)
     for node in body:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            names.add(node.name)
+            yield f".{module}.{node.name}"
+    yield from (f".{module}.{name}" for name in bound_names(body))
+    for node in body:
         if isinstance(node, ast.ClassDef):
-            names.update(f"{node.name}.{name}" for name in attributes_of(node))
-    return {f".{module}", *(f".{module}.{name}" for name in names)}
+            yield from (f".{module}.{node.name}.{name}" for name in attributes_of(node))
+
+
+def likely_modules(span: str) -> Iterator[str]:
+    """Yields the modules that may define a name, the most likely first."""
+    *scopes, name = span.split(".")
+    for module in modules_by_scope().get(name, ()):
+        if not scopes or f".{module}".endswith(f".{span}"):
+            yield module
+    for module in modules_by_scope().get(scopes[-1], ()) if scopes else modules():
+        if name in modules()[module]:
+            yield module
 
 
 @cache
 def is_defined(span: str) -> bool:
-    """Returns whether a qualified name ends with the span. Parses only the likely modules."""
-    parts = span.split(".")
-    candidates = [name for name, (_, words) in modules().items() if words.issuperset(parts)]
-    candidates.sort(key=lambda name: f"class {parts[0]}" not in modules()[name][0])
-    return any(name.endswith(f".{span}") for each in candidates for name in qualified_names(each))
+    """Returns whether a qualified name ends with the span."""
+    names = (name for module in likely_modules(span) for name in qualified_names(module))
+    return any(name.endswith(f".{span}") for name in names)
 
 
 @cache
@@ -214,9 +243,9 @@ def problem(span: str) -> str | None:
         return None if here else "no such file"
     if span.endswith("/") and span.split("/")[0] in ("raft", "kvstore", "tests", "docs", "protos"):
         return None if (ROOT / span).is_dir() else "no such directory"
-    if METRIC.match(span) and not is_defined(span):
-        known = f'"{span}"' in code() or span.removesuffix("_total") in code()
-        return None if known or span in LIBRARY_METRICS else "no such metric"
+    if METRIC.match(span):
+        known = span.removesuffix("_total") in metric_names() or span in LIBRARY_METRICS
+        return None if known or is_defined(span) else "no such metric"
     if DOTTED.match(span):
         return None if span.split(".")[0] in FOREIGN or is_defined(span) else "no such name"
     if CLASS.match(span):
@@ -278,6 +307,7 @@ def test_architecture_is_short() -> None:
     assert len(text_of(ROOT / "ARCHITECTURE.md").splitlines()) <= 200
 
 
+@cache
 def anchors(path: Path) -> set[str]:
     """Returns the GitHub-style anchors of a page's headings."""
     slugs = set()
@@ -300,6 +330,7 @@ def test_links_resolve(path: Path) -> None:
     assert not errors, f"{path.relative_to(ROOT)}: {errors}"
 
 
+@cache
 def make_targets() -> set[str]:
     return set(re.findall(r"^([a-z][a-z-]*):", text_of(ROOT / "Makefile"), re.MULTILINE))
 
@@ -319,9 +350,16 @@ def test_readme_shows_make_run_and_make_test() -> None:
 
 
 @cache
+def flag_literals() -> str:
+    """Returns the quoted parts of the source that may name a flag, with their quotes."""
+    parts = {part for top in ("kvstore", "benchmarks") for part in code(top).split('"')}
+    return '"'.join(["", *(part for part in parts if "--" in part or " " not in part), ""])
+
+
+@cache
 def is_flag(flag: str) -> bool:
     forms = f'"{flag}', f'/{flag}"', f'"{flag.lstrip("-")}"'
-    return any(form in code(top) for top in ("kvstore", "benchmarks") for form in forms)
+    return any(form in flag_literals() for form in forms)
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)

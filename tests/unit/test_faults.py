@@ -174,18 +174,16 @@ def test_installed_hooks_observe_points_and_decide_choices() -> None:
 
 def names_in_source() -> Counter[str]:
     """Counts the uses of each fault point and choice name in the source."""
+    calls = ("faults.point", "faults.maybe", "disk_point", "store_point")
     names: Counter[str] = Counter()
     for path in (ROOT / "kvstore").rglob("*.py"):
         if path.name in ("faults.py", "fault_points.py"):
             continue
         source = path.read_text()
-        if "faults." not in source and "_point(" not in source:
+        if not any(f"{name}(" in source for name in calls):
             continue
         for node in ast.walk(ast.parse(source)):
-            if not isinstance(node, ast.Call):
-                continue
-            called = ast.unparse(node.func)
-            if called in ("faults.point", "faults.maybe", "disk_point", "store_point"):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) in calls:
                 assert isinstance(node.args[0], ast.Constant), (
                     f"{path}:{node.lineno}: the name must be a string literal"
                 )

@@ -1,6 +1,7 @@
 """Module paths and exported names of earlier versions resolve to the current objects."""
 
 import ast
+import re
 import sys
 from importlib import import_module
 from importlib.util import find_spec, module_from_spec
@@ -67,10 +68,8 @@ def test_modules_and_exported_names_of_earlier_versions_resolve(commit, tmp_path
 
 
 def exported_names(path):
-    for node in ast.parse(path.read_text()).body:
-        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
-            return ast.literal_eval(node.value)
-    return ()
+    found = re.search(r"\n__all__ = (\(.*?\)|\[.*?\])", path.read_text(), re.DOTALL)
+    return ast.literal_eval(found[1]) if found else ()
 
 
 def test_old_module_path_resolves_to_the_same_module():

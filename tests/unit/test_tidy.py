@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import ast
-import gc
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -74,6 +74,7 @@ for extension in installed():
 FUNCTION_LINES_MAX = 100
 
 
+@cache
 def sources(*tops: str) -> list[Path]:
     return [
         path
@@ -83,6 +84,7 @@ def sources(*tops: str) -> list[Path]:
     ]
 
 
+@cache
 def module_name(path: Path) -> str:
     parts = list(path.relative_to(ROOT).with_suffix("").parts)
     if parts[-1] == "__init__":
@@ -97,43 +99,61 @@ def package_of(module: str) -> str | None:
 
 
 @cache
+def files_in(package: str) -> set[str]:
+    directory = ROOT / Path(*package.split("."))
+    return {path.name for path in directory.iterdir()} if directory.is_dir() else set()
+
+
 def is_module(name: str) -> bool:
-    target = ROOT / Path(*name.split("."))
-    return target.is_dir() or target.with_suffix(".py").exists()
+    package, _, last = name.rpartition(".")
+    return not {last, f"{last}.py"}.isdisjoint(files_in(package))
 
 
-@pytest.fixture(scope="module", autouse=True)
-def cached_trees():
-    """Caches syntax trees for this module, with garbage collection off because scanning them is
-    slow."""
-    gc.disable()
-    yield
-    nodes_of.cache_clear()
-    tree_of.cache_clear()
-    gc.enable()
+class Outline(NamedTuple):
+    """What the tests need of every module. Keeping the syntax trees instead is slow."""
+
+    docstring: str | None
+    imports: list[tuple[int, str]]
+    """The line and the module of each import."""
+    functions: list[tuple[str, int]]
+    """The name and the number of lines of each function."""
+
+
+def statements(body: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    """Yields statements at any depth, without visiting expressions."""
+    pending = list(body)
+    while pending:
+        yield (node := pending.pop())
+        for field in ("body", "orelse", "handlers", "finalbody", "cases"):
+            pending += getattr(node, field, ())
 
 
 @cache
-def tree_of(path: Path) -> ast.Module:
-    return ast.parse(path.read_text())
-
-
-@cache
-def nodes_of(path: Path) -> list[ast.AST]:
-    return list(ast.walk(tree_of(path)))
-
-
-def imports_of(path: Path) -> Iterator[tuple[int, str]]:
-    for node in nodes_of(path):
+def outline_of(path: Path) -> Outline:
+    tree = ast.parse(path.read_text())
+    outline = Outline(ast.get_docstring(tree), [], [])
+    for node in statements(tree.body):
         if isinstance(node, ast.Import):
-            for alias in node.names:
-                yield node.lineno, alias.name
+            outline.imports.extend((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}:{node.lineno}: relative imports are not allowed"
             assert node.module is not None
             for alias in node.names:
-                candidate = f"{node.module}.{alias.name}"
-                yield node.lineno, candidate if is_module(candidate) else node.module
+                name = f"{node.module}.{alias.name}"
+                outline.imports.append((node.lineno, name if is_module(name) else node.module))
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            assert node.end_lineno is not None
+            outline.functions.append((node.name, node.end_lineno - node.lineno + 1))
+    return outline
+
+
+def attributes_in(path: Path, names: set[str], owner: str = "") -> Iterator[ast.Attribute]:
+    """Yields the uses of these attributes. Parses only a file that has one after `owner`."""
+    text = path.read_text()
+    if re.search(rf"{owner}\.(?:{'|'.join(names)})\b", text):
+        for node in ast.walk(ast.parse(text)):
+            if isinstance(node, ast.Attribute) and node.attr in names:
+                yield node
 
 
 def allowed(importer: str, imported: str) -> bool:
@@ -155,7 +175,7 @@ def test_imports_respect_the_layers() -> None:
     wrong = []
     for path in sources("raft", "kvstore"):
         importer = module_name(path)
-        for line, imported in imports_of(path):
+        for line, imported in outline_of(path).imports:
             if imported.split(".")[0] in ("raft", "kvstore") and not allowed(importer, imported):
                 wrong.append(f"{path.relative_to(ROOT)}:{line}: {importer} imports {imported}")
     assert not wrong, "\n".join(wrong)
@@ -173,8 +193,7 @@ def test_listeners_are_opened_in_one_module() -> None:
         f"{path.relative_to(ROOT)}:{node.lineno}: {node.attr}"
         for path in sources("kvstore")
         if path != ROOT / "kvstore/base/listeners.py" and "client" not in path.parts
-        for node in nodes_of(path)
-        if isinstance(node, ast.Attribute) and node.attr in SERVERS
+        for node in attributes_in(path, SERVERS)
     ]
     assert not used, "\n".join(used)
 
@@ -188,10 +207,8 @@ def test_request_bodies_are_read_in_one_module() -> None:
         f"{path.relative_to(ROOT)}:{node.lineno}: {ast.unparse(node)}"
         for path in sources("kvstore/frontends", "kvstore/extensions")
         if path.name != "bodies.py" and not {"grpc", "services", "agent"} & set(path.parts)
-        for node in nodes_of(path)
-        if isinstance(node, ast.Attribute)
-        and node.attr in BODIES
-        and ast.unparse(node.value).rpartition(".")[2] in ("request", "_request")
+        for node in attributes_in(path, BODIES, owner="request")
+        if ast.unparse(node.value).rpartition(".")[2] in ("request", "_request")
     ]
     assert not read, "\n".join(read)
 
@@ -212,7 +229,8 @@ def test_no_import_cycles_between_packages() -> None:
 def test_no_import_cycles_between_modules() -> None:
     """Imports under TYPE_CHECKING and inside functions count, too."""
     graph = {
-        module_name(path): {imported for _, imported in imports_of(path)} - {module_name(path)}
+        module_name(path): {imported for _, imported in outline_of(path).imports}
+        - {module_name(path)}
         for path in sources("raft", "kvstore")
     }
     TopologicalSorter(graph).prepare()  # raises CycleError, which lists the modules
@@ -231,14 +249,14 @@ def test_layer_check_rejects_forbidden_imports() -> None:
 
 def test_modules_have_a_docstring() -> None:
     for path in sources("raft", "kvstore"):
-        assert ast.get_docstring(tree_of(path)), f"{path.relative_to(ROOT)} has no docstring"
+        assert outline_of(path).docstring, f"{path.relative_to(ROOT)} has no docstring"
 
 
 def test_all_lists_exactly_the_public_names() -> None:
     """Internal modules need `__all__` only to export what they import."""
     libraries = sources("raft", "kvstore/client", "kvstore/integrations", "kvstore/testing")
     for path in (*libraries, ROOT / "kvstore/errors.py"):
-        check_public_names(path, tree_of(path))
+        check_public_names(path, ast.parse(path.read_text()))
 
 
 def check_public_names(path: Path, tree: ast.Module) -> None:
@@ -286,12 +304,10 @@ def check_public_names(path: Path, tree: ast.Module) -> None:
 
 def test_functions_have_limited_length() -> None:
     long = [
-        f"{path.relative_to(ROOT)}: {node.name} ({node.end_lineno - node.lineno + 1} lines)"
+        f"{path.relative_to(ROOT)}: {name} ({lines} lines)"
         for path in sources("raft", "kvstore")
-        for node in nodes_of(path)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and node.end_lineno is not None
-        and node.end_lineno - node.lineno + 1 > FUNCTION_LINES_MAX
+        for name, lines in outline_of(path).functions
+        if lines > FUNCTION_LINES_MAX
     ]
     assert not long, "\n".join(long)
 
@@ -323,7 +339,7 @@ def test_pure_packages_import_no_clock_randomness_or_io() -> None:
     wrong = [
         f"{path.relative_to(ROOT)}:{line}: imports {name}"
         for path in (*whole, *named)
-        for line, name in imports_of(path)
+        for line, name in outline_of(path).imports
         if name.split(".")[0] in IMPURE_IMPORTS
         and (path, name.split(".")[0]) != (CALENDAR_ONLY, "datetime")
     ]
@@ -343,11 +359,14 @@ def tracked() -> list[Path]:
 
 
 def test_no_leftovers() -> None:
-    leftovers = re.compile(r"\b(TODO|FIXME|XXX|NotImplementedError|breakpoint\(\))")
+    words = ("TODO", "FIXME", "XXX", "NotImplementedError", "breakpoint()")
+    leftovers = re.compile(rf"\b({'|'.join(map(re.escape, words))})")
     wrong = []
     for path in tracked():
         if path.suffix == ".py" and "pb" not in path.parts and path.name != "test_tidy.py":
-            for number, line in enumerate(path.read_text().split("\n"), 1):
-                if leftovers.search(line):
-                    wrong.append(f"{path.relative_to(ROOT)}:{number}: {line.strip()}")
+            text = path.read_text()
+            if any(word in text for word in words):
+                for number, line in enumerate(text.split("\n"), 1):
+                    if leftovers.search(line):
+                        wrong.append(f"{path.relative_to(ROOT)}:{number}: {line.strip()}")
     assert not wrong, "\n".join(wrong)
