@@ -17,13 +17,15 @@ def commit(root, name, text="x", message="change"):
     (root / name).parent.mkdir(parents=True, exist_ok=True)
     (root / name).write_text(text)
     git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
-    for words in (["init"], ["add", "-A"], ["commit", "-m", message]):
+    git += ["-c", "maintenance.auto=false"]
+    for words in (["add", "-A"], ["commit", "-m", message]):
         subprocess.run([*git, *words], cwd=root, check=True, capture_output=True)
 
 
 @pytest.fixture
 def root(tmp_path):
-    commit(tmp_path, ".gitignore", "build")
+    subprocess.run(["git", "init", "--template="], cwd=tmp_path, check=True, capture_output=True)
+    (tmp_path / ".gitignore").write_text("build")
     commit(tmp_path, PAGE, f"before\n\n{HEAD}\nafter\n")
     return tmp_path
 

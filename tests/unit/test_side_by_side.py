@@ -44,18 +44,6 @@ def run(directory: Path, *options: str, **files: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def test_passes_and_failures_are_counted(tmp_path: Path) -> None:
-    code, summary = run(tmp_path, test_a=GOOD, test_b=GOOD)
-    assert (code, "2 passed" in summary) == (0, True), summary
-    code, summary = run(tmp_path, test_b=BAD)
-    assert (code, "1 failed, 1 passed" in summary) == (1, True), summary
-
-
-def test_worker_exit_fails_its_remaining_tests(tmp_path: Path) -> None:
-    code, summary = run(tmp_path, test_a=GOOD, test_b=LOST)
-    assert (code, "2 failed, 1 passed" in summary) == (1, True), summary
-
-
 FINALIZER = """
 class Faulty:
     def __del__(self): raise RuntimeError("in a finalizer")
@@ -94,11 +82,15 @@ def test_fails(): assert not until(Path("pid").is_symlink)
 """
 
 
-def test_exceptions_in_finalizers_and_crashes_after_a_fork_fail(tmp_path: Path) -> None:
+def test_every_kind_of_failure_is_reported_and_counted(tmp_path: Path) -> None:
     strict = "-Werror::pytest.PytestUnraisableExceptionWarning"
-    code, output = run(tmp_path, strict, test_a=FINALIZER, test_b=CRASH)
-    assert (code, "in a finalizer" in output) == (1, True), output
-    assert "FAILED test_b.py::test_crash" in output
+    files = {"test_a": GOOD, "test_b": BAD, "test_c": LOST, "test_d": CRASH, "test_e": FINALIZER}
+    code, output = run(tmp_path, strict, **files)
+    assert (code, "4 failed, 2 passed, 1 error" in output) == (1, True), output
+    for name in ("b.py::test_bad", "c.py::test_lost", "c.py::test_behind", "d.py::test_crash"):
+        assert f"FAILED test_{name}" in output
+    assert "ERROR test_e.py::test_garbage" in output
+    assert "in a finalizer" in output
 
 
 def test_an_interrupted_worker_leaves_no_process(tmp_path: Path) -> None:
@@ -125,20 +117,6 @@ def test_ports():
     Path(f"{__name__}.ports").write_text(" ".join(map(str, free_ports(120))))
     until(lambda: len(list(Path().glob("*.ports"))) == 2)
 """
-
-
-def test_no_thread_or_state_reaches_a_later_file(tmp_path: Path) -> None:
-    code, output = run(tmp_path, "--side-by-side=1", test_a=LEAK, test_b=LEAK)
-    assert (code, "2 passed" in output) == (0, True), output
-
-
-def test_files_that_run_together_get_different_ports(tmp_path: Path) -> None:
-    code, output = run(tmp_path, test_a=PORTS, test_b=PORTS)
-    assert code == 0, output
-    ports = {port for file in tmp_path.glob("*.ports") for port in file.read_text().split()}
-    assert len(ports) == 240
-
-
 CPU = """
 import subprocess, sys, time, pytest
 from tests.support import cpu_times
@@ -158,13 +136,34 @@ def test_exited_child(): subprocess.run([sys.executable, "-c", BUSY], input=b"\\
 """
 
 
-def test_cpu_time_includes_children_and_fails_nothing(tmp_path: Path) -> None:
-    code, output = run(tmp_path, "--cpu-times=times.tsv", test_a=CPU)
+@pytest.fixture(scope="module")
+def passing_run(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int, str]:
+    """Returns the directory, exit code and output of a run whose tests should all pass."""
+    directory = tmp_path_factory.mktemp("passing")
+    leaks = {f"test_leak_{number}": LEAK for number in range(3)}  # more files than slots
+    files = {"test_a": PORTS, "test_b": PORTS, "test_c": CPU, **leaks}
+    return directory, *run(directory, "--cpu-times=times.tsv", **files)
+
+
+def test_no_thread_or_state_reaches_a_later_file(passing_run) -> None:
+    _, code, output = passing_run
+    assert (code, "8 passed" in output) == (0, True), output
+
+
+def test_files_that_run_together_get_different_ports(passing_run) -> None:
+    directory, code, output = passing_run
     assert code == 0, output
-    rows = [line.split("\t") for line in (tmp_path / "times.tsv").read_text().splitlines()]
+    ports = {port for file in directory.glob("*.ports") for port in file.read_text().split()}
+    assert len(ports) == 240
+
+
+def test_cpu_time_includes_children_and_fails_nothing(passing_run) -> None:
+    directory, code, output = passing_run
+    assert code == 0, output
+    rows = [line.split("\t") for line in (directory / "times.tsv").read_text().splitlines()]
     cpu_s = {name.partition("::")[2]: float(seconds) for seconds, _, name in rows}
     assert cpu_s["test_idle"] < 0.1 < min(cpu_s["test_running_child"], cpu_s["test_exited_child"])
-    assert "exceeds the quick tier's budget of 0.1 s: test_a.py::test_exited_child" in output
+    assert "exceeds the quick tier's budget of 0.1 s: test_c.py::test_exited_child" in output
     assert "test_idle" not in output
 
 
