@@ -9,13 +9,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.event_loops import on_loop
+from tests.support.sizes import sized
 from tests.unit.extensions.consul.api import json_of, serving
 
 pytestmark = pytest.mark.integration
 
 
+@sized("rounds", 1, 3)
 @on_loop
-async def test_leader_transfers_fail_no_request(tmp_path: Path) -> None:
+async def test_leader_transfers_fail_no_request(tmp_path: Path, rounds: int) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         world = api.opened.world
         await api.register("web", Check={"TTL": "1h"})
@@ -33,7 +35,7 @@ async def test_leader_transfers_fail_no_request(tmp_path: Path) -> None:
         ]
 
         async def transfer() -> None:
-            for name in "bac" * 3:
+            for name in "bac" * rounds:
                 await world.nodes.have_lead(world.registries[name].node)
 
         transfers = asyncio.create_task(transfer())

@@ -16,17 +16,20 @@ from kvstore.extensions.consul.storage import read_values, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.pb.rpc_pb2 import TxnRequest
 from tests.support.event_loops import on_loop
+from tests.support.sizes import sized
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import client_with, secured
 
 
 @pytest.mark.integration
-def test_sorted_keys_match_a_set():
+@sized("count", 8_000, 20_000)
+def test_sorted_keys_match_a_set(count):
     rng, keys = random.Random(1), SortedKeys()
-    added = {b"/" + bytes(rng.choices(b"ab/\xff\0", k=rng.randrange(9))): 0 for _ in range(20_000)}
+    added = {b"/" + bytes(rng.choices(b"ab/\xff\0", k=rng.randrange(9))): 0 for _ in range(count)}
     for key in added:
         keys.add(key)
+    assert len(keys._chunks) > 1
     for removed in (b"none", b"/a", b"/b", b"/"):
         for key in [each for each in added if each.startswith(removed)]:
             keys.remove(key)

@@ -17,8 +17,10 @@ from kvstore.extensions.mesh.routing import (
     HttpMatch,
     weighted_targets,
 )
+from kvstore.extensions.mesh.schema import fields
 from kvstore.extensions.mesh.traffic import Balance, ClientTlsMode
 from kvstore.model.names import ServiceName, ValidationError
+from tests.support.sizes import sized
 from tests.unit.extensions.mesh.builders import document, route
 
 PAYMENT = ServiceName("shop", "payment")
@@ -392,8 +394,10 @@ def test_invalid_manifests(text: str, expected: str) -> None:
     assert expected in "\n".join(map(str, read(text, "f").errors))
 
 
-@pytest.mark.integration
-def test_yaml_alias_expansion_is_limited() -> None:
+@sized("limit", 5_000, fields.RESOURCE_VALUES_MAX)
+def test_yaml_alias_expansion_is_limited(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert fields.RESOURCE_VALUES_MAX == 50_000
+    monkeypatch.setattr(fields, "RESOURCE_VALUES_MAX", limit)
     text = "apiVersion: networking.istio.io/v1\nkind: VirtualService\nmetadata: {name: a}\n"
     many = ", ".join(f"h{i}: *m" for i in range(300))
     text += (
@@ -401,7 +405,7 @@ def test_yaml_alias_expansion_is_limited() -> None:
     )
     text += ", *h" * 300 + "], route: [{destination: {host: a}}]}" + ", *r" * 300 + "]}\n"
     (problem,) = read(text, "f").errors
-    assert "more than 50000 values" in str(problem)
+    assert f"more than {limit} values" in str(problem)
 
 
 def test_invalid_encoding_is_reported() -> None:

@@ -12,6 +12,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.gateway.routes import longest_first
 from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute
+from tests.support.sizes import sized
 
 PATHS = ("/", "/a", "/A", "/a/b", "/a/b/c", "/b", "/b/a")
 
@@ -57,8 +58,9 @@ def fits(found: HttpRoute, path: str, *, has_header: bool) -> bool:
 
 
 @pytest.mark.integration
-def test_each_resource_keeps_its_own_order() -> None:
-    for seed in range(100):
+@sized("seeds", 30, 100)
+def test_each_resource_keeps_its_own_order(seeds: int) -> None:
+    for seed in range(seeds):
         check_order(seed)
 
 

@@ -25,6 +25,7 @@ from kvstore.extensions.mesh.services.issuing import issue
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb.registry_pb2 import GetInstancesRequest
 from tests.support.event_loops import on_loop
+from tests.support.sizes import sized
 
 HOUR = 3_600.0
 DAY = 24 * HOUR
@@ -153,16 +154,18 @@ async def test_new_ca_is_trusted_within_minutes(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
+@sized("retrying_h", 1, 8)
 @over_days
 async def test_old_certificate_is_used_while_the_cluster_is_unreachable(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, retrying_h: int
 ) -> None:
     cluster = FakeCluster()
     identity = cluster.identity(tmp_path)
     await identity.obtain()
     before = await asyncio.to_thread(serial, identity.files.certificate)
     cluster.error = unavailable()
-    await run_renewal(identity, 20 * HOUR)
+    await asyncio.sleep(11.5 * HOUR)  # the renewal is due after 12 hours
+    await run_renewal(identity, (0.5 + retrying_h) * HOUR)
     assert identity.problem == "no member is reachable"
     assert identity.is_valid
     assert (
@@ -174,7 +177,8 @@ async def test_old_certificate_is_used_while_the_cluster_is_unreachable(
     assert later.is_valid, "the agent was restarted meanwhile"
     assert await asyncio.to_thread(serial, later.files.certificate) == before
     caplog.clear()
-    await run_renewal(later, 5 * HOUR)
+    await asyncio.sleep((24 - retrying_h / 2 - cluster.hours()) * HOUR)
+    await run_renewal(later, retrying_h * HOUR)
     assert not later.is_valid
     assert "the certificate of shop/order expired at" in caplog.text
     cluster.error = None
