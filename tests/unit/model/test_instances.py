@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from itertools import product
 from string import ascii_lowercase, digits
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model import limits
@@ -32,11 +32,12 @@ from kvstore.model.instances import (
 )
 from kvstore.model.names import InstanceName
 from tests.support.sizes import for_examples
+from tests.support.strategies import text
 from tests.unit.model.checks.test_spec import CHECKS
 
 NAME = InstanceName("default", "payment", "payment-1")
 labels = st.text(ascii_lowercase + digits, min_size=1, max_size=8)
-short_strings = st.text(max_size=12)
+short_strings = text(max_size=12)
 json_values = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**60), 2**60) | short_strings,
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(short_strings, inner, max_size=3),
@@ -128,13 +129,10 @@ def test_value_is_sorted_compact_and_includes_status(given_: Instance) -> None:
     assert data["status"] == given_.status
 
 
-@given(st.sampled_from(Status), st.none() | st.sampled_from(Status), st.booleans())
-def test_effective_status_precedence(
-    reported: Status, override: Status | None, silent: bool
-) -> None:
-    status = instance(reported=reported, override=override, silent=silent, stale=True).status
-    expected = override or (Status.DOWN if silent else reported)
-    assert status is expected
+def test_effective_status_precedence() -> None:
+    for reported, override, silent in product(Status, (None, *Status), (False, True)):
+        status = instance(reported=reported, override=override, silent=silent, stale=True).status
+        assert status is (override or (Status.DOWN if silent else reported))
 
 
 @pytest.mark.parametrize(
@@ -260,9 +258,9 @@ def test_a_value_is_at_most_64_kib() -> None:
         encode(instance(extra={"x": "y" * 65_500}))
 
 
-@given(labels, short_strings)
-def test_reason_line_round_trip(code: str, text: str) -> None:
-    assert Reason.of_line(Reason(code, text).line) == Reason(code, text)
+@for_examples(30, 200, labels, short_strings)
+def test_reason_line_round_trip(code: str, detail: str) -> None:
+    assert Reason.of_line(Reason(code, detail).line) == Reason(code, detail)
 
 
 def test_extra_fields_never_override_known_fields() -> None:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model.names import ValidationError
 from kvstore.model.times import milliseconds, rfc3339
+from tests.support.sizes import for_examples
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-@given(st.integers(-62_135_596_800_000, 253_402_300_799_999))
+@for_examples(30, 200, st.integers(-62_135_596_800_000, 253_402_300_799_999))
 def test_round_trip_agrees_with_datetime(unix_ms: int) -> None:
     text = rfc3339(unix_ms)
     expected = EPOCH + timedelta(milliseconds=unix_ms)

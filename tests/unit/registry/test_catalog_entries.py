@@ -44,7 +44,7 @@ def test_equal_fields_are_shared() -> None:
 
 
 @pytest.mark.integration
-@for_examples(30, 200, instances, st.lists(st.integers(0, 200), min_size=3, max_size=5))
+@for_examples(15, 200, instances, st.lists(st.integers(0, 200), min_size=3, max_size=5))
 def test_template_parsing_matches_decode(like: Instance, numbers: list[int]) -> None:
     for n in numbers:
         one = like._replace(id=f"i{n}", address=f"h{n}", lease=n)

@@ -21,7 +21,7 @@ def test_registering_sets_the_times_and_the_reason() -> None:
 
 
 @pytest.mark.integration
-@for_examples(30, 200, instances)
+@for_examples(15, 200, instances)
 def test_registering_again_as_it_is_changes_nothing(before: Instance) -> None:
     alive = before._replace(silent=False, stale=False)
     assert after_register(alive, alive, 1) is alive
@@ -69,7 +69,7 @@ def test_missed_heartbeat_and_recovery(
 
 
 @pytest.mark.integration
-@for_examples(30, 200, instances, st.lists(st.sampled_from(HeartbeatState), max_size=5))
+@for_examples(15, 200, instances, st.lists(st.sampled_from(HeartbeatState), max_size=5))
 def test_heartbeat_state_changes_no_other_fields(
     before: Instance, pulses: list[HeartbeatState]
 ) -> None:

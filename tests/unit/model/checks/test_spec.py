@@ -6,7 +6,6 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model.checks.spec import (
@@ -21,6 +20,7 @@ from kvstore.model.checks.spec import (
     to_json,
     validate,
 )
+from tests.support.sizes import for_examples
 
 SERVER_NAMES = st.sampled_from(("", "web.example.com", "a_b", "::1"))
 PROBES = st.one_of(
@@ -56,7 +56,7 @@ CHECKS = st.builds(
 
 
 @pytest.mark.integration
-@given(CHECKS)
+@for_examples(30, 200, CHECKS)
 def test_json_round_trip(check: Check) -> None:
     assert check_from_json(json.loads(json.dumps(to_json(check)))) == check
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import accumulate
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model.checks import limits
@@ -19,6 +18,7 @@ from kvstore.model.checks.thresholds import (
     truncate_output,
     worst,
 )
+from tests.support.sizes import for_examples
 
 WORDS = {"p": ProbeVerdict.PASSING, "w": ProbeVerdict.WARNING, "c": ProbeVerdict.CRITICAL}
 
@@ -64,7 +64,7 @@ def test_warnings_degrade_immediately_and_count_as_success() -> None:
 
 
 @pytest.mark.integration
-@given(st.text("pwc", max_size=60), st.integers(1, 5), st.integers(1, 5))
+@for_examples(30, 200, st.text("pwc", max_size=60), st.integers(1, 5), st.integers(1, 5))
 def test_status_changes_only_after_threshold(word: str, up: int, down: int) -> None:
     letters_seen = statuses(word, healthy_after=up, unhealthy_after=down)
     for end in range(1, len(word)):
@@ -76,7 +76,9 @@ def test_status_changes_only_after_threshold(word: str, up: int, down: int) -> N
             assert "c" not in word[end + 1 - up : end + 1]
 
 
-@given(
+@for_examples(
+    30,
+    200,
     st.floats(1, 3600),
     st.floats(0, 10),
     st.floats(0, 1),
@@ -102,7 +104,7 @@ def test_worst_status_wins() -> None:
     assert worst((CheckStatus.STARTING, CheckStatus.DOWN, CheckStatus.UP)) is CheckStatus.DOWN
 
 
-@given(st.binary(max_size=9000))
+@for_examples(30, 200, st.binary(max_size=9000))
 def test_output_is_decoded_and_truncated(output: bytes) -> None:
     text = truncate_output(output)
     assert len(text.encode()) <= limits.OUTPUT_BYTES_MAX

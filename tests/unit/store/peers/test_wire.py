@@ -6,7 +6,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.store.node.transport import Cluster
@@ -16,10 +15,11 @@ from kvstore.store.statemachine import Member
 from raft.messages import Append, to_wire
 from raft.types import Entry
 from tests.support.sizes import for_examples
+from tests.support.strategies import text
 
 U64 = st.integers(0, (1 << 64) - 1)
-FIELDS = st.lists(U64 | st.binary(max_size=40) | st.text(max_size=10) | st.booleans(), max_size=4)
-URLS = st.lists(st.text(max_size=20), max_size=3).map(tuple)
+FIELDS = st.lists(U64 | st.binary(max_size=40) | text(max_size=10) | st.booleans(), max_size=4)
+URLS = st.lists(text(max_size=20), max_size=3).map(tuple)
 
 
 def read_all(reader: FrameReader, chunks: list[bytes]) -> list[tuple[int, list[Any]]]:
@@ -54,7 +54,7 @@ def test_cached_entry_encoding_produces_identical_frames() -> None:
             assert frames.frame([message, message]) == both
 
 
-@given(st.binary(max_size=60))
+@for_examples(30, 200, st.binary(max_size=60))
 def test_arbitrary_bytes_are_parsed_buffered_or_rejected(garbage: bytes) -> None:
     try:
         for packed in FrameReader(1 << 16).feed(garbage):
@@ -70,7 +70,7 @@ def test_arbitrary_bytes_are_parsed_buffered_or_rejected(garbage: bytes) -> None
     200,
     st.sampled_from([wire.read_hello, wire.read_cluster]),
     st.lists(
-        st.none() | st.booleans() | st.floats() | FIELDS | st.dictionaries(st.integers(), st.text())
+        st.none() | st.booleans() | st.floats() | FIELDS | st.dictionaries(st.integers(), text())
     ),
 )
 def test_arbitrary_fields_are_parsed_or_rejected(read: Any, fields: list[Any]) -> None:
@@ -136,7 +136,7 @@ def test_only_the_version_is_parsed_from_a_hello_of_another_version() -> None:
     30,
     200,
     U64,
-    st.lists(st.builds(Member, U64, st.text(max_size=9), URLS, URLS, st.booleans()), max_size=4),
+    st.lists(st.builds(Member, U64, text(max_size=9), URLS, URLS, st.booleans()), max_size=4),
 )
 def test_cluster_round_trips(cluster_id: int, members: list[Member]) -> None:
     cluster = Cluster(cluster_id, tuple(members))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.store.statemachine.tables import (
@@ -18,6 +17,7 @@ from kvstore.store.statemachine.tables import (
     stamp_of,
     version_record,
 )
+from tests.support.sizes import for_examples
 
 keys = st.binary(min_size=1, max_size=8) | st.text("\0\1\xff", min_size=1, max_size=6).map(
     lambda text: text.encode("latin-1")
@@ -26,7 +26,7 @@ numbers = st.integers(0, 2**64 - 1)
 
 
 @pytest.mark.integration
-@given(keys, keys)
+@for_examples(30, 200, keys, keys)
 def test_ordered_keys_preserve_order_and_are_prefix_free(one: bytes, two: bytes) -> None:
     a, b = ordered_key(one), ordered_key(two)
     assert (a < b) == (one < two)
@@ -38,7 +38,7 @@ def test_ordered_keys_preserve_order_and_are_prefix_free(one: bytes, two: bytes)
         assert low + AFTER_ALL_STAMPS < high
 
 
-@given(keys, numbers, numbers)
+@for_examples(30, 200, keys, numbers, numbers)
 def test_record_key_round_trips(key: bytes, main: int, sub: int) -> None:
     record_key = ordered_key(key) + stamp_of(revision_key(main, sub))
     assert key_of(record_key) == key
@@ -49,7 +49,7 @@ def test_record_key_round_trips(key: bytes, main: int, sub: int) -> None:
     assert read_version(record_key, b"").key == revision_key(main, sub) + b"t"
 
 
-@given(st.tuples(numbers, numbers), st.tuples(numbers, numbers))
+@for_examples(30, 200, st.tuples(numbers, numbers), st.tuples(numbers, numbers))
 def test_stamps_sort_newest_first(one: tuple[int, int], two: tuple[int, int]) -> None:
     a, b = (stamp_of(revision_key(*at)) for at in (one, two))
     assert (a < b) == (one > two)
@@ -74,7 +74,7 @@ def test_range_bounds(key: bytes, end: bytes, inside: list[bytes], outside: list
         assert within == (candidate in inside), candidate
 
 
-@given(st.binary(max_size=4), st.binary(max_size=4))
+@for_examples(30, 200, st.binary(max_size=4), st.binary(max_size=4))
 def test_prefix_end_is_first_key_after_prefix(prefix: bytes, other: bytes) -> None:
     end = prefix_end(prefix)
     assert (prefix <= other and (end is None or other < end)) == other.startswith(prefix)

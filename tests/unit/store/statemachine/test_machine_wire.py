@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint, varint_bytes
@@ -16,20 +15,21 @@ from kvstore.store.statemachine.wire import (
     tombstone,
     tombstone_event,
 )
+from tests.support.sizes import for_examples
 
 int64 = st.integers(-(2**63), 2**63 - 1) | st.integers(0, 20_000)
 blobs = st.binary(max_size=300)
 
 
 @pytest.mark.integration
-@given(int64)
+@for_examples(30, 200, int64)
 def test_int_field(number: int) -> None:
     assert int_field(4, number) == RangeResponse(count=number).SerializeToString()
     if number:
         assert int_field(4, number) == b"\x20" + varint(number)
 
 
-@given(blobs)
+@for_examples(30, 200, blobs)
 def test_bytes_field(blob: bytes) -> None:
     expected = KeyValue(value=blob).SerializeToString()
     assert bytes_field(5, blob) == (expected or b"\x2a\0")
@@ -38,7 +38,7 @@ def test_bytes_field(blob: bytes) -> None:
 positive = st.integers(1, 2**63 - 1) | st.integers(1, 40_000)
 
 
-@given(blobs.filter(len), blobs, positive, positive, positive, int64)
+@for_examples(30, 200, blobs.filter(len), blobs, positive, positive, positive, int64)
 def test_pair_matches_protobuf_encoding(
     key: bytes, value: bytes, create: int, mod: int, version: int, lease: int
 ) -> None:
@@ -54,7 +54,7 @@ def test_pair_matches_protobuf_encoding(
     assert encoded == expected.SerializeToString()
 
 
-@given(blobs, blobs, int64, int64)
+@for_examples(30, 200, blobs, blobs, int64, int64)
 def test_pairs_and_tombstones(key: bytes, value: bytes, number: int, lease: int) -> None:
     kv = KeyValue.FromString(pair(key, value, create=1, mod=number, version=3, lease=lease))
     assert (kv.key, kv.value, kv.lease, kv.mod_revision) == (key, value, lease, number)
@@ -68,7 +68,9 @@ revisions = st.integers(1, 62).flatmap(lambda bits: st.integers(1, 2**bits))
 
 
 @pytest.mark.integration
-@given(
+@for_examples(
+    30,
+    200,
     st.binary(min_size=1, max_size=40) | st.binary(min_size=100, max_size=40_000),
     st.binary(max_size=40).map(lambda value: b"\x01" * 32 + value) | blobs,
     st.tuples(revisions, revisions).map(sorted),

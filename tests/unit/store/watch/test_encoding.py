@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.store.watch import encoding
 from tests.support.sizes import for_examples
+from tests.support.strategies import text
 from tests.unit.store.watch.model import decode, header
 
 IDS = st.one_of(st.integers(-3, 300), st.integers(-(1 << 63), (1 << 63) - 1))
@@ -22,7 +22,7 @@ KEY_VALUES = st.builds(
 
 
 @pytest.mark.integration
-@given(IDS)
+@for_examples(30, 200, IDS)
 def test_control_messages_match_generated_classes(watch_id: int) -> None:
     expected = {
         encoding.created(header(9), watch_id): {"created": True},
@@ -35,7 +35,7 @@ def test_control_messages_match_generated_classes(watch_id: int) -> None:
         assert encoded == response.SerializeToString()
 
 
-@given(st.text(max_size=300))
+@for_examples(30, 200, text(max_size=300))
 def test_rejections_match_generated_classes(reason: str) -> None:
     response = rpc_pb2.WatchResponse(
         header=HEADER, watch_id=-1, created=True, canceled=True, cancel_reason=reason
