@@ -37,7 +37,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import grant, put
+from tests.unit.store.node.nodes import forget_logs, grant, put
 
 ONE = b"/kvstore/services/default/payment/one"
 VALUE = b'{"address":"10.0.0.1","port":80}'
@@ -255,20 +255,19 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
 @pytest.mark.integration
 @on_loop
 async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
-    small = {"snapshot_count": 50, "snapshot_catchup_entries": 10, "snapshot_min_wal_bytes": 0}
-    async with registry_cluster(tmp_path, "a", "b", "c", **small) as made:
+    async with registry_cluster(tmp_path, "a", "b", "c") as made:
         behind = await made.follower()
         name = behind.node.config.name
         await behind.stop()
         await behind.node.stop()
         leader = await made.leader()
         await register(leader.node, *(payment(n, ttl_s=60) for n in range(5)))
-        for number in range(200):
-            await put(leader.node, b"k%d" % number)
+        await forget_logs(leader.node)
         cluster = made.nodes.urls("a", "b", "c")
         await made.nodes.start(name, cluster)
         back = await made.add(name)
         await until_async(lambda: back.catalog.instances == 5)
+        assert made.nodes.network.snapshots == 1
         assert back.node.machine.clock_ms == leader.node.machine.clock_ms
         assert await revisions(back) == await revisions(leader)
 

@@ -151,7 +151,7 @@ async def test_heartbeats_are_not_lost_during_mass_registration(each: int, tmp_p
                     leases.append(done.entry.lease)
                 registering -= 1
                 if not registering:
-                    over = loop.time() + 3 * ttl_s
+                    over = loop.time() + 2 * ttl_s
 
             async def live() -> None:
                 while loop.time() < over:

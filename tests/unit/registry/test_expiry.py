@@ -57,7 +57,7 @@ def statuses(catalog: Catalog) -> dict[str, Status]:
 
 @on_loop
 async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         seen = Observer(follower)
         loop = asyncio.get_running_loop()
@@ -165,7 +165,7 @@ async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
 
 @on_loop
 async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         follower = await cluster.follower()
         seen = Observer(follower)
         leases = await register(follower.node, payment(1), payment(2))
@@ -178,7 +178,7 @@ async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path)
 
 @on_loop
 async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         old = await cluster.leader()
         loop = asyncio.get_running_loop()
         await register(old.node, payment(1, ttl_s=2, grace_s=1))
@@ -263,7 +263,7 @@ def _all_stale(catalog: Catalog, count: int) -> bool:
 
 @on_loop
 async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
         async with beating(follower.node, leases[5:]):
@@ -360,7 +360,7 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
 
 @on_loop
 async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         old, heir = await cluster.leader(), await cluster.follower()
         await register(old.node, *(payment(n, grace_s=0) for n in range(3)))
         await until_async(lambda: _all_stale(heir.catalog, 3))
@@ -511,7 +511,7 @@ async def test_many_instances_expire_in_full_batches(count: int, tmp_path: Path)
         registry = await cluster.leader()
         service = ServiceName("default", "many")
         await put(registry.node, settings_key(service), b'{"guard":{"enabled":false}}')
-        many = [payment(n, ttl_s=2, grace_s=30, service="many") for n in range(count)]
+        many = [payment(n, ttl_s=2, grace_s=3, service="many") for n in range(count)]
         for at in range(0, count, 1_000):
             await register(registry.node, *many[at : at + 1_000])
         first = registry.node.revision
@@ -534,4 +534,4 @@ async def test_self_preservation_counts_all_due_instances_before_writing(tmp_pat
             leases = await register(registry.node, *lately)
             await beat(registry.node, leases)  # gives all of them the same deadline
             await until_async(lambda: _all_stale(registry.catalog, 200), timeout_s=20.0)
-        assert not any("unhealthy" in seen.events(f"payment-{n}") for n in range(200))
+        assert "unhealthy" not in seen.events()

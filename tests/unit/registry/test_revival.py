@@ -35,7 +35,7 @@ def statuses(observer):
 )
 @on_loop
 async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, request_, missed):
-    async with serving(tmp_path, "a", "b", "c") as consul:
+    async with serving(tmp_path, "a", "b") as consul:
         world = consul.opened.world
         leader, follower = await world.leader(), await world.follower()
         api, service = consul(follower.node.config.name), follower.service
@@ -67,7 +67,7 @@ async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, re
 
 @on_loop
 async def test_a_canceled_report_does_not_keep_the_instance(tmp_path):
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         instance = payment(1, ttl_s=2, grace_s=2)
         await follower.service.register(instance)
@@ -85,7 +85,7 @@ async def test_a_canceled_report_does_not_keep_the_instance(tmp_path):
 @pytest.mark.parametrize("request_", ["report", "register"])
 @on_loop
 async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_leader):
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         if older_leader:
             handlers = leader.node.runtime._rpc_handlers
@@ -115,7 +115,7 @@ async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_lead
 
 @on_loop
 async def test_simultaneous_reports_share_a_peer_request(tmp_path):
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
         leader, service = await cluster.leader(), (await cluster.follower()).service
         instances = [payment(number, ttl_s=60) for number in range(50)]
         await asyncio.gather(*map(service.register, instances))
@@ -136,7 +136,7 @@ async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monke
         await asyncio.sleep(0.25)
         return await submit(*arguments, **options)
 
-    async with serving(tmp_path, "a", "b", "c") as consul:
+    async with serving(tmp_path, "a", "b") as consul:
         leader, follower = await consul.opened.world.leader(), await consul.opened.world.follower()
         api = consul(follower.node.config.name)
         await api.register("payment", Check={"TTL": "2s", "Status": "passing"})
@@ -168,7 +168,7 @@ async def test_a_report_that_overtakes_the_expiry(tmp_path, monkeypatch, failure
                 raise errors.TIMEOUT
         return await submit(*arguments, **options)
 
-    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+    async with registry_cluster(tmp_path, "a") as cluster:
         leader = await cluster.leader()
         instance = payment(1, ttl_s=4, grace_s=60)
         await leader.service.register(instance)

@@ -124,7 +124,7 @@ async def test_persistent_instance_needs_no_heartbeats(tmp_path: Path) -> None:
         assert observer.wakes == 1, "no subscriber may see it missing"
         again = await service.register(slow(), persistent=True)
         assert (again.created, again.entry.revision) == (False, persistent.revision)
-        await asyncio.sleep(200)
+        await asyncio.sleep(slow().ttl_s + slow().grace_s + 5)
         assert service.catalog.entry(ONE) is not None
         await service.override(ONE, Status.OUT_OF_SERVICE)
         watched = (await service.register(slow())).entry

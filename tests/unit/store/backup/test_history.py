@@ -17,6 +17,7 @@ from kvstore.store.backup.importing import import_file
 from kvstore.store.backup.time_marks import MARK, TimeMark, unpack_marks
 from kvstore.store.statemachine import StateMachine
 from tests.support.memory_store import MemoryStore
+from tests.support.sizes import seeds
 from tests.unit.store.statemachine.kit import Bench
 
 KEYS = [prefix + suffix for prefix in (b"a/", b"b/") for suffix in (b"", b"\0", b"t", b"\xff")]
@@ -53,7 +54,7 @@ def random_history(bench: Bench, rng: random.Random) -> dict[int, Model]:
     return history
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(2, 4))
 def test_every_revision_matches_the_model(tmp_path: Path, seed: int) -> None:
     bench = Bench(MemoryStore(StateMachine.TABLES))
     history = random_history(bench, random.Random(seed))

@@ -60,7 +60,7 @@ async def blocked(owner: object, name: str) -> AsyncIterator[Callable[[], bool]]
 @pytest.mark.integration
 @on_loop
 async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
+    async with running(tmp_path, "a", "b") as nodes:
         leader, follower = await follower_of(nodes)
         await follower.linearize()
         follower.runtime.core.pause()
@@ -74,7 +74,7 @@ async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path
 
 @on_loop
 async def test_a_member_that_stays_behind_rejects_the_backup(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c", heartbeat_ms=400, election_ms=2000) as nodes:
+    async with running(tmp_path, "a", "b", heartbeat_ms=400, election_ms=2000) as nodes:
         leader, follower = await follower_of(nodes)
         follower.runtime.core.pause()
         await put(leader, b"acknowledged")

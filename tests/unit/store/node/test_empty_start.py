@@ -403,7 +403,7 @@ async def test_leader_warns_until_all_initial_members_have_started(
 ) -> None:
     monkeypatch.setattr("kvstore.store.node.join_check.UNSTARTED_MEMBERS_WARN_S", 25)
     caplog.set_level(logging.WARNING, "kvstore.store.node.join_check")
-    nodes = Nodes(tmp_path, heartbeat_ms=400, election_ms=2000)
+    nodes = Nodes(tmp_path, heartbeat_ms=1000, election_ms=5000)
     both = [asyncio.ensure_future(nodes.start(name, nodes.urls(*"abc"))) for name in "ab"]
     await asyncio.gather(*both)
     await nodes.leader()

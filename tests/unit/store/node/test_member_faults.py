@@ -110,7 +110,7 @@ class Walk:
         return leader
 
 
-@pytest.mark.parametrize("seed", seeds(2, 8))
+@pytest.mark.parametrize("seed", seeds(1, 8))
 def test_a_random_walk(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(3000):

@@ -22,7 +22,7 @@ QUOTA_BYTES = 4 * 1024**2
 
 async def fill_to_the_margin(node) -> None:
     while not node.machine.over_quota(QUOTA_BYTES // 10):
-        await put(node, b"ballast", bytes(QUOTA_BYTES // 256))
+        await put(node, b"ballast", bytes(QUOTA_BYTES // 64))
         node.machine.settle()  # The size includes only committed transactions.
 
 

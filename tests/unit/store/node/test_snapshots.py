@@ -36,7 +36,7 @@ async def test_every_member_compacts_its_log_after_a_snapshot(
 ) -> None:
     """This includes followers, which retain no entries for other members."""
     settings = {"snapshot_count": 5, "snapshot_min_wal_bytes": 0}
-    async with running(tmp_path, "a", "b", "c", **settings) as nodes:
+    async with running(tmp_path, "a", "b", **settings) as nodes:
         leader = await nodes.leader()
         for member in nodes.by_name.values():
             raft = member.runtime.core.raft

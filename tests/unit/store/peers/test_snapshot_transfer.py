@@ -15,6 +15,7 @@ from kvstore.store.peers.wire import FrameKind
 from kvstore.store.statemachine import Member
 from raft.messages import to_wire
 from tests.support.event_loops import on_loop
+from tests.support.sizes import sized
 from tests.support.time_limits import until_async
 from tests.unit.store.peers.harness import (
     CLUSTER,
@@ -34,10 +35,13 @@ def files(station: PeerHarness) -> Sequence[str]:
 
 
 @pytest.mark.integration
+@sized("size_mib", 10, 24)
 @on_loop
-async def test_large_snapshot_arrives_intact_while_messages_flow(tmp_path: Path) -> None:
+async def test_large_snapshot_arrives_intact_while_messages_flow(
+    tmp_path: Path, size_mib: int
+) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
-        path = snapshot_file(tmp_path / "out", 24 * 1024**2)
+        path = snapshot_file(tmp_path / "out", size_mib * 1024**2)
         sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
         beats = 0
         while not sending.done():

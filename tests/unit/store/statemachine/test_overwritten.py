@@ -10,12 +10,12 @@ import pytest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.store.statemachine import limits
 from kvstore.store.statemachine.overwritten import NEVER, Overwritten
-from tests.support.sizes import nightly
+from tests.support.sizes import nightly, seeds
 from tests.unit.store.statemachine.kit import Bench
 from tests.unit.store.statemachine.stores import open_store
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(2, 5))
 def test_no_overwrite_is_skipped(seed: int) -> None:
     pick = random.Random(seed)
     stretches = Overwritten(100)

@@ -48,6 +48,7 @@ from kvstore.store.statemachine.znodes import (
 from kvstore.store.storage.store import Store
 from tests.support.event_loops import on_loop
 from tests.support.memory_store import MemoryStore
+from tests.support.sizes import seeds
 from tests.unit.store.node.nodes import running
 from tests.unit.store.statemachine.kit import finish
 from tests.unit.store.statemachine.znode_kit import PREFIX, TreeBench
@@ -87,7 +88,7 @@ def random_payload(rng: random.Random, paths: list[str], time_ms: int) -> bytes:
     return znodes.writes_payload(PREFIX, time_ms, session, (), writes)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(1, 2))
 def test_events_counters_and_indexes_agree_with_the_tree(seed: int) -> None:
     rng, bench = random.Random(seed), new_bench()
     changes = {"/": -1, "/zookeeper": -2, "/zookeeper/config": 0, "/zookeeper/quota": 0}
@@ -116,7 +117,7 @@ def test_events_counters_and_indexes_agree_with_the_tree(seed: int) -> None:
     assert len(changes) > 10
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(1, 2))
 def test_results_do_not_depend_on_cached_nodes(seed: int) -> None:
     rng, bench, restarting = random.Random(seed), new_bench(), new_bench()
     paths = ["/", "/a", "/b", "/a/a", "/zookeeper"]
@@ -133,7 +134,7 @@ def test_results_do_not_depend_on_cached_nodes(seed: int) -> None:
         assert bench.range(PREFIX, b"\0").kvs == restarting.range(PREFIX, b"\0").kvs
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(1, 2))
 def test_members_agree_although_an_etcd_client_changes_the_keys(seed: int) -> None:
     rng, bench, follower = random.Random(seed), new_bench(), new_bench()
     log, paths = [], ["/"]

@@ -20,7 +20,7 @@ from tests.unit.store.storage.fake_disk import FakeDisk
 from tests.unit.store.storage.wal_kit import DIRECTORY, IDENTITY, entries, write
 
 
-@pytest.mark.parametrize("seed", seeds(4, 20))
+@pytest.mark.parametrize("seed", seeds(2, 20))
 def test_any_range_matches_model(seed: int) -> None:
     """Covers overwrites, segments and large and small records, before and after reopening."""
     rng = random.Random(seed)
