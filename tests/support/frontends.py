@@ -7,7 +7,7 @@ async with http_frontends(tmp_path, make_app, "a", "b", "c") as cluster:
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -74,12 +74,18 @@ async def http_frontends(
     *names: str,
     check_networks: Sequence[Any] | None = None,
     logins: LoginConfig | None = None,
+    settings: Mapping[str, Any] | None = None,
     **fields: Any,
 ) -> AsyncIterator[Frontends]:
-    """Starts the named members, or one by default. `fields` are passed to `ServerContext`."""
+    """Starts the named members, or one by default.
+
+    `settings` are passed to `NodeConfig`, and `fields` to `ServerContext`.
+    """
     servers: list[HttpServer] = []
     async with (
-        registry_cluster(directory, *(names or ("a",)), check_networks=check_networks) as cluster,
+        registry_cluster(
+            directory, *(names or ("a",)), check_networks=check_networks, **(settings or {})
+        ) as cluster,
         aiohttp.ClientSession(auto_decompress=False) as session,
     ):
         frontends = Frontends(cluster, session)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import ssl
 import subprocess
@@ -26,6 +27,12 @@ from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.clock import Clock
 from tests.support.event_loops import in_real_time
 from tests.support.ports import free_ports
+
+
+@pytest.fixture(autouse=True)
+def _no_system_cas(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are slow to load, and have signed no certificate of these tests."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
 
 
 @pytest.fixture(scope="module")

@@ -27,10 +27,10 @@ from tests.unit.frontends.test_new_credentials import LAG_S, Cluster
 
 
 @asynccontextmanager
-async def unsecured(directory: Path) -> AsyncIterator[Cluster]:
+async def unsecured(directory: Path, names: str = "ab") -> AsyncIterator[Cluster]:
     """Yields a cluster without users."""
     async with http_frontends(
-        directory, consul_app.make_app, "a", "b", "c", logins=LoginConfig(bcrypt_cost=4)
+        directory, consul_app.make_app, *names, logins=LoginConfig(bcrypt_cost=4)
     ) as frontends:
         cluster = Cluster(frontends)
         await frontends.world.nodes.have_lead(cluster.nodes["a"])
@@ -132,7 +132,7 @@ async def test_stalled_member_without_users_is_maintained_within_etcdctls_timeou
 
 @on_loop
 async def test_stalled_leader_without_users_steps_down(tmp_path: Path) -> None:
-    async with unsecured(tmp_path) as cluster:
+    async with unsecured(tmp_path, "abc") as cluster:
         leader, other = cluster.nodes["a"], cluster.nodes["c"]
         await leader.linearize()
         leader.runtime.core.applier.pause()
@@ -164,7 +164,8 @@ async def test_stalled_leader_without_users_steps_down(tmp_path: Path) -> None:
 @on_loop
 async def test_certificate_of_the_first_user(tmp_path: Path, path: str, message: Any) -> None:
     async with unsecured(tmp_path) as cluster:
-        await asyncio.sleep(6)  # members must have been up for a while before one is added
+        if path.endswith("MemberAdd"):
+            await asyncio.sleep(6)  # members must have been up for a while
         async with cluster.lagging():
             await cluster.users.enable()
         anonymous, root = await asyncio.gather(

@@ -110,7 +110,8 @@ async def from_client(client: AsyncClient) -> dict[str, set[str]]:
     for name, options in resolvers.items():
         async with registry.resolver("pay", **options) as resolver:
             await resolver.wait_ready(30)
-            found[name] = {resolver.pick().address for _ in range(300)}
+            count = 300 if "caller" in options else 30  # mesh policies do not use round robin
+            found[name] = {resolver.pick().address for _ in range(count)}
     healthy = tuple(await registry.get_instances("pay", selection=Selection(include_standby=True)))
     rng = random.Random(1).random
     for balancer in (

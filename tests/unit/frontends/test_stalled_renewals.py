@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import app as consul
+from kvstore.extensions.consul import limits as consul_limits
 from kvstore.extensions.eureka import app as eureka
 from kvstore.extensions.ui.mount import WebUiMount
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
@@ -23,6 +24,7 @@ from tests.support import zookeeper_frames as zk
 from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
+from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.extensions.consul.test_acl import saved, secured
@@ -30,10 +32,21 @@ from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.registry.cluster import Observer, lagging
 
 TTL_S = 2
-SESSION_S = 20
-"""The lifetime of the shortest Consul session."""
 LEASE = 7
 DATA_CENTER = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
+
+
+@pytest.fixture
+def longest_ttl_s(request, monkeypatch):
+    """Makes Consul sessions last this long. With the API's minimum TTL, they last for 20 s."""
+    ttl_s = request.param // consul_limits.SESSION_TTLS
+    monkeypatch.setattr(consul_limits, "SESSION_TTL_MIN_S", ttl_s)
+    return request.param
+
+
+def cluster(directory, make_app, names="ab"):
+    """Raft heartbeats are most of the work during a stall, so these members send few."""
+    return http_frontends(directory, make_app, *names, settings={"heartbeat_ms": 200})
 
 
 class Client:
@@ -81,7 +94,7 @@ async def repeat(renew):
         await asyncio.sleep(0.6)  # a third of the shortest TTL
 
 
-async def stall(stalled, leader, renewals, seconds):
+async def stall(stalled, leader, renewals, seconds, afterward_s=TTL_S + 1):
     tasks = [asyncio.create_task(repeat(renew)) for renew in renewals]
     core = stalled.runtime.core
     core.pause()
@@ -90,7 +103,7 @@ async def stall(stalled, leader, renewals, seconds):
     await asyncio.sleep(seconds)
     core.resume(core.machine)
     stalled.runtime.loop.wake()
-    await asyncio.sleep(3)
+    await asyncio.sleep(afterward_s)
     for task in tasks:
         assert task.cancel(), task.exception()
     await asyncio.wait(tasks)
@@ -114,7 +127,8 @@ async def consul_renewals(client):
 
     node = {"Node": "127.0.0.1", "SkipNodeUpdate": True}
     names = "passes", "flaps", "again", "changes", "catalog", "external", "adds", "removes"
-    session = json_of(await client.put("session/create", {"TTL": "10s"}))["ID"]
+    shortest = {"TTL": f"{consul_limits.SESSION_TTL_MIN_S}s"}
+    session = json_of(await client.put("session/create", shortest))["ID"]
     for request in (*map(service, names), *(("agent/check/register", ttl(n)) for n in "abc")):
         assert (await client.put(*request)).status == 200
     numbers, verbs = count(), {name: cycle(("warn", "pass")) for name in ("flaps1", "flaps2", "b")}
@@ -220,22 +234,24 @@ def make_native_app(context):
 
 
 every_api = pytest.mark.parametrize(
-    ("make_app", "prepare"),
+    ("make_app", "prepare", "longest_ttl_s"),
     [
-        pytest.param(consul.make_app, consul_renewals, id="consul"),
-        pytest.param(eureka.make_app, eureka_renewals, id="eureka"),
-        pytest.param(make_native_app, native_renewals, id="native"),
+        pytest.param(
+            consul.make_app, consul_renewals, TTL_S, id="consul", marks=pytest.mark.patches
+        ),
+        pytest.param(
+            consul.make_app, consul_renewals, 20, id="consul-20s", marks=pytest.mark.nightly
+        ),
+        pytest.param(eureka.make_app, eureka_renewals, TTL_S, id="eureka"),
+        pytest.param(make_native_app, native_renewals, TTL_S, id="native"),
     ],
+    indirect=["longest_ttl_s"],
 )
 
 
-def longest_ttl_s(prepare):
-    return SESSION_S if prepare is consul_renewals else TTL_S
-
-
-def long_stall_s(node, prepare):
+def long_stall_s(node, longest_ttl_s):
     """Returns a duration that exceeds every TTL, and the request timeout plus the usual TTL."""
-    return max(longest_ttl_s(prepare), node.request_timeout_s + TTL_S) + 2
+    return max(longest_ttl_s, node.request_timeout_s + TTL_S) + 2
 
 
 def unexpired(registry):
@@ -265,8 +281,10 @@ def is_expired(entry):
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @every_api
 @on_loop
-async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated, members):
-    async with http_frontends(tmp_path, make_app, *members) as opened:
+async def test_nothing_expires(
+    tmp_path, make_app, prepare, longest_ttl_s, role, authenticated, members
+):
+    async with cluster(tmp_path, make_app, members) as opened:
         leader = await opened.world.leader()
         stalled = (await getattr(opened.world, role)()).node
         token = ""
@@ -280,15 +298,18 @@ async def test_nothing_expires(tmp_path, make_app, prepare, role, authenticated,
         leases = unexpired(leader)
         changes = Observer(leader, None)
 
-        await stall(stalled, leader.node, renewals, long_stall_s(stalled, prepare))
+        await stall(stalled, leader.node, renewals, long_stall_s(stalled, longest_ttl_s))
 
         assert [delta.name.id for _, delta in changes.deltas if is_expired(delta.after)] == []
         assert unexpired(leader) == leases
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(
+    "longest_ttl_s", [pytest.param(TTL_S, marks=pytest.mark.patches), nightly(20)], indirect=True
+)
 @on_loop
-async def test_nothing_of_an_acl_token_expires(tmp_path):
+async def test_nothing_of_an_acl_token_expires(tmp_path, longest_ttl_s):
     async with secured(tmp_path, "a", "b") as root:
         leader, stalled = (
             await root.opened.world.leader(),
@@ -299,7 +320,7 @@ async def test_nothing_of_an_acl_token_expires(tmp_path):
         renewals = [partial(each, client) for each in await consul_renewals(client)]
         await leader.catalog.catch_up()
         leases = unexpired(leader)
-        await stall(stalled, leader.node, renewals, long_stall_s(stalled, consul_renewals))
+        await stall(stalled, leader.node, renewals, long_stall_s(stalled, longest_ttl_s))
 
         assert unexpired(leader) == leases
 
@@ -308,9 +329,9 @@ async def test_nothing_of_an_acl_token_expires(tmp_path):
 @pytest.mark.parametrize("sender", ["dead", "unauthorized"])
 @every_api
 @on_loop
-async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sender):
+async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, longest_ttl_s, sender):
     """The owner dies during one more heartbeat, or another user keeps sending its heartbeats."""
-    async with http_frontends(tmp_path, make_app, "a", "b") as opened:
+    async with cluster(tmp_path, make_app) as opened:
         leader, stalled = await opened.world.leader(), (await opened.world.follower()).node
         users = Users(opened)
         await users.add("guest", b"guest/")
@@ -329,9 +350,9 @@ async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sen
                 await asyncio.wait_for(renew(owner), 1)
             await asyncio.Future()
 
-        last_s = (stalled.request_timeout_s if sender == "dead" else 0) + longest_ttl_s(prepare) + 2
+        last_s = (stalled.request_timeout_s if sender == "dead" else 0) + longest_ttl_s + 2
         senders = [partial(send, each) for each in renewals]
-        stalling = asyncio.create_task(stall(stalled, leader.node, senders, last_s + 1))
+        stalling = asyncio.create_task(stall(stalled, leader.node, senders, last_s + 0.1, 0.5))
         await asyncio.sleep(last_s)
         assert leases
         assert unexpired(leader) == set()
@@ -340,7 +361,7 @@ async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, sen
 
 @on_loop
 async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
-    async with http_frontends(tmp_path, make_native_app, "a", "b") as opened:
+    async with cluster(tmp_path, make_native_app) as opened:
         leader, follower = await opened.world.leader(), await opened.world.follower()
         client = Client(opened, follower.node.config.name, "")
         instance = {"name": {"service": "web", "id": "new"}, "address": "10.0.0.1:80", "ttl_s": 2}
@@ -355,7 +376,7 @@ async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
 @pytest.mark.parametrize("is_new", [True, False])
 @on_loop
 async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
-    async with http_frontends(tmp_path, make_native_app, "a", "b") as opened:
+    async with cluster(tmp_path, make_native_app) as opened:
         leader, follower = await opened.world.leader(), await opened.world.follower()
         client = Client(opened, follower.node.config.name, "")
 
@@ -421,7 +442,7 @@ async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
 
 @on_loop
 async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_path):
-    async with http_frontends(tmp_path, consul.make_app, "a", "b") as opened:
+    async with cluster(tmp_path, consul.make_app) as opened:
         leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
         users = Users(opened)
         await users.add("guest", b"guest/")
@@ -429,7 +450,7 @@ async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_
         guest = Client(opened, stalled.config.name, await users.token("guest"))
         await Client(opened, stalled.config.name, await users.token("root")).grant()
 
-        stalling = asyncio.create_task(stall(stalled, leader, [guest.keep_alive], 5))
+        stalling = asyncio.create_task(stall(stalled, leader, [guest.keep_alive], 3.1, 0.5))
         await asyncio.sleep(3)
         assert LEASE not in leader.machine.leases
         await stalling
@@ -439,7 +460,7 @@ async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_
 @on_loop
 async def test_a_pending_renewal_of_an_impossible_session_does_not_stop_the_leader(tmp_path):
     """The low 64 bits of a session ID are its lease, and these do not fit a signed lease ID."""
-    async with http_frontends(tmp_path, consul.make_app, "a", "b") as opened:
+    async with cluster(tmp_path, consul.make_app) as opened:
         leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
         users = Users(opened)
         await users.add("guest", b"guest/")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -22,6 +23,12 @@ from tests.support.event_loops import in_real_time, on_loop
 
 VERSION = "client.authentication.k8s.io/v1"
 PLUGIN = {"exec": {"apiVersion": VERSION, "command": "./plugin", "installHint": "Get it."}}
+
+
+@pytest.fixture(autouse=True)
+def _no_system_cas(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Loading them takes longer than any of these tests."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
 
 
 @asynccontextmanager

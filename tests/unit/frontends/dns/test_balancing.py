@@ -22,6 +22,7 @@ from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX
 from kvstore.model.instances import Instance
 from tests.support.event_loops import on_loop
+from tests.support.sizes import nightly
 from tests.unit.extensions.consul.dns.test_other_datacenters import datacenter_setup
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 from tests.unit.frontends.dns.test_consul_services import service
@@ -267,7 +268,17 @@ def test_srv_target_and_its_address_are_chosen_independently() -> None:
 
 # ---- services with more instances than an answer holds ----------------------------------------
 
-LARGE = ANSWER_INSTANCES_MAX + 100
+
+@pytest.fixture(params=[100, nightly(ANSWER_INSTANCES_MAX)])
+def limit(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
+    """The most instances in an answer. Even half of the small limit is too much for UDP."""
+    monkeypatch.setattr("kvstore.frontends.dns.answers.ANSWER_INSTANCES_MAX", request.param)
+    return request.param
+
+
+@pytest.fixture
+def large(limit: int) -> int:
+    return limit + limit // 10
 
 
 @pytest.mark.integration
@@ -281,28 +292,30 @@ LARGE = ANSWER_INSTANCES_MAX + 100
         pytest.param("www.lb.kv.local A", "gateway", marks=pytest.mark.nightly),
     ],
 )
-def test_every_instance_of_a_large_service_gets_traffic(question: str, name: str) -> None:
-    harness = serving(alias("www", "web") + instances(LARGE, name=name), sets_tc=False)
+def test_every_instance_of_a_large_service_gets_traffic(
+    question: str, name: str, large: int
+) -> None:
+    harness = serving(alias("www", "web") + instances(large, name=name), sets_tc=False)
     lookup = Lookup(harness, question)
-    lookups = 20 * LARGE
-    assert_even(Counter(lookup.first() for _ in range(lookups)), LARGE)
+    lookups = 20 * large
+    assert_even(Counter(lookup.first() for _ in range(lookups)), large)
     assert harness.counts.hits == lookups - 2, "each page must be built once"
 
 
-def test_pages_of_a_large_service_follow_its_changes() -> None:
-    catalog = instances(LARGE)
+def test_pages_of_a_large_service_follow_its_changes(limit: int, large: int) -> None:
+    catalog = instances(large)
     harness = serving(catalog)
     lookup = Lookup(harness, f"{WEB} A")
     for _ in range(3):
         seen = {data for _ in range(25) for _, data in lookup.records()}
         assert seen == {socket.inet_aton(each.address) for each in catalog}
-        for _ in range(ANSWER_INSTANCES_MAX // 20):
+        for _ in range(limit // 20):
             harness.catalog.remove(catalog.pop(0).name)
 
 
-def test_zones_of_different_sizes_do_not_multiply_the_pages() -> None:
+def test_zones_of_different_sizes_do_not_multiply_the_pages(limit: int, large: int) -> None:
     """Every page is rebuilt after each change to the service."""
-    catalog = instances(1_100, zone="north") + instances(1_600, start=1_100)
+    catalog = instances(large, zone="north") + instances(large + limit // 2, start=large)
     harness = serving(catalog, own_zone="north", sets_tc=False)
     lookup = Lookup(harness, f"{WEB} A")
     for _ in range(200):
@@ -310,32 +323,26 @@ def test_zones_of_different_sizes_do_not_multiply_the_pages() -> None:
     assert 200 - harness.counts.hits == 4
 
 
-def test_every_page_has_the_preferred_zone_and_both_families() -> None:
-    catalog = instances(LARGE) + instances(3, start=LARGE, zone="north")
-    harness = serving(catalog + instances(1, v6, start=2 * LARGE), own_zone="north")
+def test_every_page_has_the_preferred_zone_and_both_families(large: int) -> None:
+    catalog = instances(large) + instances(3, start=large, zone="north")
+    harness = serving(catalog + instances(1, v6, start=2 * large), own_zone="north")
     near, other_family = Lookup(harness, f"{WEB} A"), Lookup(harness, f"{WEB} AAAA")
     assert_even(Counter(near.first() for _ in range(100)), 3)
     assert {next(other_family.records())[0] for _ in range(100)} == {AAAA}
 
 
-def test_every_page_has_the_only_tagged_ipv6_address() -> None:
+def test_every_page_has_the_only_tagged_ipv6_address(large: int) -> None:
     dual = service("web", TaggedAddresses={"lan_ipv6": {"Address": v6(0), "Port": 1}})
-    lookup = Lookup(serving([dual, *instances(LARGE)]), "web.service.consul AAAA")
+    lookup = Lookup(serving([dual, *instances(large)]), "web.service.consul AAAA")
     assert {next(lookup.records())[0] for _ in range(50)} == {AAAA}
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    ("name", "count"),
-    [
-        ("web.service.dc2.consul", 4),
-        ("web.service.consul", 4),
-        ("web.service.consul", LARGE),
-        pytest.param("web.service.dc2.consul", LARGE, marks=pytest.mark.nightly),
-    ],
-)
+@pytest.mark.parametrize("name", ["web.service.dc2.consul", "web.service.consul"])
+@pytest.mark.parametrize("is_large", [False, True])
 @on_loop
-async def test_other_datacenters_and_failover(name: str, count: int) -> None:
+async def test_other_datacenters_and_failover(name: str, is_large: bool, large: int) -> None:
+    count = large if is_large else 4
     async with datacenter_setup("dc2", sets_tc=False) as (harness, dc2, _):
         dc2.put("web", *(dc2.instance(f"web-{each}", v4(each)) for each in range(count)))
         await harness.resolve(f"{name} A")

@@ -298,23 +298,27 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("method", "leads"),
+    ("methods", "leads"),
     [
-        ("Lease/LeaseTimeToLive", False),
-        ("Lease/LeaseTimeToLive", True),
-        ("Maintenance/Snapshot", False),
-        ("Maintenance/Snapshot", True),
-        ("Maintenance/HashKV", False),
-        ("Cluster/MemberAdd", False),
-        ("Cluster/MemberUpdate", True),
-        ("Maintenance/MoveLeader", True),
-        ("Auth/UserList", False),
-        ("KV/Range", False),
+        (
+            (
+                "Lease/LeaseTimeToLive",
+                "Maintenance/Snapshot",
+                "Maintenance/HashKV",
+                "Cluster/MemberAdd",
+                "Auth/UserList",
+                "KV/Range",
+            ),
+            False,
+        ),
+        (("Lease/LeaseTimeToLive", "Maintenance/Snapshot", "Cluster/MemberUpdate"), True),
+        (("Maintenance/MoveLeader",), True),
     ],
+    ids=["follower", "leader", "transfer"],
 )
 @in_real_time("uses grpcio")
 async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
-    tmp_path: Path, method: str, leads: bool
+    tmp_path: Path, methods: tuple[str, ...], leads: bool
 ) -> None:
     async with running(tmp_path, "a", "b", "c", **PATIENT) as nodes:
         leader = await nodes.leader()
@@ -335,7 +339,7 @@ async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
             await add(other, frontend, "root", "root")
             await other.users.change(AuthChange.ENABLE, b"", None)
             token = await frontend.log_in("root")
-            request = {
+            requests = {
                 "Lease/LeaseTimeToLive": rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=True),
                 "Cluster/MemberAdd": rpc_pb2.MemberAddRequest(
                     peerURLs=["http://d:2380"], isLearner=True
@@ -345,27 +349,28 @@ async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
                 ),
                 "Maintenance/MoveLeader": rpc_pb2.MoveLeaderRequest(targetID=other.member_id),
                 "KV/Range": rpc_pb2.RangeRequest(key=b"leased"),
-            }.get(method, rpc_pb2.SnapshotRequest())
-            rpc = channel.unary_stream(f"/etcdserverpb.{method}")
-            anonymous = rpc(request.SerializeToString())
-            as_root = rpc(request.SerializeToString(), metadata=[("token", token)])
+            }
+            calls = {}
+            for method in methods:
+                rpc = channel.unary_stream(f"/etcdserverpb.{method}")
+                request = requests[method].SerializeToString() if method in requests else b""
+                calls[method] = rpc(request), rpc(request, metadata=[("token", token)])
             asyncio.get_running_loop().call_later(0.2, applier.replace, applier.machine)
-            with pytest.raises(grpc.aio.AioRpcError, match=USER_EMPTY.message):
-                await anonymous.read()
-            if method != "Cluster/MemberAdd":  # rejected until the members have been up for a while
-                assert [message async for message in as_root]
+            for method, (anonymous, as_root) in calls.items():
+                with pytest.raises(grpc.aio.AioRpcError, match=USER_EMPTY.message):
+                    await anonymous.read()
+                # MemberAdd is rejected until the members have been up for a while.
+                if method != "Cluster/MemberAdd":
+                    assert [message async for message in as_root], method
 
 
-@pytest.mark.parametrize(
-    "path",
-    [
+@in_real_time("uses grpcio")
+async def test_stalled_member_that_knows_no_user_changes_nothing(tmp_path: Path) -> None:
+    paths = [
         "/etcdserverpb.Cluster/MemberUpdate",
         "/etcdserverpb.Cluster/MemberRemove",
         *(path for path, rule in RULES.items() if rule is AccessRule.ADMIN),
-    ],
-)
-@in_real_time("uses grpcio")
-async def test_stalled_member_that_knows_no_user_changes_nothing(tmp_path: Path, path: str) -> None:
+    ]
     async with running(tmp_path, "a", "b", "c", strict_reconfig_check=False, **PATIENT) as nodes:
         leader = await nodes.leader()
         late, other = (node for node in nodes.by_name.values() if node is not leader)
@@ -378,9 +383,14 @@ async def test_stalled_member_that_knows_no_user_changes_nothing(tmp_path: Path,
             await leader.users.change(AuthChange.ENABLE, b"", None)
             before = dict(leader.machine.members), leader.revision
             request = rpc_pb2.MemberUpdateRequest(ID=other.member_id, peerURLs=["http://d:2380"])
-            payload = request.SerializeToString() if "Cluster" in path else b""
-            with pytest.raises(grpc.aio.AioRpcError, match="request timed out"):
-                await channel.unary_unary(path)(payload, timeout=within_s(3))
+            calls = {
+                path: channel.unary_unary(path)(
+                    request.SerializeToString() if "Cluster" in path else b"", timeout=within_s(3)
+                )
+                for path in paths
+            }
+            for path, call in calls.items():
+                assert "request timed out" in await call.details(), path
             await leader.linearize()
             assert (leader.machine.members, leader.revision) == before
 
