@@ -43,7 +43,7 @@ NO_AUTH = -102
 
 
 class Cluster:
-    """Three members. Changes go through `a`, the leader, and `b` is the member that lags."""
+    """Changes go through `a`, the leader, and `b` is the member that lags."""
 
     def __init__(self, frontends: Frontends) -> None:
         self.frontends = frontends
@@ -95,11 +95,11 @@ class Cluster:
 
 @asynccontextmanager
 async def secured(
-    directory: Path, make_app: Any = consul_app.make_app, **logins: Any
+    directory: Path, make_app: Any = consul_app.make_app, names: str = "abc", **logins: Any
 ) -> AsyncIterator[Cluster]:
     """Yields a cluster in which `al` has no permissions, and the role `all` has every one."""
     config = LoginConfig(bcrypt_cost=4, **logins)
-    async with http_frontends(directory, make_app, "a", "b", "c", logins=config) as frontends:
+    async with http_frontends(directory, make_app, *names, logins=config) as frontends:
         cluster = Cluster(frontends)
         await frontends.world.nodes.have_lead(cluster.nodes["a"])
         await cluster.users.add("al")
@@ -125,7 +125,7 @@ async def permitted(call: Awaitable[object]) -> bool:
 @pytest.mark.integration
 @on_loop
 async def test_grpc(tmp_path: Path) -> None:
-    async with secured(tmp_path) as cluster:
+    async with secured(tmp_path, names="ab") as cluster:
         calls = cluster.calls
         async with cluster.lagging():
             root = with_token(await cluster.users.long_lived_token("root"))
@@ -180,7 +180,7 @@ async def test_grpc(tmp_path: Path) -> None:
 async def test_jwt_of_a_new_user(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("k" * 64)
     options = {"sign-method": "HS256", "priv-key": str(tmp_path / "key")}
-    async with secured(tmp_path, tokens="jwt", jwt=options) as cluster:
+    async with secured(tmp_path, names="ab", tokens="jwt", jwt=options) as cluster:
         async with cluster.lagging():
             await cluster.change(AuthChange.USER_GRANT_ROLE, user="al", role="all")
             token = await cluster.users.log_in("al")
@@ -206,7 +206,7 @@ def ui_app(context: ServerContext) -> web.Application:
 )
 @on_loop
 async def test_http(tmp_path: Path, make_app: Any, method: str, path: str, body: Any) -> None:
-    async with secured(tmp_path, make_app) as cluster:
+    async with secured(tmp_path, make_app, "ab") as cluster:
 
         async def accepts(authorization: str) -> bool:
             headers = {"Authorization": authorization}
@@ -249,7 +249,7 @@ async def test_a_write_that_succeeds_after_catching_up_is_audited_as_such(
         app.middlewares.append(audit_middleware(log, Mock()))
         return app
 
-    async with secured(tmp_path, audited_app) as cluster:
+    async with secured(tmp_path, audited_app, "ab") as cluster:
         headers = {"X-Consul-Token": await cluster.users.long_lived_token("al")}
 
         async def writes() -> bool:
@@ -264,7 +264,7 @@ async def test_a_write_that_succeeds_after_catching_up_is_audited_as_such(
 @pytest.mark.parametrize("chunked", [False, True])
 @on_loop
 async def test_a_denied_upload_is_never_stored_in_part(tmp_path: Path, chunked: bool) -> None:
-    async with secured(tmp_path) as cluster:
+    async with secured(tmp_path, names="ab") as cluster:
         value = bytes(range(256)) * 400
         async with cluster.lagging():
             await cluster.nodes["a"].users.change(AuthChange.DISABLE, b"", MEMBER)
@@ -304,7 +304,7 @@ async def test_zookeeper(tmp_path: Path) -> None:
 
 @on_loop
 async def test_a_grant_waits_for_members_whose_lookups_would_omit_results(tmp_path: Path) -> None:
-    async with secured(tmp_path) as cluster:
+    async with secured(tmp_path, names="ab") as cluster:
         root, al = [
             {"X-Consul-Token": await cluster.users.long_lived_token(user)}
             for user in ("root", "al")

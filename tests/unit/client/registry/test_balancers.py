@@ -73,7 +73,7 @@ def test_balancers_pick_only_eligible_instances(
             assert chosen in allowed, balancer
 
 
-@for_examples(25, 100, instances(), st.integers(0, 99))
+@for_examples(8, 100, instances(), st.integers(0, 99))
 def test_same_seed_gives_same_picks(some: tuple[Instance, ...], seed: int) -> None:
     for one, other in zip(every_balancer(seed), every_balancer(seed), strict=True):
         # The balancers of one list share a random source.

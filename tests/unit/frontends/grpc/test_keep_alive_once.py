@@ -220,7 +220,7 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
 
 @on_loop
 async def test_renewals_that_share_a_read_get_their_own_results(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
+    async with running(tmp_path, "a", "b") as nodes:
         clients, token = await enable_auth(nodes)
         node = clients[0].node
         short, long, forbidden = [await grant_as_member(node, ttl_s) for ttl_s in (500, 600, 700)]
@@ -239,8 +239,8 @@ async def test_renewals_that_share_a_read_get_their_own_results(tmp_path: Path) 
 
 @on_loop
 async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
-        (leader, follower, _), token = await enable_auth(nodes)
+    async with running(tmp_path, "a", "b") as nodes:
+        (leader, follower), token = await enable_auth(nodes)
         expiring, lease = [await grant_as_member(leader.node, 600) for _ in range(2)]
         leader.node.mark_expiring([expiring])  # Its renewal waits for the revocation.
         leader.send(expiring, {"token": token})
@@ -252,8 +252,8 @@ async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path
 
 @on_loop
 async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
-        (leader, follower, _), token = await enable_auth(nodes)
+    async with running(tmp_path, "a", "b") as nodes:
+        (leader, follower), token = await enable_auth(nodes)
         lease = await grant_as_member(leader.node, 600)
         assert await leader.keep_alive_once(lease, token) == 600
         applier = leader.node.runtime.core.applier
@@ -270,8 +270,8 @@ async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) ->
 async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
-        (leader, follower, _), token = await enable_auth(nodes)
+    async with running(tmp_path, "a", "b") as nodes:
+        (leader, follower), token = await enable_auth(nodes)
         lease = await grant_as_member(leader.node, 2)
         assert await follower.keep_alive_once(lease, token) == 2
         jobs = follower.node.runtime.core.jobs

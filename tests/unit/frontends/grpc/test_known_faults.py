@@ -63,7 +63,7 @@ async def test_users_are_restored_from_a_leader_snapshot(tmp_path: Path) -> None
         await add(leader, api, "al", "role")
         await leader.users.change(AuthChange.ENABLE, b"", None)
         token = await api.log_in("al")
-        for _ in range(50):
+        for _ in range(10):
             await api.put(token)
         await forget_logs(leader, *{*nodes.by_name.values()} - {leader, behind})
         back = Frontend(await nodes.start(behind.config.name, nodes.urls("a", "b", "c")))

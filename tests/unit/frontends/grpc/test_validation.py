@@ -13,6 +13,7 @@ from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine.jobs import run
+from tests.support.sizes import sized
 from tests.unit.frontends.grpc.client import created, op_delete, op_put, op_range, op_txn
 
 
@@ -121,12 +122,13 @@ def test_branches_are_independent() -> None:
     run(validation.check_txn(request, 128))
 
 
-def test_overlap_detection_agrees_with_brute_force() -> None:
+@sized("count", 400, 2000)
+def test_overlap_detection_agrees_with_brute_force(count: int) -> None:
     """Compares the interval set with the definition on random flat transactions."""
     choose = random.Random(11)
     keys = [bytes((letter,)) for letter in b"abcdefgh"]
     rejected = 0
-    for _ in range(2000):
+    for _ in range(count):
         puts = choose.sample(keys, choose.randint(1, 2))
         deletes = [(choose.choice(keys), choose.choice(keys)) for _ in range(choose.randint(1, 4))]
         ops = [op_put(key) for key in puts] + [op_delete(*ends) for ends in deletes]
@@ -134,7 +136,7 @@ def test_overlap_detection_agrees_with_brute_force() -> None:
         clash = any(start <= key < stop for key, (start, stop) in itertools.product(puts, deletes))
         assert txn_error(*ops) == (errors.DUPLICATE_KEY if clash else None), ops
         rejected += clash
-    assert 400 < rejected < 1600
+    assert 0.2 < rejected / count < 0.8
 
 
 def test_nested_transactions_get_the_remaining_budget() -> None:
