@@ -25,21 +25,16 @@ from kvstore.security import tls_acceptor as acceptor_module
 from kvstore.security.certificates import KeyPair, make_identity, new_key, private_pem
 from kvstore.security.pem_files import BadFileError
 from tests.support.certificates import SERVERS_ONLY, CertificateAuthority, IssuedCertificate
-from tests.support.sizes import nightly
 from tests.support.time_limits import until
 from tests.unit.security.tls_harness import TlsHarness, client_context, connect, settings_of
 
 pytestmark = pytest.mark.integration
 
-LOOPS = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
-mainly_uvloop = pytest.mark.parametrize("step", ["uvloop", nightly("asyncio")], indirect=True)
-"""For tests of certificates and settings, which do not depend on the loop."""
 
-
-@pytest.fixture(scope="module", params=LOOPS)
+@pytest.fixture(scope="module", params=[asyncio.new_event_loop, uvloop.new_event_loop])
 def step(request: pytest.FixtureRequest) -> Iterator[TlsHarness]:
     """Runs each test on both asyncio's event loop and uvloop, which servers use."""
-    step = TlsHarness(LOOPS[request.param])
+    step = TlsHarness(request.param)
     yield step
     step.close()
 
@@ -129,7 +124,6 @@ def test_invalid_certificate_gets_alert_and_is_logged(
         wait_for_log(reason)
 
 
-@mainly_uvloop
 def test_allowed_names_and_hosts(
     step: TlsHarness, ca: CertificateAuthority, own: IssuedCertificate, wait_for_log: Any
 ) -> None:
@@ -152,7 +146,6 @@ def identity(directory: Path, authority: KeyPair) -> IssuedCertificate:
     return issued
 
 
-@mainly_uvloop
 def test_service_certificate_is_not_accepted_as_user(
     step: TlsHarness,
     ca: CertificateAuthority,
@@ -219,7 +212,6 @@ def test_unsupported_versions_and_ciphers_are_rejected(
         wait_for_log("no cipher suite in common")
 
 
-@mainly_uvloop
 @pytest.mark.parametrize(
     ("kind", "offered", "chosen"),
     [
@@ -321,7 +313,6 @@ def test_rejections_are_counted_and_logging_is_rate_limited(
     step.shared.log_interval_s = 0.01
 
 
-@mainly_uvloop
 def test_replaced_files_apply_to_next_connection(
     step: TlsHarness, tmp_path: Path, wait_for_log: Any
 ) -> None:
@@ -347,7 +338,6 @@ def test_replaced_files_apply_to_next_connection(
         assert seen(newest)
 
 
-@mainly_uvloop
 def test_all_clients_are_rejected_without_valid_ca_bundle_and_crl(
     step: TlsHarness, tmp_path: Path, wait_for_log: Any
 ) -> None:
@@ -382,7 +372,6 @@ def test_all_clients_are_rejected_without_valid_ca_bundle_and_crl(
         assert accepts(other.issue("carol"))
 
 
-@mainly_uvloop
 def test_revoking_intermediate_ca_revokes_its_certificates(
     step: TlsHarness, tmp_path: Path, wait_for_log: Any
 ) -> None:
@@ -476,7 +465,6 @@ def test_peer_connections_succeed_or_report_cause(
         call(settings_of(ca, own, **peers))
 
 
-@mainly_uvloop
 def test_expiring_certificates_are_logged(
     step: TlsHarness, ca: CertificateAuthority, wait_for_log: Any
 ) -> None:

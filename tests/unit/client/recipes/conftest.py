@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.sizes import nightly
 from tests.unit.frontends.grpc.conftest import Local
 
 MakeClient = Callable[[], Any]
@@ -21,13 +20,6 @@ def each_kind(*kinds: str) -> pytest.MarkDecorator:
     """Runs a test per kind. Both clients run the same generators, so they alternate."""
     cases = list(zip(kinds, itertools.cycle(("blocking", "asyncio"))))
     return pytest.mark.parametrize(("kind", "client_type"), cases, indirect=["client_type"])
-
-
-def mainly(client_type: str) -> pytest.MarkDecorator:
-    """For more tests of a recipe that another test runs with both clients. The other client runs
-    nightly."""
-    (other,) = {"blocking", "asyncio"} - {client_type}
-    return pytest.mark.parametrize("client_type", [client_type, nightly(other)], indirect=True)
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from kvstore.client import (
 from tests.support.clock import Clock
 from tests.support.sizes import sized
 from tests.support.time_limits import until
-from tests.unit.client.recipes.conftest import MakeClient, Spawn, mainly
+from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
 
 
@@ -62,7 +62,6 @@ def test_lock_upgrade_is_rejected_instead_of_deadlocking(client: Any, name: str)
 
 
 @sized("rounds", 1, 3)
-@mainly("blocking")
 def test_semaphore_admits_up_to_its_limit(
     rounds: int, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
@@ -89,7 +88,6 @@ def test_semaphore_admits_up_to_its_limit(
     assert clients[0].get_prefix(f"{name}/", keys_only=True).kvs[0].key == f"{name}/limit".encode()
 
 
-@mainly("asyncio")
 def test_semaphore_limit_must_match_while_in_use(
     clock: Clock, client: Any, other: Any, name: str
 ) -> None:
@@ -186,7 +184,6 @@ def test_barrier_blocks_until_removed(
 
 
 @sized("rounds", 2, 4)
-@mainly("asyncio")
 def test_double_barrier_is_reusable(
     rounds: int, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:
@@ -230,7 +227,6 @@ def test_leaving_a_double_barrier_can_be_canceled(
     there.leave(5)  # the last participant does not wait
 
 
-@mainly("blocking")
 def test_double_barrier_survives_crashed_participants(
     clock: Clock, client: Any, other: Any, spawn: Spawn, name: str
 ) -> None:

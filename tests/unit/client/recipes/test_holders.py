@@ -30,7 +30,7 @@ from tests.support.bridge import BridgedClient
 from tests.support.clock import Clock
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.time_limits import until
-from tests.unit.client.recipes.conftest import MakeClient, Spawn, each_kind, mainly
+from tests.unit.client.recipes.conftest import MakeClient, Spawn, each_kind
 from tests.unit.frontends.grpc.conftest import Local
 
 KINDS = ("lock", "read_lock", "write_lock", "semaphore")
@@ -298,7 +298,6 @@ def test_wait_is_interrupted_when_client_closes(
             waiting.result(30)
 
 
-@mainly("asyncio")
 def test_waiters_acquire_in_fifo_order(make_client: MakeClient, spawn: Spawn, name: str) -> None:
     """Waiters acquire in order with increasing tokens, skipping one whose lease was revoked."""
     clients = [make_client() for _ in range(3)]
@@ -329,7 +328,6 @@ def test_waiters_acquire_in_fifo_order(make_client: MakeClient, spawn: Spawn, na
     assert tokens == sorted(set(tokens))
 
 
-@mainly("blocking")
 def test_release_wakes_only_the_next_waiter(
     server: Local, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:

@@ -20,7 +20,7 @@ from kvstore.client.recipes import divide
 from tests.support.clock import Clock
 from tests.support.sizes import for_examples, sized
 from tests.support.time_limits import until
-from tests.unit.client.recipes.conftest import MakeClient, Spawn, mainly
+from tests.unit.client.recipes.conftest import MakeClient, Spawn
 from tests.unit.client.recipes.waiting import notice_loss
 
 names = st.lists(st.binary(min_size=1, max_size=4), unique=True, max_size=20)
@@ -107,7 +107,6 @@ def test_acquire_returns_while_items_remain_to_be_released(
             assert (ours.state, len(ours.leaving)) == (PartitionState.RELEASE, 1)
 
 
-@mainly("asyncio")
 def test_items_of_a_crashed_member_are_taken_over(client: Any, other: Any, name: str) -> None:
     items = [f"{i}" for i in range(4)]
     one, two = client.partitioner(name, items, ttl=30), other.partitioner(name, items, ttl=30)
@@ -151,7 +150,6 @@ def test_cancel_interrupts_only_the_current_wait(
             assert len(theirs.acquire(timeout=5)) == 1
 
 
-@mainly("blocking")
 def test_partitioner_handles_lower_revision_after_restore(
     client: Any, other: Any, name: str
 ) -> None:
@@ -177,7 +175,6 @@ def test_supplied_lease_is_not_revoked(client: Any, name: str) -> None:
 
 
 @sized("rounds", 1, 3)
-@mainly("blocking")
 def test_no_item_has_two_owners_during_membership_changes(
     rounds: int, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:

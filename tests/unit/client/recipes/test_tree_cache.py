@@ -11,7 +11,7 @@ from kvstore.client import Client, KvError, Put, TreeChange, TreeEvent
 from kvstore.client.recipes import Tree
 from kvstore.client.values import Event, EventType, KeyValue
 from tests.support.clock import Clock
-from tests.unit.client.recipes.conftest import MakeClient, Spawn, mainly
+from tests.unit.client.recipes.conftest import MakeClient, Spawn
 
 
 def test_cache_tracks_changes(clock: Clock, client: Any, other: Any, name: str) -> None:
@@ -49,7 +49,6 @@ def test_cache_tracks_changes(clock: Clock, client: Any, other: Any, name: str) 
     assert cache.get(f"{name}/late") is None  # a closed cache is readable but not updated
 
 
-@mainly("asyncio")
 def test_many_keys_are_read_in_pages(client: Any, name: str) -> None:
     for start in range(0, 1500, 100):
         puts = [Put(f"{name}/{i:04}") for i in range(start, start + 100)]
