@@ -38,7 +38,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [.]
+          paths: [build/api]
           options:
             allow_inspection: false
             docstring_style: google
