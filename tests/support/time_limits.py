@@ -40,15 +40,17 @@ async def until_async(
     """Like `until`, and `holds` may return an awaitable. In simulated time, the limit is exact."""
     loop = asyncio.get_running_loop()
     limit_s = timeout_s if hasattr(loop, "skipped_s") else within_s(timeout_s)
-    deadline = loop.time() + limit_s
+    started = loop.time()
     while True:
         value = holds()
         if inspect.isawaitable(value):
             value = await value
         if value:
             return value
-        assert loop.time() < deadline, f"timed out after {limit_s:g} s: {what}"
-        await asyncio.sleep(0.005)
+        waited_s = loop.time() - started
+        assert waited_s < limit_s, f"timed out after {limit_s:g} s: {what}"
+        # Polling every 5 ms costs more CPU than two idle members.
+        await asyncio.sleep(min(max(0.005, waited_s / 20), 0.05))
 
 
 def failure(work: Callable[[float], object], expected: type[E], match: str = "") -> E:

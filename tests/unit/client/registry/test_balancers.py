@@ -20,6 +20,7 @@ from kvstore.client.registry import (
     ZoneAware,
 )
 from tests.support.sizes import for_examples
+from tests.support.strategies import text
 
 
 def instance(id: str, *, weight: int = 1, zone: str = "") -> Instance:
@@ -59,7 +60,7 @@ def instances(draw: st.DrawFn) -> tuple[Instance, ...]:
 
 
 @pytest.mark.integration
-@for_examples(25, 100, instances(), ids, st.integers(0, 99), st.text(max_size=5))
+@for_examples(25, 100, instances(), ids, st.integers(0, 99), text(max_size=5))
 def test_balancers_pick_only_eligible_instances(
     some: tuple[Instance, ...], avoid: set[str], seed: int, key: str
 ) -> None:
