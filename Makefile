@@ -6,6 +6,8 @@ COUNTS ?= ./counts
 SEED ?= 1
 PROFILE ?= long
 REPORT = $(PY) -m tests.sim.report $(COUNTS) --html $(COUNTS)/report.html
+# `make test test-integration` collects the tests once, and runs both tiers together.
+BOTH_TIERS := $(and $(filter test,$(MAKECMDGOALS)),$(filter test-integration,$(MAKECMDGOALS)))
 
 .PHONY: help run docs docs-serve compiled wheel try-wheel release release-check test test-integration test-compiled test-pythons verify fix golden protos blocking bench test-long sim campaign nightly report setup setup-dev clean
 
@@ -42,10 +44,10 @@ release-check: setup-dev ## Run or resume every check of a release (many hours);
 	$(PY) -m tests.release.gate $(if $(MINUTES),--minutes $(MINUTES)) $(STAGES)
 
 test: setup-dev ## Run the quick tests of every suite; PAUSES=10 pauses tests and members about every 10 s
-	@TIER=quick scripts/test
+	@TIER=$(if $(BOTH_TIERS),all,quick) scripts/test
 
 test-integration: setup-dev ## Run the other regular tests (see `nightly` for the long campaigns); accepts PAUSES
-	@TIER=integration scripts/test
+	@$(if $(BOTH_TIERS),true,TIER=integration scripts/test)
 
 test-compiled: compiled ## Run the tests of the compiled modules against the compiled build (a few minutes); accepts QUICK=1
 	@scripts/test-compiled
