@@ -11,8 +11,8 @@ import base64
 import http.client
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from itertools import count
 from typing import Any, ClassVar
 from uuid import uuid4
@@ -75,6 +75,30 @@ class Driver(ABC):
         self.member = member
         self.credential = credential
         self.port = member.port(self.listener, credential)
+        self._shared: ExitStack | None = None
+        self._connection: Any = None
+
+    @contextmanager
+    def one_connection(self) -> Iterator[None]:
+        """Lets the requests in the block share a connection, which saves TLS handshakes."""
+        with ExitStack() as self._shared:
+            try:
+                yield
+            finally:
+                self._shared = self._connection = None
+
+    @contextmanager
+    def connection(self, connect: Callable[[], AbstractContextManager[Any]]) -> Iterator[Any]:
+        """Yields the shared connection, or else a new one for the duration of the block."""
+        with _handshake_errors(self.credential):
+            if self._shared is None:
+                with connect() as connection:
+                    yield connection
+            else:
+                connection = self._connection or self._shared.enter_context(connect())
+                self._connection = None  # it is not reused after an error
+                yield connection
+                self._connection = connection
 
     @abstractmethod
     def write(self, name: str) -> None:
@@ -128,17 +152,22 @@ class HttpDriver(Driver):
     def send(self, method: str, path: str, body: Any = None) -> tuple[int, str]:
         """Returns the status and the body, if the request succeeded or found nothing."""
         headers = {"Content-Type": "application/json", **self.headers()}
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, TIMEOUT_S)
-        with closing(connection), _handshake_errors(self.credential):
-            connection.connect()
-            if tls := self.member.tls(self.credential):
-                connection.sock = tls.wrap_socket(connection.sock, server_hostname="127.0.0.1")
+        with self.connection(self._connect) as connection:
             connection.request(method, path, None if body is None else json.dumps(body), headers)
             response = connection.getresponse()
             status, text = response.status, response.read().decode()
         if status >= 300 and status != 404:
             raise (DeniedError if self.is_denial(status, text) else RequestError)(status, text)
         return status, text
+
+    @contextmanager
+    def _connect(self) -> Iterator[http.client.HTTPConnection]:
+        with closing(http.client.HTTPConnection("127.0.0.1", self.port, TIMEOUT_S)) as connection:
+            connection.connect()
+            connection.auto_open = 0  # it would reconnect without TLS
+            if tls := self.member.tls(self.credential):
+                connection.sock = tls.wrap_socket(connection.sock, server_hostname="127.0.0.1")
+            yield connection
 
     def is_denial(self, status: int, text: str) -> bool:
         return status in (401, 403)
@@ -405,16 +434,18 @@ class ZooKeeper(Driver):
         while True:
             yield request
 
-    def _call(self, request: bytes, allowed: int = 0) -> zk.Reply:
+    @contextmanager
+    def _connect(self) -> Iterator[RawZooKeeper]:
         user, password, _, _ = self.credential
-        with (
-            _handshake_errors(self.credential),
-            RawZooKeeper(self.port, self.member.tls(self.credential)) as client,
-        ):
+        with RawZooKeeper(self.port, self.member.tls(self.credential)) as client:
             if password:
                 client.log_in(f"{user}:{password}")
-            reply = client.call(request)
+            yield client
             client.call(zk.CLOSE)
+
+    def _call(self, request: bytes, allowed: int = 0) -> zk.Reply:
+        with self.connection(self._connect) as client:
+            reply = client.call(request)
         if reply.error not in (0, allowed):
             raise (DeniedError if reply.error == zk.NO_AUTH else RequestError)(reply.error)
         return reply

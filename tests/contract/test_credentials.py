@@ -14,11 +14,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
+from itertools import zip_longest
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Event
-from typing import Any
+from typing import Any, NamedTuple
 
 import dns.query
 import dns.rcode
@@ -47,7 +48,7 @@ from tests.contract.drivers import (
 from tests.contract.members import ANONYMOUS, TIMEOUT_S, Credential, Member, single_member
 from tests.support import token_kinds
 from tests.support import zookeeper_frames as frames
-from tests.support.certificates import CertificateAuthority
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.time_limits import until
 
@@ -59,9 +60,9 @@ each_login_driver = each_driver(WITH_LOGINS, slow=set(DRIVERS) - set(ONE_PER_API
 SERVED, REJECTED, HIDDEN = "served", "rejected", "hidden"
 CHANGES: dict[str, Callable[[str], Any]] = {
     "other user": lambda user: users.user_add(f"{user}-colleague", "secret"),
+    "revocation": users.token_revoke,
     "password": lambda user: users.user_passwd(user, "another"),
     "deletion": users.user_delete,
-    "revocation": users.token_revoke,
 }
 INVALIDATED_BY = {
     "password": ("password", "deletion"),
@@ -71,6 +72,16 @@ INVALIDATED_BY = {
     "certificate": ("deletion",),
 }
 AUDITED_AS = {"simple": "password", "long-lived": "token"}
+
+
+class Logins(NamedTuple):
+    """All credentials of one user."""
+
+    user: str
+    password: str
+    token: str
+    long_lived: str
+    certificate: IssuedCertificate
 
 
 class Secured:
@@ -96,31 +107,69 @@ class Secured:
             self.root.call(users.user_grant_role(name, role))
         return name
 
-    def log_in(self, user: str) -> str:
+    def log_in(self, user: str, password: str = "secret") -> str:
         path = "/etcdserverpb.Auth/Authenticate"
-        return str(self.member.rpc(path, name=user, password="secret").token)
+        return str(self.member.rpc(path, name=user, password=password).token)
 
-    def credentials(self, user: str, driver: type[Driver]) -> list[tuple[str, Credential]]:
+    def logins(self, user: str) -> Logins:
+        """Returns the credentials of a new user. The long-lived token has the user's name."""
+        secret = self.root.call(users.token_create(user, user))
+        return Logins(user, "secret", self.log_in(user), secret, self.ca.issue(user))
+
+    def credentials(self, logins: Logins, driver: type[Driver]) -> list[tuple[str, Credential]]:
         """Returns each kind of credential that the protocol has."""
-        secret, found = self.root.call(users.token_create(user, user)), []
+        found = []
         if "token" in driver.logins:
-            found.append((self.login_kind, Credential(token=self.log_in(user))))
-            found.append(("long-lived", Credential(token=secret)))
+            found.append((self.login_kind, Credential(token=logins.token)))
+            found.append(("long-lived", Credential(token=logins.long_lived)))
         if "password" in driver.logins:
-            found.append(("password", Credential(user, "secret")))
-            found.append(("long-lived", Credential(user, secret)))
+            found.append(("password", Credential(logins.user, logins.password)))
+            found.append(("long-lived", Credential(logins.user, logins.long_lived)))
         if "certificate" in driver.logins and self.login_kind == "simple":
-            found.append(("certificate", Credential(certificate=self.ca.issue(user))))
+            found.append(("certificate", Credential(certificate=logins.certificate)))
         return found
+
+    def check_changes(
+        self,
+        credentials: Callable[[Logins], list[tuple[str, Credential]]],
+        outcomes: Callable[[Credential], dict[str, str]],
+    ) -> None:
+        """Applies all `CHANGES` to one user, and checks every credential before and after each.
+
+        The credentials that a change invalidates are replaced before the next one.
+        """
+
+        def check(kind: str, credential: Credential, expected: str, when: str) -> None:
+            found = outcomes(credential)
+            assert found == dict.fromkeys(found, expected), f"{kind}, {when}"
+
+        logins, served = self.logins(user := self.add_user()), list[Credential]()
+        for change, request in CHANGES.items():
+            for kind, credential in credentials(logins):
+                if credential not in served:
+                    check(kind, credential, SERVED, f"before the change: {change}")
+                    served.append(credential)
+            self.root.call(request(user))
+            for kind, credential in credentials(logins):
+                expected = REJECTED if change in INVALIDATED_BY[kind] else SERVED
+                check(kind, credential, expected, f"after the change: {change}")
+            if change == "revocation":
+                secret = self.root.call(users.token_create(new_name(), user))
+                logins = logins._replace(long_lived=secret)
+            if change == "password":
+                logins = logins._replace(password="another")
+            if change != "deletion" and change in INVALIDATED_BY[self.login_kind]:
+                logins = logins._replace(token=self.log_in(user, logins.password))
 
     def outcome(self, driver: type[Driver], credential: Credential) -> tuple[str, str]:
         """Returns the outcomes of a read and a write."""
         client, read, write = driver(self.member, credential), REJECTED, REJECTED
-        with suppress(DeniedError):
-            read = SERVED if client.read(self.records[driver]) else HIDDEN
-        with suppress(DeniedError):
-            client.write(new_name())
-            write = SERVED
+        with client.one_connection():
+            with suppress(DeniedError):
+                read = SERVED if client.read(self.records[driver]) else HIDDEN
+            with suppress(DeniedError):
+                client.write(new_name())
+                write = SERVED
         return read, write
 
     def expect_audit_lines(self, cases: list[tuple[Callable[[], object], dict[str, str]]]) -> None:
@@ -188,25 +237,45 @@ def secured(
 # ---- every driver --------------------------------------------------------------------------------
 
 
+@pytest.fixture(scope="module")
+def reader(secured: Secured) -> str:
+    """A role that may read the record of every driver."""
+    services = (f"/kvstore/services/default/{name}/" for name in secured.records.values())
+    owned = (row.prefix for _, row in owned_rows())
+    secured.root.call(users.role_add(role := new_name()))
+    for prefix in (*secured.records.values(), *services, *prefix_flags().values(), *owned):
+        secured.root.call(users.role_grant_permission(role, prefix, prefix=True, read=True))
+    return role
+
+
+@pytest.fixture(scope="module")
+def certificates(secured: Secured) -> dict[str, IssuedCertificate]:
+    """Certificates that name no user."""
+    found = {
+        "valid": secured.ca.issue(),
+        "revoked": secured.ca.issue(),
+        "expired": secured.ca.issue(days=-1),
+        "foreign": CertificateAuthority(secured.ca.directory / "other").issue(),
+    }
+    (draft := secured.ca.directory / "draft").write_bytes(secured.ca.revoke(found["revoked"]))
+    draft.replace(secured.member.server.directory / "crl")
+    return found
+
+
 @each_login_driver
-@pytest.mark.parametrize("change", CHANGES)
-def test_a_credential_works_until_it_is_invalidated(
-    secured: Secured, driver: type[Driver], change: str
-) -> None:
-    credentials = secured.credentials(user := secured.add_user(), driver)
-    for kind, credential in credentials:
-        assert secured.outcome(driver, credential) == (SERVED, SERVED), kind
-    secured.root.call(CHANGES[change](user))
-    for kind, credential in credentials:
-        expected = REJECTED if change in INVALIDATED_BY[kind] else SERVED
-        assert secured.outcome(driver, credential) == (expected, expected), kind
+def test_a_credential_works_until_it_is_invalidated(secured: Secured, driver: type[Driver]) -> None:
+    def outcomes(credential: Credential) -> dict[str, str]:
+        read, write = secured.outcome(driver, credential)
+        return {"read": read, "write": write}
+
+    secured.check_changes(partial(secured.credentials, driver=driver), outcomes)
 
 
 @each_login_driver
 def test_a_revoked_permission_applies_to_every_credential(
     secured: Secured, driver: type[Driver]
 ) -> None:
-    credentials = secured.credentials(user := secured.add_user(), driver)
+    credentials = secured.credentials(secured.logins(user := secured.add_user()), driver)
     for kind, credential in credentials:
         assert secured.outcome(driver, credential) == (SERVED, SERVED), kind
     secured.root.call(users.user_revoke_role(user, "all"))
@@ -217,13 +286,10 @@ def test_a_revoked_permission_applies_to_every_credential(
 
 
 @each_login_driver
-def test_read_permission_allows_only_reads(secured: Secured, driver: type[Driver]) -> None:
-    name, role = secured.records[driver], new_name()
-    owned = (row.prefix for _, row in owned_rows())
-    secured.root.call(users.role_add(role))
-    for prefix in (name, f"/kvstore/services/default/{name}/", *prefix_flags().values(), *owned):
-        secured.root.call(users.role_grant_permission(role, prefix, prefix=True, read=True))
-    for kind, credential in secured.credentials(secured.add_user(role), driver):
+def test_read_permission_allows_only_reads(
+    secured: Secured, reader: str, driver: type[Driver]
+) -> None:
+    for kind, credential in secured.credentials(secured.logins(secured.add_user(reader)), driver):
         assert secured.outcome(driver, credential) == (SERVED, REJECTED), kind
 
 
@@ -244,16 +310,12 @@ def test_missing_and_wrong_credentials_are_rejected(secured: Secured, driver: ty
 
 @each_login_driver
 def test_a_rejected_certificate_overrides_a_valid_login(
-    secured: Secured, driver: type[Driver]
+    secured: Secured, certificates: dict[str, IssuedCertificate], driver: type[Driver]
 ) -> None:
-    (_, login), *_ = secured.credentials(secured.add_user(), driver)
-    valid, revoked, expired = secured.ca.issue(), secured.ca.issue(), secured.ca.issue(days=-1)
-    foreign = CertificateAuthority(secured.ca.directory / "other").issue()
-    (draft := secured.ca.directory / "draft").write_bytes(secured.ca.revoke(revoked))
-    draft.replace(secured.member.server.directory / "crl")
-    assert secured.outcome(driver, login._replace(certificate=valid)) == (SERVED, SERVED)
-    for certificate in (revoked, expired, foreign):
-        assert secured.outcome(driver, login._replace(certificate=certificate)) == (REJECTED,) * 2
+    (_, login), *_ = secured.credentials(secured.logins(secured.add_user()), driver)
+    for name, certificate in certificates.items():
+        expected = (SERVED if name == "valid" else REJECTED,) * 2
+        assert secured.outcome(driver, login._replace(certificate=certificate)) == expected, name
 
 
 @pytest.mark.slow
@@ -286,14 +348,21 @@ def test_the_audit_log_names_the_user_of_each_change_and_denial(secured: Secured
         driver(secured.member, credential).write(new_name())
 
     results = {"all": {"kind": "change", "result": "ok"}, "": {"result": "denied"}}
+    # The drivers of one API need different users, so that their lines are distinct.
+    by_api: dict[str, list[type[Driver]]] = {}
+    for driver in WITH_LOGINS:
+        by_api.setdefault(driver.api, []).append(driver)
+    groups = [list(filter(None, each)) for each in zip_longest(*by_api.values())]
     # All users come first, because adding one outdates every JWT.
-    names = {(each, role): secured.add_user(role) for each in WITH_LOGINS for role in results}
+    added = [(group, role, secured.add_user(role)) for group in groups for role in results]
     cases, tokens = [], []
-    for (driver, role), user in names.items():
-        for kind, credential in secured.credentials(user, driver):
-            line = {"api": driver.api, "user": user, "auth": AUDITED_AS.get(kind, kind)}
-            cases.append((partial(write, driver, credential), line | results[role]))
-            tokens += [credential.token] if credential.token else []
+    for group, role, user in added:
+        logins = secured.logins(user)
+        tokens += [logins.token, logins.long_lived]
+        for driver in group:
+            for kind, credential in secured.credentials(logins, driver):
+                line = {"api": driver.api, "user": user, "auth": AUDITED_AS.get(kind, kind)}
+                cases.append((partial(write, driver, credential), line | results[role]))
     secured.expect_audit_lines(cases)
     text = json.dumps(secured.member.audit_lines())
     assert [each for each in ('"secret"', *tokens) if each in text] == []
@@ -333,46 +402,52 @@ def request_for(path: str) -> bytes:
 
 def test_every_rpc_rejects_an_invalid_credential(secured: Secured) -> None:
     def outcome(path: str, credential: Credential) -> str:
-        method, token = secured.member.channel(credential).stream_stream(path), credential.token
+        method, token = secured.member.channel(credential).unary_stream(path), credential.token
         try:
-            list(method(iter([request_for(path)]), TIMEOUT_S, [("token", token)] if token else []))
+            list(method(request_for(path), TIMEOUT_S, [("token", token)] if token else []))
         except grpc.RpcError as error:
             return REJECTED if drivers.is_denial(error.details()) else error.details()
         return SERVED
 
     root = Credential(token=secured.root.call(users.token_create(new_name(), "root")))
     credentials, accepted = invalid_credentials(secured), []
-    for path, rule in RPCS.items():
-        for kind, credential in credentials.items():
-            if rule == "open" or (rule == "optional_auth" and credential is ANONYMOUS):
-                continue
-            found = outcome(path, credential)
-            if (rule, kind, secured.login_kind) == ("failover", "outdated token", "jwt"):
-                assert found == SERVED, "a change to any user would interrupt a proxy's traffic"
-            # An RPC may validate first. Then an administrator gets the same error.
-            elif found == SERVED or (found != REJECTED and found != outcome(path, root)):
-                accepted.append(f"{path} ({kind}): {found}")
-    assert not accepted, "\n".join(accepted)
-    wrong = credentials["wrong token"]
+    outcome_for_root = cache(lambda path: outcome(path, root))
+
+    def check(path: str, kind: str) -> None:
+        found = outcome(path, credentials[kind])
+        if (RPCS[path], kind, secured.login_kind) == ("failover", "outdated token", "jwt"):
+            assert found == SERVED, "a change to any user would interrupt a proxy's traffic"
+        # An RPC may validate first. Then an administrator gets the same error.
+        elif found == SERVED or (found != REJECTED and found != outcome_for_root(path)):
+            accepted.append(f"{path} ({kind}): {found}")
+
+    protected = [path for path, rule in RPCS.items() if rule != "open"]
+    # This comes first, because the other denials exceed the audit log's rate limit.
     secured.expect_audit_lines(
         [
             (
-                partial(outcome, path, wrong),
+                partial(check, path, "wrong token"),
                 {"operation": path.rpartition(".")[2], "result": "denied"},
             )
-            for path, rule in RPCS.items()
-            if rule != "open"
+            for path in protected
         ]
     )
+    for path in protected:
+        for kind, credential in credentials.items():
+            is_allowed = RPCS[path] == "optional_auth" and credential is ANONYMOUS
+            if kind != "wrong token" and not is_allowed:
+                check(path, kind)
+    assert not accepted, "\n".join(accepted)
 
 
 def test_every_route_of_the_http_api_rejects_an_invalid_credential(secured: Secured) -> None:
     """The table includes the `api_handlers` of all extensions."""
     for credential in invalid_credentials(secured).values():
         client = drivers.HttpApi(secured.member, credential)
-        for route in (each for each in ROUTES if not each.is_open):
-            with pytest.raises(DeniedError):
-                client.send(route.method, BASE + re.sub(r"{\w+}", "web", route.path))
+        with client.one_connection():
+            for route in (each for each in ROUTES if not each.is_open):
+                with pytest.raises(DeniedError):
+                    client.send(route.method, BASE + re.sub(r"{\w+}", "web", route.path))
 
 
 def test_ports_without_authentication_reveal_no_record(secured: Secured) -> None:
@@ -500,30 +575,21 @@ def basic(user: str, password: str) -> str:
     return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
 
 
-def assert_all(outcome: str, found: dict[str, str]) -> None:
-    assert found == dict.fromkeys(found, outcome)
-
-
 @pytest.fixture
 def lists(secured: Secured) -> Lists:
     return Lists(secured.member)
 
 
-@pytest.mark.parametrize("change", CHANGES)
-def test_every_list_is_complete_or_rejected(secured: Secured, lists: Lists, change: str) -> None:
-    user = secured.add_user()
-    secret = secured.root.call(users.token_create(user, user))
-    probes = [
-        (secured.login_kind, partial(lists.by_token, secured.log_in(user))),
-        ("long-lived", partial(lists.by_token, secret)),
-        ("long-lived", partial(lists.by_password, user, secret)),
-        ("password", partial(lists.by_password, user, "secret")),
-    ]
-    for _, probe in probes:
-        assert_all(SERVED, probe())
-    secured.root.call(CHANGES[change](user))
-    for kind, probe in probes:
-        assert_all(REJECTED if change in INVALIDATED_BY[kind] else SERVED, probe())
+def test_every_list_is_complete_or_rejected(secured: Secured, lists: Lists) -> None:
+    def credentials(logins: Logins) -> list[tuple[str, Credential]]:
+        found = secured.credentials(logins, drivers.HttpApi)
+        return [each for each in found if each[0] != "certificate"]
+
+    def outcomes(credential: Credential) -> dict[str, str]:
+        user, password, token, _ = credential
+        return lists.by_token(token) if token else lists.by_password(user, password)
+
+    secured.check_changes(credentials, outcomes)
 
 
 def test_no_request_with_a_password_fails_while_other_users_change(
