@@ -20,8 +20,8 @@ from kvstore.extensions.ui.request import BASE
 from kvstore.extensions.ui.routes import ROUTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.pb import registry_pb2, rpc_pb2, v3lock_pb2  # noqa: F401 - for message_types
-from kvstore.testing import TemporaryCluster
 from tests.support.ports import free_ports
+from tests.support.servers import READY, Server, make_cluster
 from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
@@ -47,13 +47,12 @@ EUREKA_INSTANCE = {
 class Audited:
     """A member with all APIs, and the lines of its audit log."""
 
-    def __init__(self, cluster: TemporaryCluster, path: Path, ports: list[int]) -> None:
+    def __init__(self, server: Server, path: Path, ports: list[int]) -> None:
         self.path = path
-        self.member = cluster.members[0]
-        self.main = self.member.http_url
+        self.main = f"http://127.0.0.1:{ports[3]}"
         self.consul, self.eureka = (f"http://127.0.0.1:{port}" for port in ports[:2])
         self.dns_port = ports[2]
-        self.channel = grpc.insecure_channel(self.member.endpoint)
+        self.channel = grpc.insecure_channel(server.endpoint)
         self._seen = 1
 
     def rpc(self, path: str, token: str = "", **fields: Any) -> Any:
@@ -92,18 +91,21 @@ class Audited:
 
 @pytest.fixture
 def audited(tmp_path: Path) -> Iterator[Audited]:
-    ports, path = free_ports(3), tmp_path / "audit.log"
+    ports, path = free_ports(4), tmp_path / "audit.log"
     flags = [
         f"--audit-log={path}",
         "--audit-log-exclude-prefixes=/noise/,/kvstore/consul/",
         f"--listen-consul=127.0.0.1:{ports[0]}",
         f"--listen-eureka=127.0.0.1:{ports[1]}",
         f"--listen-dns=127.0.0.1:{ports[2]}",
+        f"--listen-client-http-urls=http://127.0.0.1:{ports[3]}",
         "--dns-user=bob",
         "--bcrypt-cost=4",
     ]
-    with TemporaryCluster(flags=flags) as cluster:
-        member = Audited(cluster, path, ports)
+    with make_cluster(tmp_path, extra=flags) as cluster:
+        (server,) = cluster.servers
+        until(lambda: READY in server.log(), "all listeners are open")
+        member = Audited(server, path, ports)
         with member.channel:
             yield member
 

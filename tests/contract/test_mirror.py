@@ -46,7 +46,8 @@ def test_zookeeper_trees(source: ApiMember, target: ApiMember, tmp_path: Path) -
         held.acquire()
 
     with mirroring(source, target, tmp_path / "log") as caught_up:
-        assert target.tree("/app") == source.tree("/app")
+        tree = source.tree("/app")
+        assert target.tree("/app") == tree
         assert there.get_acls("/app/config")[0] == acl
         events: list[str] = []
         there.get("/app/config", lambda event: events.append(event.type))
@@ -68,7 +69,8 @@ def test_zookeeper_trees(source: ApiMember, target: ApiMember, tmp_path: Path) -
         here.delete("/shared", recursive=True)
         caught_up()
 
-        assert target.tree("/app") == source.tree("/app")
+        tree |= {"/app/config": b"second", "/app/broker": b"b"}
+        assert target.tree("/app") == tree | {f"/app/broker/{number}": b"" for number in range(150)}
         assert there.exists("/app/broker").version == here.exists("/app/broker").version == 2
         until(lambda: events == ["DELETED"], "the watch")
         assert there.create("/tickets/", sequence=True) > tickets[-1]

@@ -272,7 +272,10 @@ def test_restore_into_a_busy_queue(member: ApiMember, backup: Backup) -> None:
             backup.restore("--zookeeper-path=/busy")
         finally:
             stop.set()
-    assert sorted(member.tree("/busy")) == ["/busy", *saved, *producer.result()]
+    children, stat = zk.get_children("/busy", include_data=True)
+    assert sorted(f"/busy/{name}" for name in children) == [*saved, *producer.result()]
+    assert stat.numChildren == len(children)
+    assert [member.tree(path) for path in saved] == [{path: b""} for path in saved]
 
 
 # ---- enclosing prefixes and other APIs -------------------------------------------------------
@@ -280,7 +283,7 @@ def test_restore_into_a_busy_queue(member: ApiMember, backup: Backup) -> None:
 
 def test_a_prefix_that_encloses_everything(tmp_path: Path) -> None:
     flags = ("--consul-kv-prefix=/c/", "--zookeeper-prefix=/z/", "--max-request-bytes=60000")
-    with api_member(*flags) as member:
+    with api_member(*flags, "--bcrypt-cost=4") as member:
         backup, zk = Backup(member, tmp_path), member.zk
         member.consul("PUT", "kv/config?flags=3", b"saved")
         member.consul("PUT", "agent/service/register", {"Name": "web", "Port": 80})
