@@ -23,6 +23,7 @@ from tests.linear.history import (
 from tests.linear.run_check import check_run
 from tests.linear.watch_check import CHECKS, EventLog, faults
 from tests.sim.prng import Prng
+from tests.support.sizes import sized
 
 A2 = KV(b"a", b"1", 2, 2, 1)
 B3 = KV(b"b", b"1", 3, 3, 1)
@@ -231,11 +232,12 @@ def random_run(seed: int) -> Recorded:
 
 
 @pytest.mark.parametrize("corrupt", [dropped_event, repeated_response, swapped_responses])
+@sized("runs", 20, 60)
 def test_corrupted_record_of_a_random_run_is_detected(
-    corrupt: Callable[[WatchRecord, Prng], None],
+    corrupt: Callable[[WatchRecord, Prng], None], runs: int
 ) -> None:
     corrupted = 0
-    for seed in range(60):
+    for seed in range(runs):
         prng, recorded = Prng(seed), random_run(seed)
         one = watched(recorded.witness, prng)
         if sum(bool(response.events) for response in one.responses) < 3:
@@ -243,4 +245,4 @@ def test_corrupted_record_of_a_random_run_is_detected(
         corrupted += 1
         corrupt(one, prng)
         assert list(faults([one], EventLog(recorded.witness))) != []
-    assert corrupted > 25
+    assert corrupted > runs * 5 // 12

@@ -554,11 +554,10 @@ class Cluster:
                 low = max(one.base[0], other.base[0])
                 while index > low and one.term_at(index) != other.term_at(index):
                     index -= 1
-                for at in range(low + 1, index + 1):
-                    mine = one.entries[at - one.base[0] - 1]
-                    assert mine == other.entries[at - other.base[0] - 1], (
-                        "logs differ below a matching entry"
-                    )
+                if index > low:
+                    mine = one.entries[low - one.base[0] : index - one.base[0]]
+                    theirs = other.entries[low - other.base[0] : index - other.base[0]]
+                    assert mine == theirs, "logs differ below a matching entry"
 
     # -- liveness
 

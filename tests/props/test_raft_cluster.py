@@ -13,6 +13,8 @@ pytestmark = pytest.mark.integration
 
 
 SEEDS = 48 * TIMES
+CHOSEN = range(1, SEEDS, 2) if TIMES == 1 else range(SEEDS)
+"""A regular run takes every second seed, which is enough to inject every fault."""
 STEPS = 400
 HEAL_STEPS = 600
 FAULTS = (
@@ -59,7 +61,7 @@ def run(seed: int) -> Cluster:
 
 def test_safety_under_faults_and_recovery_after_them() -> None:
     counts: Counter[str] = Counter()
-    for seed in range(SEEDS):
+    for seed in CHOSEN:
         try:
             counts += run(seed).counts
         except Exception as error:

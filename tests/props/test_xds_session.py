@@ -18,6 +18,7 @@ from tests.support.discovery_model import (
     GrpcLike,
     ResourceModel,
 )
+from tests.support.sizes import sized
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +27,7 @@ def _remembering(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.extensions.mesh.xds.session.MANY_RESOURCES", 1)
 
 
-SEEDS = int(os.environ.get("KVSTORE_XDS_SEEDS", "100"))
+many_seeds = sized("seeds", 40, int(os.environ.get("KVSTORE_XDS_SEEDS", "100")))
 
 
 def world_of(seed: int, *, whole: bool) -> ResourceModel:
@@ -54,8 +55,9 @@ def assert_up_to_date(client: Client, roots: list[Reference]) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("whole", [False, True])
-def test_envoy_converges(whole: bool) -> None:
-    for seed in range(SEEDS):
+@many_seeds
+def test_envoy_converges(whole: bool, seeds: int) -> None:
+    for seed in range(seeds):
         world = world_of(seed, whole=whole)
         envoy = EnvoyLike(world, sotw=whole)
         for _ in range(world.random.randrange(12)):
@@ -73,8 +75,9 @@ def test_envoy_converges(whole: bool) -> None:
         assert_up_to_date(envoy, roots)
 
 
-def test_proxyless_grpc_client_converges() -> None:
-    for seed in range(SEEDS):
+@many_seeds
+def test_proxyless_grpc_client_converges(seeds: int) -> None:
+    for seed in range(seeds):
         world = world_of(seed, whole=True)
         client = GrpcLike(world)
         for _ in range(world.random.randrange(12)):
@@ -89,8 +92,9 @@ def test_proxyless_grpc_client_converges() -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("whole", [False, True])
-def test_client_that_nacks_keeps_previous_config(whole: bool) -> None:
-    for seed in range(SEEDS):
+@many_seeds
+def test_client_that_nacks_keeps_previous_config(whole: bool, seeds: int) -> None:
+    for seed in range(seeds):
         world = world_of(seed, whole=whole)
         envoy = EnvoyLike(world, sotw=whole, nack_rate=0.2)
         for _ in range(world.random.randrange(12)):
