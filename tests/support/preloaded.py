@@ -4,6 +4,9 @@ After `install`, `subprocess` hands every `python -m kvstore.cli.main …` to a 
 already imported the code (`tests.support.preloader`). The test still sees an ordinary child with a
 PID, streams, signals and an exit code. Tests of startup behavior (imports, memory use) are marked
 `fresh` and get a new interpreter.
+
+A preloaded member starts its backup and export subprocesses in the same way. Any other member, such
+as one that runs inside a test process, starts new interpreters for them.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from typing import Any
 from tests.support import preloader
 
 _COMMAND = [sys.executable, "-m", preloader.COMMAND]
+_MEMBER_SUBPROCESSES = [[sys.executable, "-P", "-m", it] for it in preloader.MEMBER_SUBPROCESSES]
 _STARTUP_VARIABLES = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC")
 """Prefixes of variables that Python reads at startup. Changing one requires a new interpreter."""
 
@@ -34,6 +38,8 @@ _Popen = subprocess.Popen
 _arguments = inspect.signature(_Popen._execute_child)  # type: ignore[attr-defined]
 _lock = threading.Lock()
 _enabled = True
+_member_owner: int | None = None
+"""In a preloaded member, the PID of the test process that is charged for its CPU time."""
 _waitpid = os.waitpid
 _connections: dict[int, socket.socket] = {}
 """By PID, the connection on which the preloader will send a command's exit code."""
@@ -71,7 +77,7 @@ class _Preloader:
     def spawn(self, request: dict[str, Any], streams: list[int]) -> int:
         """Starts the command and returns its PID."""
         self.is_used = True
-        connection = self._send(request, streams)
+        connection = self._send({**request, "socket": self.path}, streams)
         pid = int(connection.recv(preloader.REPLY_BYTES))
         _connections[pid] = connection
         return pid
@@ -134,12 +140,14 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
             stream if stream != -1 else number
             for number, stream in enumerate((call["p2cread"], call["c2pwrite"], call["errwrite"]))
         ]
+        module, *arguments = call["args"][call["args"].index("-m") + 1 :]
         request = {
-            "arguments": [os.fsdecode(word) for word in call["args"][len(_COMMAND) :]],
+            "module": module,
+            "arguments": [os.fsdecode(word) for word in arguments],
             "environment": dict(os.environ if call["env"] is None else call["env"]),
             "directory": os.path.abspath(call["cwd"] or "."),
             "session": call["start_new_session"],
-            "owner": os.getpid(),
+            "owner": _member_owner or os.getpid(),
         }
         try:
             self.pid = _started().spawn(request, streams)
@@ -167,6 +175,13 @@ def share(path: str) -> None:
     global _preloader
     _preloader = _Preloader(path)
     install()
+
+
+def install_in_member(path: str, owner: int) -> None:
+    """Makes this preloaded member start its subprocesses through the preloader."""
+    global _member_owner
+    _member_owner = owner
+    share(path)
 
 
 def children_cpu_s() -> float:
@@ -245,7 +260,11 @@ def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
 def _can_preload(call: Mapping[str, Any]) -> bool:
     """Returns whether this is a `kvstore` command with no options that need a new process."""
     args = call["args"]
-    if not _enabled or not isinstance(args, list | tuple) or list(args[:3]) != _COMMAND:
+    if not _enabled or not isinstance(args, list | tuple):
+        return False
+    if _member_owner is not None:
+        return list(args[:4]) in _MEMBER_SUBPROCESSES
+    if list(args[:3]) != _COMMAND:
         return False
     unusual = ("preexec_fn", "pass_fds", "shell", "executable")
     owners = ("uid", "gid", "gids", "umask", "process_group")

@@ -5,6 +5,7 @@ runs the command with the caller's arguments, environment, directory and streams
 
 One preloader serves all workers of a test run. It replies with the command's PID, and later with
 its exit code. The PID stays valid until the client disconnects, which kills a running command.
+A member's subprocess is not killed, because it must notice by itself that the member has exited.
 """
 
 from __future__ import annotations
@@ -31,6 +32,11 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 COMMAND = "kvstore.cli.main"
+MEMBER_SUBPROCESSES = (
+    "kvstore.extensions.backups.job_process",
+    "kvstore.store.backup.export_process",
+)
+"""The modules that a member runs with `python -P -m`."""
 PACKAGES = ("kvstore.cli", "kvstore.client", "kvstore.server", "kvstore.agent")
 PACKAGES += tuple(f"kvstore.frontends.{name}" for name in ("dns", "http", "etcd_json"))
 """The other front ends are needed by few tests and would double the import time."""
@@ -39,13 +45,19 @@ if importlib.util.find_spec("xds"):  # the mesh needs the optional xds-protos
 LIBRARIES = ("aiohttp.web", "grpc._channel", "uvloop", "prometheus_client", "encodings.idna")
 MODULES = (
     "kvstore.extensions.consul.app",
+    "kvstore.extensions.consul.declarations",
     "kvstore.extensions.doctor.service",
     "kvstore.extensions.mesh.component",
     "kvstore.extensions.mesh.config_cache",
     "kvstore.extensions.mesh.services.policy_watch",
+    "kvstore.extensions.ui.mount",
+    "kvstore.extensions.ui.peer_methods",
     "kvstore.security.secret_encryption",
     "kvstore.security.server_tls",
+    "kvstore.store.backup.bbolt_writer",
+    "kvstore.store.backup.exporting",
     "kvstore.store.storage.check",
+    "tests.support.preloaded",
 )
 REQUEST_BYTES_MAX = 1 << 20
 REPLY_BYTES = 10
@@ -61,10 +73,9 @@ def preload() -> None:
             importlib.import_module(package).__path__, f"{package}."
         ):
             importlib.import_module(found.name)
-    for name in (*LIBRARIES, *MODULES):
+    for name in (*LIBRARIES, *MODULES, *MEMBER_SUBPROCESSES):
         importlib.import_module(name)
     importlib.import_module("kvstore.base.versions").build_id()
-    del sys.modules[COMMAND]
     gc.collect()
     gc.freeze()
 
@@ -88,13 +99,17 @@ def become(request: dict[str, Any], streams: list[int]) -> NoReturn:
     sys.argv = ["-m", *request["arguments"]]
     if not sys.flags.safe_path:
         sys.path[0] = request["directory"]
-    if request["arguments"][:1] == ["local"]:
-        from tests.support import preloaded
+    from tests.support import preloaded
 
+    if request["arguments"][:1] == ["local"]:
         preloaded.install_copying()
+    elif request["arguments"][:1] == ["serve"] and "socket" in request:
+        preloaded.install_in_member(request["socket"], request["owner"])
+    module = request.get("module", COMMAND)
+    sys.modules.pop(module, None)  # runpy would warn
     code: Any = 0
     try:
-        runpy.run_module(COMMAND, run_name="__main__", alter_sys=True)
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
     except SystemExit as error:
         code = error.code
     except BaseException:
@@ -130,6 +145,7 @@ class Command:
     """The PID of the test process that is charged for the command's CPU time."""
     pidfd: int | None
     """None once the client has been sent the exit code."""
+    outlives_client: bool
 
 
 class Server:
@@ -144,7 +160,12 @@ class Server:
         """Serves requests until stdin becomes readable, and then kills the remaining commands."""
         while True:
             pidfds = [each.pidfd for each in self._commands.values() if each.pidfd is not None]
-            ready, _, _ = select.select([self._listener, 0, *pidfds, *self._commands], [], [])
+            connections = [
+                connection
+                for connection, command in self._commands.items()
+                if command.pidfd is None or not command.outlives_client
+            ]
+            ready, _, _ = select.select([self._listener, 0, *pidfds, *connections], [], [])
             for connection, command in list(self._commands.items()):
                 if connection in ready or 0 in ready:
                     self._remove(connection)
@@ -176,7 +197,8 @@ class Server:
         for stream in streams:
             os.close(stream)
         pidfd = ctypes.CDLL(None).syscall(_PIDFD_OPEN, pid, 0)
-        self._commands[connection] = Command(pid, owner, pidfd)
+        outlives_client = request.get("module") in MEMBER_SUBPROCESSES
+        self._commands[connection] = Command(pid, owner, pidfd, outlives_client)
         connection.sendall(b"%*d" % (REPLY_BYTES, pid))
 
     def _send_exit_code(self, connection: socket.socket, command: Command) -> None:
