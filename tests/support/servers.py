@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -23,6 +24,7 @@ KVSTORE = tuple(
 READY = "ready to serve client requests"
 STABLE_LEADER = ("--election-timeout=3000",)
 """Flags with which a stall of a second or two causes no election. Leases last at least 5 s."""
+_HEALTH_REQUEST = b"GET /health HTTP/1.1\r\nHost: 127.0.0.1:%d\r\nConnection: close\r\n\r\n"
 
 
 @dataclass
@@ -118,11 +120,14 @@ class Server:
         raise RuntimeError(f"{why}:\n{self.log()[-4000:]}")
 
     def healthy(self) -> bool:
-        import urllib.request
-
+        """Returns whether /health responds with 200. With urllib, polling costs far more CPU."""
+        address = "127.0.0.1", self.http_port
         try:
-            with urllib.request.urlopen(f"{self.http}/health", timeout=2) as response:
-                return bool(response.status == 200)
+            with socket.socket() as connection, connection.makefile("rb") as response:
+                connection.settimeout(2)
+                connection.connect(address)
+                connection.sendall(_HEALTH_REQUEST % self.http_port)
+                return response.readline().startswith(b"HTTP/1.1 200 ")
         except OSError:
             return False
 
