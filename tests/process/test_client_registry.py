@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import subprocess
 import sys
 import threading
-import time
 from dataclasses import replace
 
 import pytest
@@ -26,7 +24,7 @@ from kvstore.client.registry import (
     Update,
 )
 from tests.process.client_cluster import Cluster, cluster_fixture
-from tests.support.builds import ROOT, environment
+from tests.support.builds import environment
 from tests.support.event_loops import in_real_time
 from tests.support.time_limits import until, until_async, within_s
 
@@ -187,24 +185,3 @@ async def test_asyncio(cluster: Cluster) -> None:
             assert done.acknowledged is not None
             assert done.acknowledged.everyone
             assert not resolver.instances()
-
-
-def test_the_example_runs(cluster: Cluster) -> None:
-    begun = time.monotonic()
-    result = subprocess.run(
-        [sys.executable, "examples/client_side_discovery.py", ",".join(cluster.endpoints)],
-        cwd=ROOT,
-        env=environment(),
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-    )
-    assert result.returncode == 0, result.stderr
-    before, web_left, greeter_left, after = result.stdout.splitlines()
-    assert len(re.findall(r"(web|greeter)-[123]: ", before)) == 6
-    assert "acknowledged by 1 subscriber(s)" in web_left
-    assert "acknowledged by 1 subscriber(s)" in greeter_left
-    assert len(re.findall(r"(web|greeter)-[23]: ", after)) == 4
-    assert "-1" not in after
-    assert time.monotonic() - begun < within_s(30)

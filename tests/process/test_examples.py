@@ -7,7 +7,7 @@ A new example needs no change here if it has one of these forms:
 - a web application whose docstring has a line `Run: COMMAND`, and which registers under its
   file's name.
 
-What the examples print depends on timing, so longer tests of each one check that.
+What the demos print depends on timing, so longer tests of each one check that.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -29,7 +30,7 @@ from tests.support import preloaded
 from tests.support.builds import ROOT, environment
 from tests.support.envoys import envoy
 from tests.support.ports import free_range
-from tests.support.time_limits import until
+from tests.support.time_limits import until, within_s
 from tests.support.tools import require
 from tests.support.web_servers import WebServer
 
@@ -55,6 +56,14 @@ CONFIGURATIONS = {
     "sidecars.yml": "unit/test_compose.py",
 }
 """The examples that configure other software, each with its test."""
+OUTPUTS = {
+    "client_side_discovery.py": (
+        r"((web|greeter)-[123]: \d+(, |\n)){6}"
+        r"((web|greeter)-1 deregistered; acknowledged by 1 subscriber\(s\)\n){2}"
+        r"((web|greeter)-[23]: \d+(, |\n)){4}"
+    )
+}
+"""Patterns for the output of scripts. Any other script must print something."""
 INTERPRETERS = {".js": "node", ".pl": "perl"}
 
 
@@ -114,7 +123,10 @@ def test_a_demo_runs_to_its_end(path: Path, python: Path, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=name_of)
 def test_a_script_runs_to_its_end(path: Path, cluster: TemporaryCluster) -> None:
-    assert run(sys.executable, path, cluster.endpoints)
+    began = time.monotonic()
+    output = run(sys.executable, path, cluster.endpoints)
+    assert re.search(OUTPUTS.get(path.name, "."), output), output
+    assert time.monotonic() - began < within_s(30)
 
 
 def test_web_applications_register_and_call_each_other(
