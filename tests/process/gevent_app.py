@@ -12,11 +12,10 @@ import gevent
 from kvstore.client import Client
 from kvstore.client.registry import Registration  # noqa: F401 - with --preload, before the patch
 
-GREENLETS = 30
-"""More than gevent's pool has native threads."""
 
-
-def application(_environ: Any, start_response: Callable[..., Any]) -> list[bytes]:
+def application(environ: Any, start_response: Callable[..., Any]) -> list[bytes]:
+    greenlets = int(environ["QUERY_STRING"])
+    assert greenlets > gevent.get_hub().threadpool.maxsize, "too few to exhaust the native threads"
     with (
         Client(os.environ["ENDPOINT"], timeout=30) as client,
         client.registry.register("payment", port=8080),
@@ -29,7 +28,7 @@ def application(_environ: Any, start_response: Callable[..., Any]) -> list[bytes
             with client.lock("lock"):
                 client.put("counter", str(int(client.get("counter").value) + 1))
 
-        gevent.joinall([gevent.spawn(increment) for _ in range(GREENLETS)], raise_error=True)
+        gevent.joinall([gevent.spawn(increment) for _ in range(greenlets)], raise_error=True)
         result = {"port": port, "counter": int(client.get("counter").value)}
     start_response("200 OK", [])
     return [json.dumps(result).encode()]

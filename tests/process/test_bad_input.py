@@ -30,6 +30,7 @@ from tests.support.attacks import (
 )
 from tests.support.rpc import Rpc
 from tests.support.servers import STABLE_LEADER, Server, make_cluster
+from tests.support.sizes import nightly, sized
 from tests.support.time_limits import QUIET, until, within_s
 from tests.support.traffic import disarm_all
 from tests.unit.frontends.grpc.client import Client, op_delete, op_put, op_range, op_txn
@@ -240,7 +241,8 @@ def unary_methods() -> list[tuple[str, Any]]:
     return found
 
 
-def test_malformed_messages_to_every_unary_method(rpc: Rpc) -> None:
+@sized("random_messages", 4, 10)
+def test_malformed_messages_to_every_unary_method(rpc: Rpc, random_messages: int) -> None:
     methods = unary_methods()
     assert len(methods) > 40, methods
     rng = random.Random(7)
@@ -256,7 +258,7 @@ def test_malformed_messages_to_every_unary_method(rpc: Rpc) -> None:
                 grpc.StatusCode.UNIMPLEMENTED,
             ), (path, raised.value)
             assert "internal error in" not in (raised.value.details() or ""), (path, data)
-        for _ in range(10):
+        for _ in range(random_messages):
             rejections += is_rejected(call, path, rng.randbytes(rng.randrange(1, 64)))
     assert rejections > 100
 
@@ -277,14 +279,15 @@ WAIT_FOREVER = ("Lock", "Campaign")  # these block by design
 CHANGES_CLUSTER = ("MemberAdd", "AuthEnable", "Downgrade")
 
 
-def test_messages_with_random_fields(rpc: Rpc) -> None:
+@sized("messages", 3, 6)
+def test_messages_with_random_fields(rpc: Rpc, messages: int) -> None:
     """Sends well-formed messages with extreme values, with and without a flipped bit."""
     rng = random.Random(11)
     for path, kind in unary_methods():
         if kind is None or path.endswith((*WAIT_FOREVER, *CHANGES_CLUSTER)):
             continue
         call = rpc.channel.unary_unary(path)
-        for _ in range(6):
+        for _ in range(messages):
             data = bytearray(fill_randomly(kind(), rng).SerializeToString())
             is_rejected(call, path, bytes(data))
             if data:
@@ -437,9 +440,9 @@ def test_rapid_resets_do_not_affect_other_clients(server: Server, rpc: Rpc) -> N
     assert rss_mib(server) < memory + MEMORY_MIB
 
 
-@pytest.mark.parametrize("size_mib", [2.1, 100])
+@pytest.mark.parametrize(("size_mib", "calls"), [(2.1, 3), (100, 1), nightly(100, 3)])
 def test_oversized_messages_do_not_affect_other_clients(
-    server: Server, rpc: Rpc, size_mib: float
+    server: Server, rpc: Rpc, size_mib: float, calls: int
 ) -> None:
     body = bytes(int(size_mib * 1024**2))
     memory = rss_mib(server)
@@ -449,11 +452,11 @@ def test_oversized_messages_do_not_affect_other_clients(
         grpc.insecure_channel(server.endpoint, options=options) as channel,
     ):
         began = time.monotonic()
-        for _ in range(3):
+        for _ in range(calls):
             with pytest.raises(grpc.RpcError) as raised:
                 channel.unary_unary("/etcdserverpb.KV/Put")(body, timeout=TIMEOUT_S)
             assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED, raised.value
-        print(f"{size_mib} MiB three times: {time.monotonic() - began:.2f} s")
+        print(f"{calls} x {size_mib} MiB: {time.monotonic() - began:.2f} s")
         # The same on a stream.
         watch = channel.stream_stream("/etcdserverpb.Watch/Watch")
         with pytest.raises(grpc.RpcError) as raised:

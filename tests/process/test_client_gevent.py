@@ -15,14 +15,16 @@ import pytest
 
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import ROOT, environment
+from tests.support.sizes import sized
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(1)
 
 
+@sized("greenlets", 15, 30)
 @pytest.mark.parametrize("flags", [[], ["--preload"]], ids=["default", "preload"])
 def test_a_gevent_worker_resolves_and_locks(
-    cluster: Cluster, flags: list[str], tmp_path: Path
+    cluster: Cluster, flags: list[str], greenlets: int, tmp_path: Path
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = [sys.executable, "-m", "gunicorn", "--worker-class=gevent", *flags]
@@ -35,9 +37,9 @@ def test_a_gevent_worker_resolves_and_locks(
             start_new_session=True,
         )
         try:
-            url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}/?{greenlets}"
             with build_opener(ProxyHandler({})).open(url, timeout=60) as response:
-                assert json.load(response) == {"port": 8080, "counter": 30}
+                assert json.load(response) == {"port": 8080, "counter": greenlets}
             server.terminate()
             assert server.wait(20) == 0  # gunicorn would kill a hung worker only after 30 s
         finally:

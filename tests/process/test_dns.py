@@ -24,6 +24,7 @@ from tests.support.agents import Agent
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
 from tests.support.servers import Cluster, make_cluster
+from tests.support.sizes import sized
 from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
@@ -149,12 +150,13 @@ def test_changes_reach_all_members_and_are_served_without_quorum(tmp_path: Path)
 ROUNDS = int(os.environ.get("KVSTORE_DNS_ROUNDS", "1"))
 
 
-def test_latency_from_sigterm_to_dns(tmp_path: Path) -> None:
+@sized("size", 1, 3)
+def test_latency_from_sigterm_to_dns(tmp_path: Path, size: int) -> None:
     """Measures the time from an agent's SIGTERM until no member returns its instance.
 
-    Run `KVSTORE_DNS_ROUNDS=100 pytest -s` for a meaningful measurement.
+    Run `KVSTORE_DNS_ROUNDS=100 pytest -s -m nightly` for a meaningful measurement.
     """
-    cluster, ports = dns_cluster(tmp_path, size=3)
+    cluster, ports = dns_cluster(tmp_path, size)
     took_s = []
     with cluster:
         for number in range(ROUNDS):

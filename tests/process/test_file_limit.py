@@ -14,11 +14,13 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2
+from kvstore.store.storage.limits import SEGMENT_BYTES
 from tests.support.attacks import open_files
 from tests.support.builds import environment
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
-from tests.support.servers import KVSTORE, Server
+from tests.support.servers import Server
+from tests.support.sizes import nightly
 from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.client import op_put
 
@@ -27,11 +29,14 @@ pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(
 HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 
 
-def limited(files: int) -> tuple[str, ...]:
-    """Returns a server command with the given open file limit."""
-    limit = f"resource.setrlimit(resource.RLIMIT_NOFILE, ({files}, {files}))"
-    code = f"import os, resource, sys; {limit}; os.execv(sys.argv[1], sys.argv[1:])"
-    return (sys.executable, "-c", code, *KVSTORE)
+def limited(files: int, segment_bytes: int = SEGMENT_BYTES) -> tuple[str, ...]:
+    """Returns a server command with the given open file limit and WAL segment size."""
+    code = (
+        f"import resource; resource.setrlimit(resource.RLIMIT_NOFILE, ({files}, {files})); "
+        "from kvstore.cli.main import main; "
+        f"from kvstore.store.storage import limits; limits.SEGMENT_BYTES = {segment_bytes}; main()"
+    )
+    return (sys.executable, "-c", code, "serve")
 
 
 @contextlib.contextmanager
@@ -63,12 +68,17 @@ def health(server: Server) -> dict[str, str]:
         return found
 
 
-def test_idle_clients_leave_file_descriptors_for_the_wal(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "segment_bytes", [pytest.param(2 << 20, marks=pytest.mark.patches), nightly(SEGMENT_BYTES)]
+)
+def test_idle_clients_leave_file_descriptors_for_the_wal(
+    tmp_path: Path, segment_bytes: int
+) -> None:
     client, peer, http, dns, consul = free_ports(5)
     listeners = {"dns": dns, "consul": consul}
     server = Server(
-        argv=limited(150), name="n1", directory=tmp_path, client_port=client, peer_port=peer,
-        http_port=http, cluster=f"n1=http://127.0.0.1:{peer}",
+        argv=limited(150, segment_bytes), name="n1", directory=tmp_path, client_port=client,
+        peer_port=peer, http_port=http, cluster=f"n1=http://127.0.0.1:{peer}",
         extra=tuple(f"--listen-{name}=127.0.0.1:{port}" for name, port in listeners.items()),
     )  # fmt: skip
     try:
@@ -88,7 +98,7 @@ def test_idle_clients_leave_file_descriptors_for_the_wal(tmp_path: Path) -> None
             assert "TOO MANY OPEN FILES" in status["reason"]
             # Write more than one WAL segment. The branch that is not taken keeps the store small.
             padding = op_put(b"never", bytes(1_000_000))
-            for _ in range(70):
+            for _ in range(segment_bytes // 1_000_000 + 3):
                 rpc.call("KV", "Txn", rpc_pb2.TxnRequest(success=[op_put(b"k")], failure=[padding]))
             assert len(list((server.data_dir / "member/wal").glob("*.wal"))) > 1
             assert server.running
