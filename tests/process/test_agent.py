@@ -132,7 +132,7 @@ def notes(path: Path) -> dict[str, float]:
 
 
 def python_service(port: int, path: Path, code: int = 0) -> tuple[str, ...]:
-    return ("--", sys.executable, "-c", PYTHON_SERVICE, str(port), str(path), str(code))
+    return ("--", sys.executable, "-S", "-c", PYTHON_SERVICE, str(port), str(path), str(code))
 
 
 def shell_service(path: Path) -> tuple[str, ...]:
@@ -297,12 +297,13 @@ def test_check_that_never_passes_reports_the_reason(
     assert agent.stop() == 0
 
 
-def test_other_signals_are_forwarded(run: Run, client: Client, port: int, tmp_path: Path) -> None:
-    path = tmp_path / "notes"
-    agent = run("--service=hup", f"--port={port}", "--check=tcp", *python_service(port, path))
+def test_other_signals_are_forwarded(run: Run, client: Client) -> None:
+    script = "trap 'echo HUP' HUP; trap 'exit 0' TERM; echo up; while :; do sleep 0.1; done"
+    agent = run("--service=hup", "--port=9006", "--", "sh", "-c", script)
     await_status(client, "hup", Status.UP)
+    until(lambda: agent.output() == "up\n", "the traps are installed")
     agent.send(signal.SIGHUP)
-    until(lambda: "SIGHUP" in notes(path), "SIGHUP arrived")
+    until(lambda: agent.output() == "up\nHUP\n", "SIGHUP arrived")
     assert agent.process.poll() is None
     assert agent.stop() == 0
 
@@ -425,7 +426,7 @@ services:
     port: {ports[0]}
     ttl: 2s
     drain: 0s
-    command: [{sys.executable}, {service}, "{ports[0]}", {tmp_path}/one, "0"]
+    command: [{sys.executable}, -S, {service}, "{ports[0]}", {tmp_path}/one, "0"]
     checks:
       - http: /healthz
         interval: 200ms
@@ -434,7 +435,7 @@ services:
     tags: [a, b]
     meta: {{team: pay}}
     drain: 0s
-    command: [{sys.executable}, {service}, "{ports[1]}", {tmp_path}/two, "0"]
+    command: [{sys.executable}, -S, {service}, "{ports[1]}", {tmp_path}/two, "0"]
     checks:
       - tcp:
         name: open

@@ -117,7 +117,8 @@ def test_leftover_force_new_cluster_flag_does_not_split_the_cluster(tmp_path: Pa
 def test_bootstrap_with_members_of_the_previous_version(
     tmp_path: Path, old: tuple[int, ...]
 ) -> None:
-    sources = commits.require(commits.BEFORE_BOOTSTRAP_CHECK, tmp_path / "old")
+    # A single old member compiles the bytecode itself.
+    sources = commits.require(commits.BEFORE_BOOTSTRAP_CHECK, tmp_path / "old", to_run=len(old) > 1)
     cluster = make_cluster(tmp_path, size=3)
     for number in old:
         cluster.servers[number].variables = {"PYTHONPATH": str(sources)}

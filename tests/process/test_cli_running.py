@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -60,44 +61,68 @@ def where(cluster: Cluster) -> str:
     return f"--endpoints={cluster.endpoints}"
 
 
-def test_an_interrupted_leader_resigns_and_the_next_one_leads(where: str) -> None:
+@pytest.fixture
+def here(cluster: Cluster) -> Iterator[Client]:
+    with Client(cluster.endpoints) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def other(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """The destination of the mirrors."""
+    with make_cluster(tmp_path_factory.mktemp("destination")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def there(other: Cluster) -> Iterator[Client]:
+    with Client(other.endpoints) as client:
+        client.delete_prefix("")
+        yield client
+
+
+def test_an_interrupted_leader_resigns_and_the_next_one_leads(where: str, here: Client) -> None:
     first = begin(where, "elect", "leader", "one")
     assert first.stdout is not None
     assert first.stdout.readline().startswith("leader/")
     assert first.stdout.readline() == "one\n"
     second = begin(where, "elect", "leader", "two")
-    until(lambda: run(where, "get", "leader/", "--prefix").count("leader/") == 2)
+    until(lambda: here.get_prefix("leader/").count == 2)
     assert interrupted(first) == (0, "", "")
     assert second.stdout is not None
     assert second.stdout.readline().startswith("leader/")
     assert second.stdout.readline() == "two\n"
     assert interrupted(second) == (0, "", "")
-    assert run(where, "get", "leader/", "--prefix") == ""
+    assert not here.get_prefix("leader/").kvs
 
 
-def test_interrupted_lock_waiter_leaves_the_queue(where: str) -> None:
+def test_interrupted_lock_waiter_leaves_the_queue(where: str, here: Client) -> None:
     holder = begin(where, "lock", "jobs")
     assert holder.stdout is not None
     assert holder.stdout.readline().startswith("jobs/")
     assert holder.stdout.readline() == "\n"
     waiter = begin(where, "lock", "jobs")
-    until(lambda: run(where, "get", "jobs/", "--prefix").count("jobs/") == 2)
+    until(lambda: here.get_prefix("jobs/").count == 2)
     assert interrupted(waiter) == (5, "", "")
-    assert run(where, "get", "jobs/", "--prefix").count("jobs/") == 1
+    assert here.get_prefix("jobs/").count == 1
     assert interrupted(holder) == (0, "", "")
 
 
-def test_command_under_lock_gets_lock_variables_and_sets_the_exit_code(where: str) -> None:
+def test_command_under_lock_gets_lock_variables_and_sets_the_exit_code(
+    where: str, here: Client
+) -> None:
     script = 'test -n "$ETCD_LOCK_REV" && echo "${KVSTORE_LOCK_KEY%%/*}"; exit 7'
     assert run(where, "lock", "work", "--", "sh", "-c", script, code=7) == "work\n"
-    assert run(where, "get", "work/", "--prefix") == ""
+    assert not here.get_prefix("work/").kvs
 
 
 TRAPPED = 'trap "exit 3" TERM; trap "exit 4" INT; echo begun; while :; do sleep 0.1; done'
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 3), (signal.SIGINT, 4)])
-def test_signals_reach_the_command_under_a_lock(where: str, number: int, code: int) -> None:
+def test_signals_reach_the_command_under_a_lock(
+    where: str, here: Client, number: int, code: int
+) -> None:
     process = subprocess.Popen(
         [*COMMAND, where, "lock", "trapped", "--", "bash", "-c", TRAPPED],
         cwd=ROOT,
@@ -111,7 +136,7 @@ def test_signals_reach_the_command_under_a_lock(where: str, number: int, code: i
     process.send_signal(number)
     out, err = process.communicate(timeout=within_s(15))
     assert (process.returncode, out, err) == (code, "", f"Error: exit status {code}\n")
-    assert run(where, "get", "trapped/", "--prefix") == ""
+    assert not here.get_prefix("trapped/").kvs
 
 
 def test_lost_lock_is_reported_and_terminates_the_command(where: str) -> None:
@@ -140,9 +165,9 @@ def test_watch_prints_events_immediately_and_exits_quietly_on_sigint(
     assert interrupted(watch) == (-signal.SIGINT, "", "")
 
 
-def test_closed_stdout_exits_quietly(where: str) -> None:
+def test_closed_stdout_exits_quietly(where: str, here: Client) -> None:
     for number in range(3):
-        run(where, "put", f"many{number}", "x" * 100_000)
+        here.put(f"many{number}", "x" * 100_000)
     process = begin(where, "get", "many", "--prefix")
     assert process.stdout is not None
     assert process.stderr is not None
@@ -151,43 +176,38 @@ def test_closed_stdout_exits_quietly(where: str) -> None:
     assert process.wait(timeout=within_s(15)) == 141
 
 
-def test_mirror_copies_existing_keys_and_later_changes(where: str, tmp_path: Path) -> None:
-    run(where, "put", "app/old", "1")
-    with make_cluster(tmp_path) as other:
-        there = f"--endpoints={other.endpoints}"
-        mirror = begin(
-            where, "make-mirror", other.endpoints, "--prefix=app/", "--dest-prefix=copy/"
-        )
-        until(lambda: run(there, "get", "copy/old"))
-        run(where, "put", "app/new", "2")
-        run(where, "del", "app/old")
-        until(lambda: not run(there, "get", "copy/old"))
-        assert run(there, "get", "", "--prefix") == "copy/new\n2\n"
-        code, _, err = interrupted(mirror)
-        assert (code, err) == (5, "")
+def test_mirror_copies_existing_keys_and_later_changes(
+    where: str, other: Cluster, here: Client, there: Client
+) -> None:
+    here.put("app/old", "1")
+    mirror = begin(where, "make-mirror", other.endpoints, "--prefix=app/", "--dest-prefix=copy/")
+    until(lambda: there.get("copy/old"))
+    here.put("app/new", "2")
+    here.delete("app/old")
+    until(lambda: not there.get("copy/old"))
+    assert [(kv.key, kv.value) for kv in there.get_prefix("")] == [(b"copy/new", b"2")]
+    code, _, err = interrupted(mirror)
+    assert (code, err) == (5, "")
 
 
-def test_mirror_waits_for_a_destination_that_is_down(where: str, tmp_path: Path) -> None:
-    run(where, "put", "early/a", "1")
-    with make_cluster(tmp_path) as other:
-        other.servers[0].stop()
-        mirror = begin(where, "make-mirror", other.endpoints, "--prefix=early/")
+def test_mirror_waits_for_a_destination_that_is_down(
+    where: str, here: Client, tmp_path: Path
+) -> None:
+    here.put("early/a", "1")
+    with closing(make_cluster(tmp_path)) as late:
+        mirror = begin(where, "make-mirror", late.endpoints, "--prefix=early/")
         assert mirror.stderr is not None
         assert mirror.stderr.readline().startswith("Waiting for the destination: ")
-        other.servers[0].start()
-        until(lambda: run(f"--endpoints={other.endpoints}", "get", "early/a"))
+        late.servers[0].start()
+        with Client(late.endpoints) as there:
+            until(lambda: there.get("early/a"))
         assert interrupted(mirror)[0] == 5
 
 
 def test_mirrored_leased_keys_expire_without_the_mirror(
-    where: str, cluster: Cluster, tmp_path: Path
+    where: str, other: Cluster, here: Client, there: Client
 ) -> None:
-    with (
-        make_cluster(tmp_path) as other,
-        Client(cluster.endpoints) as here,
-        Client(other.endpoints) as there,
-        here.lease(3) as lease,
-    ):
+    with here.lease(3) as lease:
         here.put("leased/a", "1", lease=lease.id)
         here.put("leased/permanent", "1")
         mirror = begin(where, "make-mirror", other.endpoints, "--prefix=leased/")
@@ -207,14 +227,9 @@ def test_mirrored_leased_keys_expire_without_the_mirror(
 
 
 def test_mirror_without_leased_keys_skips_them(
-    where: str, cluster: Cluster, tmp_path: Path
+    where: str, other: Cluster, here: Client, there: Client
 ) -> None:
-    with (
-        make_cluster(tmp_path) as other,
-        Client(cluster.endpoints) as here,
-        Client(other.endpoints) as there,
-        here.lease(60) as lease,
-    ):
+    with here.lease(60) as lease:
         here.put("own/a", "here", lease=lease.id)
         there.put("own/a", "there")
         here.put("own/b", "copied")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
-import runpy
 import shutil
 import subprocess
 import sys
@@ -12,6 +12,7 @@ import tarfile
 import tomllib
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -43,19 +44,34 @@ def run(*command: str | Path, cwd: Path | None = None) -> str:
     return done.stdout
 
 
+def copy_bytecode(sources: dict[Path, Path]) -> None:
+    """Gives each copy the bytecode of its source, which saves compiling it."""
+    for copy, source in sources.items():
+        bytecode = Path(importlib.util.cache_from_source(str(source)))
+        if bytecode.exists():
+            shutil.copystat(source, copy)
+            (copy.parent / "__pycache__").mkdir(exist_ok=True)
+            shutil.copy(bytecode, copy.parent / "__pycache__")
+
+
 def test_client_needs_only_its_dependencies_and_nothing_that_windows_lacks(tmp_path: Path) -> None:
-    backend = runpy.run_path(str(PROJECT / "client_backend.py"))
-    backend["copy_source"](ROOT, tmp_path)
+    spec = importlib.util.spec_from_file_location("client_backend", PROJECT / "client_backend.py")
+    backend = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(backend)
+    parse = backend.imports_of
+    backend.imports_of = cache(lambda path: list(parse(path)))
+    backend.copy_source(ROOT, tmp_path)
+    sources = {path: ROOT / path.relative_to(tmp_path) for path in tmp_path.rglob("*.py")}
+    assert all(copy.read_bytes() == source.read_bytes() for copy, source in sources.items())
     packages = {path.stem for path in (tmp_path / "kvstore").iterdir()} - {"__init__", "py"}
     assert packages == {"client", "integrations", "errors", "pb", "base", "model", "moved"}
     imported = {
-        name.partition(".")[0]
-        for path in tmp_path.rglob("*.py")
-        for name in backend["imports_of"](path)
+        name.partition(".")[0] for path in sources.values() for name in backend.imports_of(path)
     }
     optional = {"aiohttp", "multidict", "httpx", "requests", "urllib3", "cryptography"}
     assert imported - sys.stdlib_module_names - optional == {"kvstore", "grpc", "google"}
 
+    copy_bytecode(sources)
     # -S hides the editable installation of the checkout.
     paths = [str(tmp_path), sysconfig.get_path("purelib")]
     start = (

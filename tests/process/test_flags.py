@@ -30,6 +30,19 @@ def server(directory: Path, *flags: str) -> Iterator[Rpc]:
         yield rpc
 
 
+@pytest.fixture(scope="module")
+def rpc(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rpc]:
+    """A client of one member with the flags that do not affect each other."""
+    flags = (
+        "--max-request-bytes=2000",
+        "--max-txn-ops=200",
+        "--auto-compaction-retention=1s",
+        "--watch-progress-notify-interval=200ms",
+    )
+    with server(tmp_path_factory.mktemp("flags"), *flags) as rpc:
+        yield rpc
+
+
 def assert_rejected(call: Callable[[], object], error: errors.EtcdError) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         call()
@@ -52,12 +65,11 @@ def compacted(rpc: Rpc, revision: int) -> bool:
     return False
 
 
-def test_request_limits(tmp_path: Path) -> None:
-    with server(tmp_path, "--max-request-bytes=2000", "--max-txn-ops=200") as rpc:
-        rpc.put("k", "v" * 1900)
-        assert_rejected(lambda: rpc.put("k", "v" * 2100), errors.REQUEST_TOO_LARGE)
-        assert txn(rpc, 129).succeeded
-        assert_rejected(lambda: txn(rpc, 201), errors.TOO_MANY_OPS)
+def test_request_limits(rpc: Rpc) -> None:
+    rpc.put("k", "v" * 1900)
+    assert_rejected(lambda: rpc.put("k", "v" * 2100), errors.REQUEST_TOO_LARGE)
+    assert txn(rpc, 129).succeeded
+    assert_rejected(lambda: txn(rpc, 201), errors.TOO_MANY_OPS)
 
 
 @pytest.mark.parametrize("size_mib", [5, pytest.param(12, marks=pytest.mark.nightly)])
@@ -90,31 +102,29 @@ def test_quota(tmp_path: Path, given: int, shown: int) -> None:
             fill()
 
 
-def test_history_older_than_the_retention_is_compacted(tmp_path: Path) -> None:
-    with server(tmp_path, "--auto-compaction-retention=1s") as rpc:
-        first = rpc.put("k", "1").header.revision
-        replaced = time.monotonic()
-        rpc.put("k", "2")
-        until(lambda: compacted(rpc, first))
-        assert time.monotonic() - replaced > 1, "compacted too early"
-        assert rpc.get("k") == b"2"
+def test_history_older_than_the_retention_is_compacted(rpc: Rpc) -> None:
+    first = rpc.put("k", "1").header.revision
+    replaced = time.monotonic()
+    rpc.put("k", "2")
+    until(lambda: compacted(rpc, first))
+    assert time.monotonic() - replaced > 1, "compacted too early"
+    assert rpc.get("k") == b"2"
 
 
-def test_idle_watch_receives_progress_notifications(tmp_path: Path) -> None:
-    with server(tmp_path, "--watch-progress-notify-interval=200ms") as rpc:
-        revision = rpc.put("k", "v").header.revision
-        create = rpc_pb2.WatchCreateRequest(key=b"quiet", progress_notify=True)
-        watch = rpc.channel.stream_stream(
-            "/etcdserverpb.Watch/Watch",
-            request_serializer=lambda message: message.SerializeToString(),
-            response_deserializer=rpc_pb2.WatchResponse.FromString,
-        )
-        responses = watch(iter([rpc_pb2.WatchRequest(create_request=create)]), timeout=10)
-        assert next(responses).created
-        for _ in range(2):
-            response = next(responses)
-            assert (response.header.revision, list(response.events)) == (revision, [])
-        responses.cancel()
+def test_idle_watch_receives_progress_notifications(rpc: Rpc) -> None:
+    revision = rpc.put("k", "v").header.revision
+    create = rpc_pb2.WatchCreateRequest(key=b"quiet", progress_notify=True)
+    watch = rpc.channel.stream_stream(
+        "/etcdserverpb.Watch/Watch",
+        request_serializer=lambda message: message.SerializeToString(),
+        response_deserializer=rpc_pb2.WatchResponse.FromString,
+    )
+    responses = watch(iter([rpc_pb2.WatchRequest(create_request=create)]), timeout=10)
+    assert next(responses).created
+    for _ in range(2):
+        response = next(responses)
+        assert (response.header.revision, list(response.events)) == (revision, [])
+    responses.cancel()
 
 
 def test_force_new_cluster_recovers_from_one_of_three_members(tmp_path: Path) -> None:
