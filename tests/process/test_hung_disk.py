@@ -21,6 +21,8 @@ from kvstore.client import Client
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.server.exits import ExitCode
+from tests.support.fork_server import fork_server
+from tests.support.preloader import LIBRARIES
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Cluster, Server, make_cluster
 from tests.support.time_limits import until, within_s
@@ -32,7 +34,14 @@ pytestmark = [
     pytest.mark.timeout(150),
 ]
 
-SERVER = (sys.executable, str(Path(__file__).with_name("hanging_server.py")), "serve")
+MODULE = "tests.process.hanging_server"
+SERVER = (sys.executable, "-m", MODULE, "serve")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def preloaded_server() -> Iterator[None]:
+    with fork_server(MODULE, "kvstore.cli.main", "kvstore.server.daemon", *LIBRARIES):
+        yield
 
 
 @contextmanager

@@ -15,25 +15,19 @@ import pytest
 from kvstore.client import Client, LeaseLostError, PartitionState
 from tests.process.client_cluster import Cluster, cluster_fixture
 from tests.support.builds import environment
+from tests.support.fork_server import fork_server
 from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 cluster = cluster_fixture(3)
 
-# Acquires the lock, prints the token, and attempts a guarded write after a line on stdin.
-_OWNER = """
-import sys
-from kvstore.client import Client, Put
-kind, name, endpoints = sys.argv[1:]
-client = Client(endpoints)
-lock = getattr(client, kind)(name, *((1,) if kind == "semaphore" else ()), ttl=2)
-lock.acquire()
-print(lock.fencing_token, flush=True)
-sys.stdin.readline()
-print(client.txn().when(lock.guard()).then(Put(name, "old")).commit().succeeded, flush=True)
-lock.lease.wait_lost(10)
-print(lock.lost, flush=True)
-"""
+OWNER = "tests.process.lock_owner"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def preloaded_owner() -> Iterator[None]:
+    with fork_server(OWNER, OWNER, "kvstore.client.blocking.recipes"):
+        yield
 
 
 @pytest.fixture
@@ -45,7 +39,7 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 def owner(cluster: Cluster, kind: str, name: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-c", _OWNER, kind, name, ",".join(cluster.endpoints)],
+        [sys.executable, "-m", OWNER, kind, name, ",".join(cluster.endpoints)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -19,6 +20,12 @@ pytestmark = [pytest.mark.integration, pytest.mark.process]
 RECENT = ("96ce8cac", "a012ac6f")
 
 
+@pytest.fixture
+def old(commit: str, tmp_path: Path) -> Iterator[dict[str, str]]:
+    with commits.preloaded(commit, tmp_path / "old") as variables:
+        yield variables
+
+
 @pytest.mark.parametrize(
     ("commit", "threads"),
     [
@@ -28,9 +35,8 @@ RECENT = ("96ce8cac", "a012ac6f")
     ],
 )
 def test_rolling_upgrade_and_downgrade_of_one_member(
-    tmp_path: Path, commit: str, threads: int
+    tmp_path: Path, old: dict[str, str], threads: int
 ) -> None:
-    old = {"PYTHONPATH": str(commits.require(commit, tmp_path / "old"))}
     # Frequent hash checks between the versions must not report corruption.
     flags = ("--compact-hash-check-time=300ms", *STABLE_LEADER)
     cluster = make_cluster(tmp_path, size=3, extra=flags)

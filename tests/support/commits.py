@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.support.builds import ROOT
+from tests.support.fork_server import fork_server
 
-__all__ = ("BEFORE_BOOTSTRAP_CHECK", "FORMAT_1", "require", "sources")
+__all__ = ("BEFORE_BOOTSTRAP_CHECK", "FORMAT_1", "preloaded", "require", "sources")
 
 FORMAT_1 = "d7415ccdad91adcd39d1204b6bdcc70886c5d1fc"
 """The version whose data and members every later version must be compatible with."""
@@ -34,6 +37,14 @@ def require(commit: str, target: Path, *, to_run: bool = True) -> Path:
         if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":
             pytest.fail(f"{reason}, and KVSTORE_REQUIRE_ALL=1 requires it")
         pytest.skip(reason)
+
+
+@contextmanager
+def preloaded(commit: str, target: Path) -> Iterator[dict[str, str]]:
+    """Yields the variables with which a server runs the commit, and imports its code only once."""
+    variables = {"PYTHONPATH": str(require(commit, target, to_run=False))}
+    with fork_server("kvstore.cli.main", "kvstore.cli.main", "kvstore.daemon", **variables):
+        yield variables
 
 
 def sources(commit: str, target: Path, *, to_run: bool = True) -> Path:
