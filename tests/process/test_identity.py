@@ -23,6 +23,7 @@ from kvstore.security.certificates import private_pem
 from tests.support.certificates import CertificateAuthority
 from tests.support.ports import free_ports
 from tests.support.servers import Cluster, make_cluster
+from tests.support.sparse_files import read_condensed
 from tests.support.time_limits import until
 from tests.support.tools import require
 
@@ -169,6 +170,6 @@ def test_ca_key_is_never_stored_in_plaintext(cluster: Cluster, tmp_path: Path) -
     files = [backup, *(path for path in directory.rglob("*") if path.is_file())]
     assert len(files) > 6
     for path in files:
-        content = path.read_bytes()
+        content = read_condensed(path)
         for form in (text, number.to_bytes(32, "big"), f"{number:x}".encode()):
             assert form not in content, path

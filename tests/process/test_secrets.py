@@ -22,6 +22,7 @@ from kvstore.client.errors import KvError
 from kvstore.pb import rpc_pb2, tokens_pb2
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.servers import Server, make_cluster
+from tests.support.sparse_files import read_condensed
 from tests.unit.security.tls_harness import client_context
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
@@ -202,8 +203,7 @@ def test_no_secret_is_leaked(secured: SecuredServer) -> None:
     assert server.log_path in files
     assert "failed login from " in server.log()
     assert " as user 'root'" in server.log()
-    # Most of a WAL segment is preallocated zeros.
-    contents = [path.read_bytes().replace(bytes(4096), b"\0") for path in files]
+    contents = [read_condensed(path) for path in files]
     everything = b"".join([*secured.outputs, *contents])
     key = secured.keys.read_text().splitlines()[0]
     for word in (*words, key):

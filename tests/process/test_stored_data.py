@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import io
 import json
 import lzma
 import os
@@ -31,11 +30,30 @@ from tests.support.ports import free_ports
 from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.rpc import Rpc
 from tests.support.servers import READY, Cluster, make_cluster
+from tests.support.sparse_files import ZEROS
 from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 STORED = sorted((Path(__file__).parents[1] / "stored").glob("format-*/*.tar.xz"))
+
+
+def extract(packed: Path, directory: Path) -> None:
+    """Extracts an archive in one pass and in small chunks, because its WAL has 64 MB."""
+    with tarfile.open(packed) as archive:
+        for member in archive:
+            target = directory / member.name
+            if member.isdir():
+                target.mkdir(member.mode, exist_ok=True)
+                continue
+            target.touch(member.mode)
+            with archive.extractfile(member) as source, target.open("wb") as file:
+                while chunk := source.read(len(ZEROS)):
+                    if chunk == ZEROS:
+                        file.seek(len(chunk), os.SEEK_CUR)
+                    else:
+                        file.write(chunk)
+                file.truncate()
 
 
 def test_stored_fixtures_exist() -> None:
@@ -47,9 +65,7 @@ def test_stored_data_opens_and_accepts_writes(packed: Path, tmp_path: Path) -> N
     cluster = make_cluster(tmp_path)
     server = cluster.servers[0]
     server.data_dir.mkdir(mode=0o700)
-    # tarfile would decompress the 64 MB twice.
-    with tarfile.open(fileobj=io.BytesIO(lzma.decompress(packed.read_bytes()))) as archive:
-        archive.extractall(server.data_dir)  # Python 3.11.2 has no `filter` argument
+    extract(packed, server.data_dir)
     assert check_data_dir(server.data_dir).clean
     expected = packed.with_name(packed.name.replace(".tar.xz", ".txt")).read_text()
     # Advertise the original peer URL but listen on a free port, which works for a single member.
@@ -90,14 +106,13 @@ def test_stored_backup_and_a_current_backup_restore_completely(
 ) -> None:
     """The current backup is taken from the cluster restored from the stored one."""
     expected = without_members((directory / "stopped.txt").read_text())
-    backup = tmp_path / "0.db"
-    backup.write_bytes(lzma.decompress((directory / "backup.db.xz").read_bytes()))
-    for attempt in ("1", "2"):
-        with restored(backup, tmp_path / attempt) as cluster:
-            server = cluster.servers[0]
-            assert without_members(read(server.endpoint)) == expected, attempt
-            backup = tmp_path / f"{attempt}.db"
-            kvstore(f"--endpoints={server.endpoint}", "snapshot", "save", str(backup))
+    stored, current = tmp_path / "stored.db", tmp_path / "current.db"
+    stored.write_bytes(lzma.decompress((directory / "backup.db.xz").read_bytes()))
+    with restored(stored, tmp_path / "first") as cluster:
+        assert without_members(read(cluster.endpoints)) == expected
+        kvstore(f"--endpoints={cluster.endpoints}", "snapshot", "save", str(current))
+    with restored(current, tmp_path / "second") as cluster:
+        assert without_members(read(cluster.endpoints)) == expected
 
 
 @pytest.mark.slow
