@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -38,6 +39,12 @@ ALL = Selection(health=Health.ALL)
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with make_cluster(tmp_path_factory.mktemp("import"), size=1) as cluster:
         yield cluster
+
+
+@pytest.fixture(autouse=True)
+def no_system_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Loading them takes most of a command's CPU time, and no server here needs them."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
 
 
 def command(cluster: Cluster, *words: str) -> list[str]:

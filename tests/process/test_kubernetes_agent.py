@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 import sys
 import time
@@ -82,8 +83,9 @@ async def agent(cluster: Cluster, api: FakeKubernetes, *words: str) -> AsyncIter
     log = file.with_suffix(".log")
     command = [sys.executable, "-m", "kvstore.cli.main", "agent", "kubernetes"]
     command += [f"--endpoints={cluster.endpoints}", f"--kubeconfig={file}", *words]
+    variables = environment(SSL_CERT_FILE=os.devnull)  # the system's CAs are slow to load
     with log.open("wb") as out:
-        process = await asyncio.create_subprocess_exec(*command, stderr=out, env=environment())
+        process = await asyncio.create_subprocess_exec(*command, stderr=out, env=variables)
     try:
         yield log
         process.send_signal(signal.SIGTERM)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import urllib.request
@@ -66,12 +67,13 @@ def test_the_members_start_and_pass_their_probes(tmp_path: Path) -> None:
         except OSError:
             return False
 
+    variables = environment(SSL_CERT_FILE=os.devnull)  # the system's CAs are slow to load
     with ExitStack() as stack:
         for pod in pods:
             command = [sys.executable, "-m", "kvstore.cli.main"]
             command += [here(word, pod) for word in container["args"]]
             log = stack.enter_context((tmp_path / f"{pod}.log").open("wb"))
-            member = stack.enter_context(subprocess.Popen(command, stderr=log, env=environment()))
+            member = stack.enter_context(subprocess.Popen(command, stderr=log, env=variables))
             stack.callback(member.kill)
         for pod in pods:
             for probe in ("livenessProbe", "readinessProbe"):
