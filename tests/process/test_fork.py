@@ -116,12 +116,15 @@ import os, sys
 last_hooks = []  # these run after the client has prepared a fork
 os.register_at_fork(before=lambda: [hook() for hook in last_hooks])
 
-import asyncio, gc, json
+import gc
+gc.disable()  # imports create no garbage
+import asyncio, json
 import kvstore.client.aio.recipes, kvstore.client.blocking.recipes
 import kvstore.client.registry.blocking.registry, kvstore.client.registry.stubs
 from kvstore.client import AsyncClient, Client
 
 gc.freeze()
+gc.enable()
 while True:
     log, source, *sys.argv[1:] = json.loads(sys.stdin.readline())
     if not (pid := os.fork()):

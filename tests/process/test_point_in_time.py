@@ -18,28 +18,29 @@ from kvstore.client import Client
 from kvstore.extensions.backups.cli import BackupSource
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup.time_marks import format_time
-from kvstore.testing import TemporaryCluster
+from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TemporaryCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     scheduled = tmp_path_factory.mktemp("scheduled")
     flags = [f"--backup-destination={scheduled}", "--max-txn-ops=40", "--max-request-bytes=50000"]
-    with TemporaryCluster(flags=flags) as started:
-        # The first scheduled backup writes a key, which must not happen during a test.
-        until(lambda: started.client().get_prefix("/kvstore/backups/").kvs, "the lineage key")
+    with make_cluster(tmp_path_factory.mktemp("member"), extra=flags) as started:
         yield started
 
 
 @pytest.fixture(scope="module")
-def client(cluster: TemporaryCluster) -> Client:
-    return cluster.client(timeout=60)
+def client(cluster: Cluster) -> Iterator[Client]:
+    with Client(cluster.endpoints, timeout=60) as client:
+        # The first scheduled backup writes a key, which must not happen during a test.
+        until(lambda: client.get_prefix("/kvstore/backups/").kvs, "the lineage key")
+        yield client
 
 
-def snapshot(cluster: TemporaryCluster, *args: object) -> Result:
+def snapshot(cluster: Cluster, *args: object) -> Result:
     flags = [f"--endpoints={cluster.endpoints}", "--command-timeout=60s"]
     return CliRunner().invoke(cli, [*flags, "snapshot", *map(str, args)])
 
@@ -48,7 +49,7 @@ def values(client: Client, prefix: str) -> dict[bytes, bytes]:
     return {kv.key: kv.value for kv in client.get_prefix(prefix)}
 
 
-def test_undo_a_deleted_prefix(cluster: TemporaryCluster, client: Client, tmp_path: Path) -> None:
+def test_undo_a_deleted_prefix(cluster: Cluster, client: Client, tmp_path: Path) -> None:
     for key in ("/app/a", "/app/b\n", "/kvstore/x"):
         client.put(key, "good")
     good = client.put("/app/lock", "held", lease=client.lease_grant(600).id).header.revision

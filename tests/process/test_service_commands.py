@@ -18,7 +18,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner, Result
 
+from kvstore.cli.main import cli
 from kvstore.client import Client
 from kvstore.client.registry import Health, Instance, Selection
 from tests.support.builds import ROOT
@@ -42,10 +44,17 @@ class Shell:
         self.endpoints = where.partition("=")[2]
         self.begun: list[subprocess.Popen[str]] = []
 
-    def run(self, *argv: str, code: int = 0, given: str = "") -> subprocess.CompletedProcess[str]:
+    def run(self, *argv: str, code: int = 0, given: str = "") -> Result:
+        """Runs a command in this process."""
+        words = [self._where, "service", *argv]
+        done = CliRunner().invoke(cli, words, given, catch_exceptions=False, prog_name="kvstore")
+        assert done.exit_code == code, done.output
+        return done
+
+    def run_process(self, *argv: str, code: int) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
             [*COMMAND, self._where, "service", *argv],
-            input=given,
+            input="",
             capture_output=True,
             text=True,
             cwd=ROOT,
@@ -234,10 +243,10 @@ def test_on_change_runs_a_command_that_gets_the_signals(shell: Shell, tmp_path: 
     assert process.returncode == 0
 
     once = ("on-change", "front", "--once", "--")
-    assert "exit status 3" in shell.run(*once, "sh", "-c", "exit 3", code=3).stderr
-    assert "no such file" in shell.run(*once, "./missing", code=127).stderr
-    assert "no namespace" in shell.run(*once[:2], "-n", "nix", "--", "true", code=1).stderr
-    assert "after --" in shell.run("on-change", "front", "./reload.sh", code=128).stderr
+    assert "exit status 3" in shell.run_process(*once, "sh", "-c", "exit 3", code=3).stderr
+    assert "no such file" in shell.run_process(*once, "./missing", code=127).stderr
+    assert "no namespace" in shell.run_process(*once[:2], "-n", "nix", "--", "true", code=1).stderr
+    assert "after --" in shell.run_process("on-change", "front", "./reload.sh", code=128).stderr
 
 
 def test_namespaces_and_settings(shell: Shell) -> None:

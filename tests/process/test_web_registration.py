@@ -16,6 +16,7 @@ from kvstore.client import Client
 from kvstore.integrations import asgi, wsgi
 from kvstore.testing import TemporaryCluster
 from tests.support.builds import on_path
+from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import libraries
 from tests.support.time_limits import until, within_s
 from tests.support.web_servers import WebServer
@@ -43,13 +44,13 @@ SUPERVISED = [
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[TemporaryCluster]:
-    with TemporaryCluster() as cluster:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with make_cluster(tmp_path_factory.mktemp("registry")) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def client(cluster: TemporaryCluster) -> Iterator[Client]:
+def client(cluster: Cluster) -> Iterator[Client]:
     with Client(cluster.endpoints) as client:
         yield client
         for each in client.registry.get_instances("web"):

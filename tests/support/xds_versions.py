@@ -7,6 +7,7 @@ manifests that set every field, and one set of random policies.
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from collections.abc import Iterable, Iterator
@@ -26,7 +27,7 @@ from tests.support.policies.generator import Generator
 from tests.support.policies.layout import Layout
 from tests.support.sample_mesh import SHOP, instance, services
 
-__all__ = ("SIDECAR",)
+__all__ = ("SIDECAR", "versions")
 
 T = TypeVar("T")
 
@@ -146,11 +147,14 @@ def _versions(seed: int, text: str) -> Iterator[tuple[str, str]]:
                     )
 
 
-if __name__ == "__main__":
-    order = int(sys.argv[1])
-    versions = {
+def versions(seed: int, manifests: str) -> dict[str, str]:
+    return {
         f"{title}, {name}": version
-        for title, manifest in _shuffled(order, _manifests(few=sys.argv[2] == "few"))
-        for name, version in _versions(order, manifest)
+        for title, manifest in _shuffled(seed, _manifests(few=manifests == "few"))
+        for name, version in _versions(seed, manifest)
     }
-    json.dump(versions, sys.stdout)
+
+
+if __name__ == "__main__":
+    gc.set_threshold(50_000)
+    json.dump(versions(int(sys.argv[1]), sys.argv[2]), sys.stdout)
