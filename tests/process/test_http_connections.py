@@ -28,6 +28,7 @@ from kvstore.frontends.http.flow_control import BYTES_MAX
 from tests.support.certificates import CertificateAuthority
 from tests.support.ports import free_ports
 from tests.support.servers import Server, make_cluster
+from tests.support.sizes import nightly
 from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
@@ -254,7 +255,7 @@ def put_large_values(member: Member) -> bytes:
     return request("GET /v1/kv/large/?recurse", None, "Connection: close")
 
 
-@pytest.mark.parametrize(("window", "count"), [(65_535, 1), (2**30, 8)])
+@pytest.mark.parametrize(("window", "count"), [(65_535, 1), (2**30, 4), nightly(2**30, 8)])
 def test_a_large_response_over_http2(member: Member, window: int, count: int) -> None:
     """The response exceeds the small window, or the socket's buffers with the large one."""
     for number in range(count):
