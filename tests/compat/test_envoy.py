@@ -33,7 +33,7 @@ from tests.support.grpc_apps import Shop, buy
 from tests.support.ports import free_ports
 from tests.support.sample_mesh import IN_MESH, services
 from tests.support.time_limits import until
-from tests.support.web_backends import BackendResponse, EchoBackend, http_request
+from tests.support.web_backends import BackendResponse, EchoBackend, http_request, http_requests
 
 pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
@@ -159,7 +159,7 @@ class SidecarSetup:
 
     def count_responses(self, service: str, times: int, path: str = "/") -> Counter[str]:
         """Sends `times` requests and counts the responses per backend."""
-        return Counter(self.request(service, path).program for _ in range(times))
+        return Counter(each.program for each in http_requests(times, self.addresses[service], path))
 
     def token(self, issuer: str = "https://login.example.com", **claims: Any) -> str:
         """Returns an `Authorization` header value with a signed JWT."""

@@ -251,7 +251,7 @@ def test_http_routing(env: GatewayFixture, case: str) -> None:
 
 def test_weights(env: GatewayFixture) -> None:
     env.publish(gateway(), route("a", rule({"one": 70, "two": 30, "three": 0})))
-    found = Counter(env.request("GET any.example.com/").program for _ in range(400))
+    found = env.outcomes("/", 400)
     assert found["one"] + found["two"] == 400
     assert 80 < found["two"] < 160
 

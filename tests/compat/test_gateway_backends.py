@@ -43,10 +43,6 @@ def register(front: GatewayFixture, *instances: Instance) -> None:
     front.gateway.services = {**front.gateway.services, **services(*instances)}
 
 
-def outcomes(front: GatewayFixture, url: str, count: int) -> Counter[str | int]:
-    return Counter(outcome(front.request(f"GET any.example.com{url}")) for _ in range(count))
-
-
 def test_missing_backend_returns_500_and_one_without_ready_instances_503(
     front: GatewayFixture,
 ) -> None:
@@ -64,11 +60,11 @@ def test_invalid_backends_fail_their_share_of_the_requests(front: GatewayFixture
     idle = rule({"one": 0, "misspelt": 1}, path("/idle"))
     unused = rule({"one": 1, "misspelt": 0}, path("/unused"))
     front.publish(gateway(), route("a", split, idle, unused))
-    found = outcomes(front, "/split", 300)
+    found = front.outcomes("/split", 300)
     assert found.keys() == {"one", 500}
     assert 105 < found[500] < 195
-    assert outcomes(front, "/idle", 10) == {500: 10}
-    assert outcomes(front, "/unused", 10) == {"one": 10}
+    assert front.outcomes("/idle", 10) == {500: 10}
+    assert front.outcomes("/unused", 10) == {"one": 10}
 
 
 def test_invalid_backends_of_a_grpc_route_are_unavailable(front: GatewayFixture) -> None:
@@ -154,7 +150,7 @@ def test_gateway_applies_endpoint_slice_changes(front: GatewayFixture) -> None:
         )
         manual = service("manual", {"name": "web", "port": 8080, "targetPort": 9}, clusterIP="None")
         front.publish(gateway(), route("a", rule("manual")), manual, *slices)
-        return set(outcomes(front, "/", 40))
+        return set(front.outcomes("/", 40))
 
     assert reached(one=True, two=True) == {"one", "two"}
     assert reached(one=False, two=True) == {"two"}

@@ -176,7 +176,7 @@ def static_clusters(envoy: Envoy) -> list[str]:
 def usage(envoy: Envoy, cluster: str) -> str:
     """Returns the counters that change when a request or a connection selects a cluster."""
     counters = envoy.admin_get(
-        f"stats?filter=^cluster.{cluster}.upstream_(cx_total|rq_(total|[1-5]xx))"
+        f"stats?type=Counters&filter=^cluster.{cluster}.upstream_(cx_total|rq_(total|[1-5]xx))"
     )
     assert counters
     return counters

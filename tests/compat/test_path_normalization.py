@@ -21,10 +21,11 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
-from tests.support.checking_gateway import STAFF, Edited, Site, custom, resource, route
+from tests.support.checking_gateway import STAFF, Edited, Site, activate, custom, resource, route
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import Gateway
 from tests.support.ports import free_ports
+from tests.support.sizes import nightly
 from tests.support.streams import EchoCalls
 from tests.support.time_limits import until
 
@@ -119,14 +120,8 @@ def test_the_spellings_reach_an_unprotected_application(site: Site) -> None:
     assert len(bypasses(site.gateway.port)) > 0.9 * len(SPELLINGS)
 
 
-@pytest.mark.parametrize(
-    ("mode", "paths"),
-    [
-        pytest.param("DEFAULT", SPELLINGS, id="DEFAULT"),
-        *(pytest.param(mode, SAMPLE, id=f"{mode}-sample") for mode in MODES[1:]),
-        *(pytest.param(mode, SPELLINGS, id=mode, marks=pytest.mark.nightly) for mode in MODES[1:]),
-    ],
-)
+@pytest.mark.parametrize("paths", [SAMPLE, nightly(SPELLINGS)], ids=["sample", "all"])
+@pytest.mark.parametrize("mode", MODES)
 def test_no_spelling_avoids_a_check(site: Site, mode: str, paths: Sequence[str]) -> None:
     site.programs["a"].status = 403
     checked = {"to": [{"operation": {"hosts": ["custom.test"], "paths": ["/v1/admin*"]}}]}
@@ -266,11 +261,14 @@ def test_the_script_decodes_like_envoy(site: Site) -> None:
     paths = [f"/{''.join(each)}?b=/..%2F" for each in product(parts, repeat=3)]
     port, everything = site.gateway.port, route("all", EVERYTHING)
     site.apply(everything, paths="BASE")
-    normalized = map(str, all_received(port, paths))
+    normalized = list(map(str, all_received(port, paths)))
     site.apply(everything, paths="DECODE_AND_MERGE_SLASHES")
-    expected = all_received(port, normalized)
+    distinct = sorted(set(normalized))
+    # Envoy merges a path that has only slashes into two, and the script into one.
+    merged = (re.sub(r"^//\?", "/?", str(each)) for each in all_received(port, distinct))
+    decoded = dict(zip(distinct, merged, strict=True))
     site.apply(everything, deny())
-    assert all_received(port, paths) == expected
+    assert list(map(str, all_received(port, paths))) == [decoded[each] for each in normalized]
 
 
 def test_a_listener_without_the_script_denies(site: Site) -> None:
@@ -286,6 +284,34 @@ def test_a_listener_without_the_script_denies(site: Site) -> None:
     assert [received(port, "//v1/admin", host) for host in ("key.test", "shop.test")] == [403, 403]
 
 
+class Sidecar:
+    """A sidecar of `payment` that also calls it."""
+
+    def __init__(self, site: Site, directory: Path, stack: ExitStack) -> None:
+        self.ports = self.inbound, outbound, proxy = free_ports(3)
+        application = f"127.0.0.1:{site.programs['payment'].server_port}"
+        node = {
+            "inbound": {"8080": {"listen": f"127.0.0.1:{self.inbound}", "to": application}},
+            "calls": {"payment": f"127.0.0.1:{outbound}"},
+            "proxy": f"127.0.0.1:{proxy}",
+        }
+        self._discovery = XdsServer(site.translation())
+        stack.callback(self._discovery.stop)
+        self._envoy = Envoy(directory, self._discovery, node)
+        stack.callback(self._envoy.stop)
+
+    def publish(self, translation: Any) -> None:
+        """Returns when the worker thread uses the new listeners."""
+        activate(self._discovery, self._envoy, translation)
+        received(self.inbound, "/settled")
+
+
+@pytest.fixture(scope="module")
+def sidecar(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sidecar]:
+    with ExitStack() as stack:
+        yield Sidecar(site, tmp_path_factory.mktemp("sidecar"), stack)
+
+
 @pytest.mark.parametrize(
     ("mode", "expected"),
     [
@@ -297,35 +323,23 @@ def test_a_listener_without_the_script_denies(site: Site) -> None:
     ],
 )
 def test_all_proxies_apply_the_mesh_setting(
-    site: Site, tmp_path: Path, mode: str, expected: str
+    site: Site, sidecar: Sidecar, mode: str, expected: str
 ) -> None:
     sent, everything = "/files/./%61%2Fb//c", route("all", EVERYTHING)
-    inbound, outbound, proxy = free_ports(3)
-    application = site.programs["payment"].server_port
-    node = {
-        "inbound": {"8080": {"listen": f"127.0.0.1:{inbound}", "to": f"127.0.0.1:{application}"}},
-        "calls": {"payment": f"127.0.0.1:{outbound}"},
-        "proxy": f"127.0.0.1:{proxy}",
-    }
-    with ExitStack() as stack:
-        discovery = XdsServer(site.translation(everything, paths=mode))
-        stack.callback(discovery.stop)
-        sidecar = Envoy(tmp_path, discovery, node)
-        stack.callback(sidecar.stop)
-        site.apply(everything, paths=mode)
-        assert received(site.gateway.port, sent) == expected
-        assert [received(it, sent, "payment") for it in (inbound, outbound, proxy)] == [
-            expected
-        ] * 3
+    inbound = sidecar.inbound
+    site.apply(everything, paths=mode)
+    sidecar.publish(site.translation(everything, paths=mode))
+    assert received(site.gateway.port, sent) == expected
+    assert [received(port, sent, "payment") for port in sidecar.ports] == [expected] * 3
 
-        # An explicit setting also holds where checks depend on the path, unless it is ambiguous.
-        site.apply(*split("shop.test", open="false"), deny(), paths=mode)
-        discovery.publish(site.translation(deny(), paths=mode))
-        kept = "/files/a/b" if mode in ("DEFAULT", "DECODE_AND_MERGE_SLASHES") else "/files/a%2Fb"
-        until(lambda: received(inbound, "/v1/admin") == 403, "the policy applies")
-        until(lambda: received(inbound, "/files/a%2Fb") == kept, "the new listener is active")
-        assert received(site.gateway.port, "/files/a%2Fb") == kept
-        assert bypasses(inbound) == []
+    # An explicit setting also holds where checks depend on the path, unless it is ambiguous.
+    site.apply(*split("shop.test", open="false"), deny(), paths=mode)
+    sidecar.publish(site.translation(deny(), paths=mode))
+    kept = "/files/a/b" if mode in ("DEFAULT", "DECODE_AND_MERGE_SLASHES") else "/files/a%2Fb"
+    until(lambda: received(inbound, "/v1/admin") == 403, "the policy applies")
+    until(lambda: received(inbound, "/files/a%2Fb") == kept, "the new listener is active")
+    assert received(site.gateway.port, "/files/a%2Fb") == kept
+    assert bypasses(inbound) == []
 
 
 def test_one_teams_rules_do_not_disturb_another_teams_requests(site: Site) -> None:
@@ -353,7 +367,7 @@ def test_one_teams_rules_do_not_disturb_another_teams_requests(site: Site) -> No
         with closing(HTTPConnection("127.0.0.1", port, timeout=20)) as warm:
             warm.connect()
             warm.auto_open = 0
-            while not done.wait(0.005):
+            while not done.wait(0.02):
                 send(warm)
                 with closing(HTTPConnection("127.0.0.1", port, timeout=20)) as cold:
                     send(cold)

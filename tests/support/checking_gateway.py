@@ -13,6 +13,7 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from kvstore.extensions.mesh.envoy.messages import finished
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
+from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import Gateway
 from tests.support.issuers import Issuer
 from tests.support.time_limits import until
@@ -42,6 +43,17 @@ def route(
 def custom(provider: str, rule: Any = None) -> str:
     spec = {"action": "CUSTOM", "provider": {"name": provider}, "rules": [rule or {}]}
     return resource("AuthorizationPolicy", provider, spec)
+
+
+def activate(discovery: XdsServer, envoy: Envoy, translation: Any) -> None:
+    """Publishes a translation, and waits until Envoy's main thread has queued it for the worker.
+
+    The worker has emptied that queue by the time it has served a new connection.
+    """
+    discovery.publish(translation)
+    assert discovery.nacks == []
+    stats = "stats?type=Gauges&filter=total_listeners_warming"
+    until(lambda: envoy.admin_get(stats).endswith(": 0\n"), "the listener is active")
 
 
 class Site:
@@ -83,12 +95,7 @@ class Site:
 
     def publish(self, translation: Any) -> None:
         """Returns when the worker thread uses the new listener and route table."""
-        self.gateway.discovery.publish(translation)
-        assert self.gateway.discovery.nacks == []
-        stats = "stats?filter=total_listeners_warming"
-        until(
-            lambda: self.gateway.envoy.admin_get(stats).endswith(": 0\n"), "the listener is active"
-        )
+        activate(self.gateway.discovery, self.gateway.envoy, translation)
         self.gateway.request("payment", "/settled")
 
     def apply(self, *resources: str, **options: Any) -> None:

@@ -3,32 +3,27 @@
 from __future__ import annotations
 
 import json
-import threading
 from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from typing import Any
 
 import grpc
+
+from tests.support.web_backends import LoopbackServer
 
 __all__ = ("OtlpCollector", "ZipkinCollector")
 
 _EXPORT = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"
 
 
-class ZipkinCollector(ThreadingHTTPServer):
+class ZipkinCollector(LoopbackServer):
     """Records the spans it receives."""
 
-    daemon_threads = True
-
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
+        super().__init__(_Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/api/v2/spans"
         self.spans: list[Any] = []
-        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
-
-    def stop(self) -> None:
-        self.shutdown()
-        self.server_close()
+        self.start()
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -9,19 +9,17 @@ from __future__ import annotations
 import json
 import os
 import queue
-import signal
 import subprocess
-import sys
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kvstore.agent import launch
 from kvstore.agent.exits import StartError
 from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from tests.support.certificates import CertificateAuthority
@@ -51,7 +49,7 @@ class XdsServer:
         import grpc
         from envoy.service.discovery.v3 import ads_pb2_grpc
 
-        self.translation = translation
+        self._load(translation)
         self.nacks: list[str] = []
         self.streams: list[_Stream] = []
         self._pool = ThreadPoolExecutor(16)
@@ -62,6 +60,12 @@ class XdsServer:
         self.port = self._server.add_insecure_port("127.0.0.1:0")
         self._server.start()
 
+    def _load(self, translation: Any) -> None:
+        self.translation = translation
+        self.build = cache(
+            lambda stream, kind, name: translation.build(kind, name, stream.xds_client)
+        )
+
     def stop(self) -> None:
         for stream in self.streams:
             stream.inbox.put(None)
@@ -70,7 +74,7 @@ class XdsServer:
 
     def publish(self, translation: Any) -> None:
         """Pushes the changes and waits until every client has sent an ACK or NACK."""
-        self.translation = translation
+        self._load(translation)
         for stream in self.streams:
             stream.idle.clear()
             stream.inbox.put("publish")
@@ -139,7 +143,7 @@ class _Stream:
         from kvstore.extensions.mesh.envoy.resources import ResourceType
 
         (found,) = (each for each in ResourceType if each.endswith(f".{kind}"))
-        return self.server.translation.build(found, name, self.xds_client)
+        return self.server.build(self, found, name)
 
     def record_ack(self, request: Any) -> None:
         """Records an ACK or NACK."""
@@ -302,12 +306,11 @@ class Envoy:
         # After a listener changes, Envoy closes each open connection with a probability of
         # elapsed time / drain time. Tests that keep a connection open need that to be negligible.
         arguments += ["--drain-time-s", "100000000", *flags]
+        # Terminates Envoy when the test process exits or is killed.
+        command = ["setpriv", "--pdeathsig=TERM", envoy(), *arguments]
         with self._log.open("w") as log:
-            # The launcher terminates Envoy when the test process exits or is killed.
-            parent = [sys.executable, "-I", "-S", launch.__file__]
-            parent += [str(int(signal.SIGTERM)), str(os.getpid())]
             self.process = subprocess.Popen(
-                [*parent, envoy(), *arguments], cwd=directory, stdout=log, stderr=subprocess.STDOUT
+                command, cwd=directory, stdout=log, stderr=subprocess.STDOUT
             )
         try:
             until(self._is_ready, "Envoy is ready")

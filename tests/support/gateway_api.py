@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import json
+from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
-
-import yaml
 
 from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.gateways import Gateway
 from tests.support.grpc_apps import Shop
 from tests.support.ports import free_ports
-from tests.support.web_backends import BackendResponse, EchoBackend
+from tests.support.web_backends import BackendResponse, EchoBackend, http_requests
 
 __all__ = (
     "GatewayFixture",
@@ -20,6 +21,7 @@ __all__ = (
     "gateway",
     "header",
     "listener",
+    "manifest",
     "outcome",
     "path",
     "query",
@@ -73,6 +75,10 @@ def query(**values: str) -> dict[str, Any]:
     return {"queryParams": [{"name": name, "value": value} for name, value in values.items()]}
 
 
+def manifest(documents: Iterable[dict[str, Any]]) -> str:
+    return "\n---\n".join(map(json.dumps, documents))
+
+
 class GatewayFixture:
     """A gateway in front of four applications. `away` is in another namespace."""
 
@@ -93,7 +99,7 @@ class GatewayFixture:
         self.gateway = Gateway(directory, {**ports, "away": [away]}, open=True, listen=listen)
 
     def publish(self, *documents: dict[str, Any]) -> None:
-        self.gateway.discovery.publish(self.gateway.translation(yaml.dump_all(documents)))
+        self.gateway.discovery.publish(self.gateway.translation(manifest(documents)))
         assert self.gateway.discovery.nacks == []
 
     def request(self, line: str) -> BackendResponse:
@@ -102,6 +108,11 @@ class GatewayFixture:
         host, slash, path = url.partition("/")
         named = dict(each.split("=", 1) for each in headers)
         return self.gateway.request(host, slash + path, method, **named)
+
+    def outcomes(self, url: str, count: int) -> Counter[str | int]:
+        """Requests a path `count` times, and counts each `outcome`."""
+        at, headers = ("127.0.0.1", self.gateway.port), {"host": "any.example.com"}
+        return Counter(map(outcome, http_requests(count, at, url, headers)))
 
     def reset(self) -> None:
         for each in self.applications.values():

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import ssl
-import threading
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from typing import Any
 
 import jwt
@@ -14,24 +12,19 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
 
 from tests.support.certificates import IssuedCertificate
+from tests.support.web_backends import LoopbackServer
 
 __all__ = ("Issuer",)
 
 
-class Issuer(ThreadingHTTPServer):
+class Issuer(LoopbackServer):
     """A token issuer on loopback."""
-
-    daemon_threads = True
 
     def __init__(
         self, port: int = 0, issued: IssuedCertificate | None = None, path: str = ""
     ) -> None:
         """Serves HTTPS if given a certificate. `path` is appended to the issuer name."""
-        super().__init__(("127.0.0.1", port), _Handler)
-        if issued:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(issued.cert, issued.key)
-            self.socket = context.wrap_socket(self.socket, server_side=True)
+        super().__init__(_Handler, port, issued)
         self.origin = f"{'https' if issued else 'http'}://127.0.0.1:{self.server_port}"
         self.name = self.origin + path
         self.requests: list[str] = []
@@ -44,7 +37,7 @@ class Issuer(ThreadingHTTPServer):
         }
         """The OpenID configuration."""
         self.rotate_key("one")
-        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+        self.start()
 
     def rotate_key(self, kid: str) -> None:
         """Replaces the signing key."""
@@ -60,13 +53,6 @@ class Issuer(ThreadingHTTPServer):
     def bearer(self, subject: str = "alice", **claims: Any) -> dict[str, str]:
         """Returns request headers with a new token."""
         return {"authorization": f"Bearer {self.token(subject, **claims)}"}
-
-    def handle_error(self, *_: Any) -> None:
-        """Ignores client disconnects, which tests cause on purpose."""
-
-    def stop(self) -> None:
-        self.shutdown()
-        self.server_close()
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from itertools import takewhile
-from socketserver import StreamRequestHandler, ThreadingTCPServer
+from socketserver import StreamRequestHandler
 from typing import Any
 
 import grpc
 from envoy.service.auth.v3.external_auth_pb2 import CheckRequest, CheckResponse
 
 from tests.support.policies.layout import PROVIDERS
+from tests.support.web_backends import LoopbackServer
 
 __all__ = ("Servers",)
 
@@ -43,14 +43,12 @@ class Servers:
     def _serve(self, handle: Callable[[StreamRequestHandler], None]) -> int:
         class Handler(StreamRequestHandler):
             def handle(self) -> None:
-                with suppress(ConnectionError):
-                    handle(self)
+                handle(self)
 
-        server = self._stack.enter_context(ThreadingTCPServer(("127.0.0.1", 0), Handler))
-        server.daemon_threads = True
-        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
-        self._stack.callback(server.shutdown)
-        return int(server.server_address[1])
+        server = LoopbackServer(Handler)
+        server.start()
+        self._stack.callback(server.stop)
+        return server.server_port
 
     def _serve_grpc(self, name: str) -> int:
         check = grpc.unary_unary_rpc_method_handler(

@@ -38,7 +38,7 @@ from tests.unit.registry.cluster import register
 __all__ = ("CLOSED", "Observation", "RejectedError", "Testbed")
 
 CLOSED = "connection closed"
-_WARMING = "stats?filter=total_listeners_warming|warming_clusters"
+_WARMING = "stats?type=Gauges&filter=total_listeners_warming|warming_clusters"
 
 
 class RejectedError(Exception):
