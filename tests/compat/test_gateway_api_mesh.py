@@ -5,12 +5,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
@@ -20,11 +18,11 @@ from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
-from tests.support.gateway_api import document, header, path, route, rule
+from tests.support.gateway_api import document, header, manifest, path, route, rule
 from tests.support.grpc_apps import ProxylessClient, Shop
 from tests.support.ports import free_ports
 from tests.support.sample_mesh import services
-from tests.support.web_backends import BackendResponse, EchoBackend, http_request
+from tests.support.web_backends import BackendResponse, EchoBackend, http_request, http_requests
 
 pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.timeout(120)]
 
@@ -37,9 +35,10 @@ class MeshSetup:
     def __init__(self, directory: Path) -> None:
         self.backends = {each: EchoBackend(each) for each in VERSIONS}
         self.shops = {each: Shop(each) for each in VERSIONS}
+        grpc_ports = {name: {"grpc": each.port} for name, each in self.shops.items()}
         ports = {
             "web": {name: {"main": each.server_port} for name, each in self.backends.items()},
-            "calls": {name: {"grpc": each.port} for name, each in self.shops.items()},
+            **dict.fromkeys(("calls", *map(str.lower, CANARIES)), grpc_ports),
         }
         self.services = services(
             *(
@@ -69,15 +68,18 @@ class MeshSetup:
         assert self.discovery.nacks == []
 
     def translation(self, documents: Iterable[dict[str, Any]]) -> Translation:
-        found = read(yaml.dump_all(documents), "documents.yaml", Scope("shop"))
+        found = read(manifest(documents), "documents.yaml", Scope("shop"))
         assert not found.errors, "\n".join(map(str, found.errors))
         return Translation(Policies(found.resources), self.services)
+
+    def address(self, *, guest: bool = False, port: int = 8080) -> tuple[str, int]:
+        return f"127.3.{2 if guest else 1}.1", self.ports[port]
 
     def request(
         self, url: str = "/", *, guest: bool = False, port: int = 8080, **headers: str
     ) -> BackendResponse:
         """Sends a request to `web` from `order`, or from the client in the other namespace."""
-        return http_request((f"127.3.{2 if guest else 1}.1", self.ports[port]), url, headers)
+        return http_request(self.address(guest=guest, port=port), url, headers)
 
     def stop(self) -> None:
         for each in self.sidecars:
@@ -87,26 +89,31 @@ class MeshSetup:
             each.stop()
 
 
-@contextmanager
-def proxyless_client(
-    env: MeshSetup, documents: Iterable[dict[str, Any]]
-) -> Iterator[ProxylessClient]:
-    """Starts a proxyless gRPC client."""
-    discovery = XdsServer(env.translation(documents))
-    caller = ProxylessClient(discovery.port)
-    try:
-        yield caller
-        assert discovery.nacks == []
-    finally:
-        caller.stop()
-        discovery.stop()
-
-
 @pytest.fixture(scope="module")
 def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeshSetup]:
     found = MeshSetup(tmp_path_factory.mktemp("mesh"))
     yield found
     found.stop()
+
+
+@pytest.fixture(scope="module")
+def grpc_discovery(env: MeshSetup) -> Iterator[XdsServer]:
+    """Serves each canary on a gRPC service named after its kind, and missing backends on
+    `calls`."""
+    rules = rule({"calls": 1, "misspelt": 1}), rule("misspelt", header(**{"x-user": "b"}))
+    documents = [route("a", *rules, kind="GRPCRoute", parentRefs=to_service("calls"))]
+    for kind, canary in CANARIES.items():
+        documents += canary(kind.lower())
+    discovery = XdsServer(env.translation(documents))
+    yield discovery
+    discovery.stop()
+
+
+@pytest.fixture(scope="module")
+def caller(grpc_discovery: XdsServer) -> Iterator[ProxylessClient]:
+    client = ProxylessClient(grpc_discovery.port)
+    yield client
+    client.stop()
 
 
 def to_service(name: str, namespace: str = "shop", **more: Any) -> list[dict[str, Any]]:
@@ -162,13 +169,15 @@ CANARIES = {
 
 
 @pytest.mark.parametrize("kind", CANARIES)
-def test_canary_with_istio_and_gateway_api_resources(env: MeshSetup, kind: str) -> None:
+def test_canary_with_istio_and_gateway_api_resources(
+    env: MeshSetup, grpc_discovery: XdsServer, caller: ProxylessClient, kind: str
+) -> None:
     env.publish(*CANARIES[kind]("web"))
-    requests = Counter(env.request().program for _ in range(130))
+    requests = Counter(each.program for each in http_requests(130, env.address()))
     assert {env.request(**{"x-user": "b"}).program for _ in range(10)} == {"v2"}
-    with proxyless_client(env, CANARIES[kind]("calls")) as caller:
-        calls = Counter(caller.call("calls", 130))
-        assert set(caller.call("calls", 10, x_user="b")) == {"v2"}
+    calls = Counter(caller.call(kind.lower(), 130))
+    assert set(caller.call(kind.lower(), 10, x_user="b")) == {"v2"}
+    assert grpc_discovery.nacks == []
     for found in (requests, calls):
         assert found["v1"] + found["v2"] == 130, found
         assert 1 <= found["v2"] <= 33, "10% is outside this range once in a million runs"
@@ -220,11 +229,11 @@ def test_consumer_route_applies_only_to_its_namespace(env: MeshSetup) -> None:
     assert env.request().headers["x-by"] == "shop"
 
 
-def test_a_missing_backend_fails_its_share(env: MeshSetup) -> None:
+def test_a_missing_backend_fails_its_share(
+    env: MeshSetup, grpc_discovery: XdsServer, caller: ProxylessClient
+) -> None:
     env.publish(route("a", rule({"web": 1, "misspelt": 1}), parentRefs=to_service("web")))
-    assert {env.request().status for _ in range(40)} == {200, 500}
-    rules = rule({"calls": 1, "misspelt": 1}), rule("misspelt", header(**{"x-user": "b"}))
-    calls = route("a", *rules, kind="GRPCRoute", parentRefs=to_service("calls"))
-    with proxyless_client(env, [calls]) as caller:
-        assert set(caller.call("calls", 40)) - set(VERSIONS) == {"UNAVAILABLE"}
-        assert caller.call("calls", x_user="b") == ["UNAVAILABLE"]
+    assert {each.status for each in http_requests(40, env.address())} == {200, 500}
+    assert set(caller.call("calls", 40)) - set(VERSIONS) == {"UNAVAILABLE"}
+    assert caller.call("calls", x_user="b") == ["UNAVAILABLE"]
+    assert grpc_discovery.nacks == []

@@ -39,31 +39,40 @@ CLIENT = "203.0.113.7"
 FORWARDED_HEADERS = {"x_forwarded_for": f"198.51.100.1, {CLIENT}", "x_forwarded_proto": "https"}
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def backend() -> Iterator[EchoBackend]:
     found = EchoBackend("payment")
     yield found
     found.stop()
 
 
+@pytest.fixture(scope="module", params=[False, True], ids=["default", "configured"])
+def is_configured(request: pytest.FixtureRequest) -> bool:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def gateway(
+    tmp_path_factory: pytest.TempPathFactory, backend: EchoBackend, is_configured: bool
+) -> Iterator[Gateway]:
+    """If configured, the gateway trusts one proxy and accepts large headers."""
+    hops, kib = (1, 200) if is_configured else (0, 0)
+    directory, ports = tmp_path_factory.mktemp("gateway"), {"payment": backend.server_port}
+    found = Gateway(directory, ports, DOCUMENTS, open=True, trusted_hops=hops, headers_kib=kib)
+    yield found
+    found.stop()
+
+
 def test_forwarded_headers_are_accepted_only_from_trusted_proxies(
-    tmp_path: Path, backend: EchoBackend
+    gateway: Gateway, is_configured: bool
 ) -> None:
-    ports = {"payment": backend.server_port}
-    for hops in (0, 1):
-        (tmp_path / str(hops)).mkdir()
-        gateway = Gateway(tmp_path / str(hops), ports, DOCUMENTS, open=True, trusted_hops=hops)
-        try:
-            headers = gateway.request("payment", **FORWARDED_HEADERS).payload["headers"]
-            assert headers["x-forwarded-proto"] == ("https" if hops else "http")
-            assert headers["x-envoy-external-address"] == (CLIENT if hops else "127.0.0.1")
-            # A request that already used HTTPS is not redirected.
-            assert gateway.request("shop.example.com", **FORWARDED_HEADERS).status == (
-                200 if hops else 301
-            )
-            assert gateway.request("shop.example.com").status == 301
-        finally:
-            gateway.stop()
+    headers = gateway.request("payment", **FORWARDED_HEADERS).payload["headers"]
+    assert headers["x-forwarded-proto"] == ("https" if is_configured else "http")
+    assert headers["x-envoy-external-address"] == (CLIENT if is_configured else "127.0.0.1")
+    # A request that already used HTTPS is not redirected.
+    status = gateway.request("shop.example.com", **FORWARDED_HEADERS).status
+    assert status == (200 if is_configured else 301)
+    assert gateway.request("shop.example.com").status == 301
 
 
 def test_proxy_protocol_sets_client_address(tmp_path: Path, backend: EchoBackend) -> None:
@@ -87,13 +96,6 @@ def test_proxy_protocol_sets_client_address(tmp_path: Path, backend: EchoBackend
         gateway.stop()
 
 
-def test_header_size_limit_is_configurable(tmp_path: Path, backend: EchoBackend) -> None:
+def test_header_size_limit_is_configurable(gateway: Gateway, is_configured: bool) -> None:
     large = {f"x_{number}": 30_000 * "a" for number in range(4)}
-    ports = {"payment": backend.server_port}
-    for kib, status in ((0, 431), (200, 200)):
-        (tmp_path / str(kib)).mkdir()
-        gateway = Gateway(tmp_path / str(kib), ports, open=True, headers_kib=kib)
-        try:
-            assert gateway.request("payment", **large).status == status
-        finally:
-            gateway.stop()
+    assert gateway.request("payment", **large).status == (200 if is_configured else 431)
