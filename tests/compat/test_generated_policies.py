@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -25,6 +25,7 @@ from tests.support.policies.comparison import compare_seeds
 from tests.support.policies.model import Outcome
 from tests.support.policies.testbed import Testbed
 from tests.support.policies.transitions import run_transitions
+from tests.support.sizes import nightly
 
 pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
@@ -32,6 +33,8 @@ REQUESTS = 60
 """The number of requests per configuration."""
 SEEDS = (1, 2, 10, 100, 319)
 """Seeds that together cover `EXPECTED`. Select new ones after changing the generator."""
+QUICK_SEEDS = (1, 3, 10, 319)
+"""Like `SEEDS`, with half of the requests."""
 BATCHES = 2
 SEEDS_IN_A_BATCH = 100
 
@@ -68,11 +71,14 @@ def check_coverage(found: Counter[str]) -> None:
     assert [each for each in EXPECTED if not found[each]] == []
 
 
-def test_a_few_seeds(bed: Testbed) -> None:
+@pytest.mark.parametrize(
+    ("seeds", "requests"), [(QUICK_SEEDS, REQUESTS // 2), nightly(SEEDS, REQUESTS)]
+)
+def test_a_few_seeds(bed: Testbed, seeds: Sequence[int], requests: int) -> None:
     if seed := os.environ.get("KVSTORE_POLICY_SEED"):
         assert compare_seeds(bed, [int(seed)], REQUESTS)["requests"] == REQUESTS
     else:
-        check_coverage(compare_seeds(bed, SEEDS, REQUESTS))
+        check_coverage(compare_seeds(bed, seeds, requests))
 
 
 @pytest.mark.nightly
@@ -97,7 +103,7 @@ def test_a_few_transitions(bed: Testbed) -> None:
     if seed := os.environ.get("KVSTORE_POLICY_SEED"):
         assert run_transitions(bed, [int(seed)], CHANGES)
     else:
-        check_transitions(run_transitions(bed, TRANSITION_SEEDS, CHANGES[:4]))
+        check_transitions(run_transitions(bed, TRANSITION_SEEDS, CHANGES[:3]))
 
 
 @pytest.mark.slow

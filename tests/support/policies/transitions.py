@@ -25,7 +25,7 @@ from tests.support.time_limits import QUIET
 __all__ = ("run_transitions",)
 
 _REQUESTS = 80
-_INTERVAL_S = 0.001 if os.environ.get(QUIET) else 0.02
+_INTERVAL_S = 0.001 if os.environ.get(QUIET) else 0.05
 """The delay between requests during a change."""
 
 
@@ -92,7 +92,8 @@ def _transition(
         bed.send(case.at, case.request)  # opens the connections
     with ThreadPoolExecutor(1) as pool:
         change = pool.submit(bed.change, resources)
-        steady = cycle([each for each in cases if each.is_steady])
+        # Those with two hops go first, so that even a short change sees them.
+        steady = cycle(sorted((it for it in cases if it.is_steady), key=lambda it: -it.hops))
         for case in takewhile(lambda _: wait([change], _INTERVAL_S).not_done, steady):
             check(case, f"allowed during a change, {case.hops} hop(s)")
         change.result()
