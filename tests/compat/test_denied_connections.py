@@ -51,7 +51,7 @@ class Server(socketserver.ThreadingTCPServer):
 for port in sys.argv[1:]:
     server = Server(("127.0.0.1", int(port)), Talk)
     server.speaks_http = port == sys.argv[1]
-    threading.Thread(target=server.serve_forever).start()
+    threading.Thread(target=server.serve_forever, args=[None]).start()
 """
 CALLER = """
 import os, sys, time
@@ -136,7 +136,7 @@ def test_only_connections_of_denied_clients_are_closed(cluster: Cluster, tmp_pat
             tmp_path / "payment",
             cluster.endpoints,
             *("--service=payment", "--id=payment-0", f"--port={http}", f"--port=tcp={tcp}"),
-            *("--mesh", "--", sys.executable, "-c", PAYMENT, http, tcp),
+            *("--mesh", "--", sys.executable, "-S", "-c", PAYMENT, http, tcp),
         )
     ]
     try:
@@ -144,7 +144,7 @@ def test_only_connections_of_denied_clients_are_closed(cluster: Cluster, tmp_pat
         address_files = {name: tmp_path / f"{name}.place" for name in ("order", "cart")}
         for (name, address_file), port in zip(address_files.items(), others, strict=True):
             flags = (f"--service={name}", f"--port={port}", "--mesh", "--calls=payment", "--")
-            command = (sys.executable, "-c", CALLER, str(address_file))
+            command = (sys.executable, "-S", "-c", CALLER, str(address_file))
             agents.append(Agent(tmp_path / name, cluster.endpoints, *flags, *command))
         until(
             lambda: all(each.exists() for each in address_files.values()),

@@ -66,7 +66,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def log_message(self, *_):
         pass
 for port in sys.argv[1:]:
-    threading.Thread(target=Server(("::", int(port)), Handler).serve_forever).start()
+    threading.Thread(target=Server(("::", int(port)), Handler).serve_forever, args=[None]).start()
 print(flush=True)
 """
 REQUEST = """
@@ -101,8 +101,10 @@ class Host:
     def start(self, service: str, *flags: str) -> Agent:
         """Starts an agent whose application only sleeps."""
         flags += (f"--service={service}", "--address=127.0.0.1", "--mesh", "--check=cmd:true")
-        where = (*inside(self.pid), "env", f"RUNTIME_DIRECTORY={self.directory}")
-        agent = AgentAt(where, self.directory / service, self.endpoint, *flags, "sleep", "600")
+        agent = AgentAt(
+            *(inside(self.pid), self.directory / service, self.endpoint, *flags, "sleep", "600"),
+            RUNTIME_DIRECTORY=str(self.directory),
+        )
         self.cleanup.callback(agent.close)
 
         def is_up() -> bool:
@@ -139,7 +141,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     cluster = cluster_with_ca(directory)
     endpoint = with_socket(cluster, directory)
     with cluster, contextlib.ExitStack() as cleanup:
-        serve = (sys.executable, "-c", SERVE, *map(str, (APPLICATION, DATABASE, CACHE)))
+        serve = (sys.executable, "-S", "-c", SERVE, *map(str, (APPLICATION, DATABASE, CACHE)))
         command = ("unshare", "--net", "sh", "-ec", f'{NETWORK}exec "$@"', "sh", *serve)
         server = cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         cleanup.callback(server.kill)

@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifest_parser import read
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policies import Policies
-from tests.support.agents import Agent, GatewayAgent
+from tests.support.agents import CALLING_SERVICE, Agent, GatewayAgent
 from tests.support.envoys import Envoy, XdsServer, envoy
 from tests.support.issuers import Issuer
 from tests.support.ports import free_ports
@@ -79,7 +79,8 @@ def test_keys_are_discovered_from_issuer(tmp_path: Path, service: str) -> None:
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
         try:
             args = ("--service=payment", f"--port={port}", "--mesh", f"--sidecar-port={edge}")
-            command = (sys.executable, "-m", "http.server", str(port), "--bind=127.0.0.1")
+            python = ("env", f"PORT={port}", sys.executable, "-S")
+            command = (*python, "-c", CALLING_SERVICE, "payment", "127.0.0.1")
             if service == "gateway":
                 args = args[:2]
                 flags = (f"--listen=127.0.0.1:{edge}", "--dns-zone=kv.local", "--open")

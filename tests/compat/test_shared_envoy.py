@@ -70,7 +70,7 @@ class SharedEnvoySetup:
                 "service": name,
                 "port": port,
                 "mesh": {"calls": [] if name == "payment" else ["payment"]},
-                "command": [sys.executable, "-c", CALLING_SERVICE, name],
+                "command": [sys.executable, "-S", "-c", CALLING_SERVICE, name],
             }
             for name, port in self.ports.items()
         ]
@@ -207,7 +207,7 @@ def test_policies_apply_per_workload(env: SharedEnvoySetup) -> None:
 
 def test_traffic_continues_while_cluster_is_down(env: SharedEnvoySetup) -> None:
     (server,) = env.cluster.servers
-    with Load(env.payment_address("order")) as load:
+    with Load(env.payment_address("order"), interval_s=0.1) as load:
         server.kill()
         load.await_more()
         server.start()
@@ -221,7 +221,7 @@ def test_traffic_continues_while_cluster_is_down(env: SharedEnvoySetup) -> None:
 
 def test_workload_crash_does_not_affect_others(env: SharedEnvoySetup) -> None:
     cart = env.pids("python")[NAMES.index("cart")]
-    with Load(env.payment_address("order")) as load:
+    with Load(env.payment_address("order"), interval_s=0.1) as load:
         load.await_more()
         os.kill(cart, signal.SIGKILL)
         until(lambda: len(env.pids("python")) == 4, "cart is restarted")

@@ -81,7 +81,7 @@ class MeshSetup:
     def start(self, name: str, port: int, *flags: str, host: str = "127.0.0.1") -> Agent:
         service, _, version = name.partition("-")
         args = (f"--service={service}", f"--port={port}", f"--version={version}", "--mesh")
-        command = (sys.executable, "-c", CALLING_SERVICE, name, host)
+        command = (sys.executable, "-S", "-c", CALLING_SERVICE, name, host)
         endpoints = f"127.0.0.1:{free_ports(1)[0]},{self.cluster.endpoints}"
         agent = Agent(
             self.directory / f"{name}-{len(self.agents)}", endpoints, *args, *flags, "--", *command
@@ -313,7 +313,7 @@ def test_traffic_continues_while_cluster_is_down(env: MeshSetup) -> None:
         response = env.client.registry.drain("payment", one, wait=10.0, undo=undo)
         return response.acknowledged.acknowledged if response.acknowledged else 0
 
-    with Load(env.payment()) as load:
+    with Load(env.payment(), interval_s=0.1) as load:
         server.kill()
         load.await_more()
         load.await_from("payment-0", "payment-1")
@@ -372,12 +372,12 @@ def test_certificate_issued_after_startup(tmp_path: Path, monkeypatch: pytest.Mo
         monkeypatch.setenv("KVSTORE_PASSWORD", "order")
         port, other = free_ports(2)
         cart = {"service": "cart", "id": "cart-0", "port": other, "mesh": {}}
-        cart["command"] = [sys.executable, "-c", CALLING_SERVICE, "cart"]
+        cart["command"] = [sys.executable, "-S", "-c", CALLING_SERVICE, "cart"]
         file = tmp_path / "services.yaml"
         file.write_text(json.dumps({"one_envoy": True, "services": [cart]}))
         sharing = Agent(tmp_path / "cart", cluster.endpoints, f"--config={file}")
         args = ("--service=order", "--id=order-0", f"--port={port}", "--mesh", "--")
-        command = (sys.executable, "-c", CALLING_SERVICE, "order")
+        command = (sys.executable, "-S", "-c", CALLING_SERVICE, "order")
         agent = Agent(tmp_path / "order", cluster.endpoints, *args, *command)
         try:
             until(lambda: "order-0 is UP" in agent.log(), "order is UP", timeout_s=30.0)

@@ -176,9 +176,11 @@ def run_in_namespace(agent: Agent, *command: str) -> subprocess.CompletedProcess
 class AgentAt(Agent):
     """An agent that runs in another network namespace."""
 
-    def __init__(self, where: tuple[str, ...], directory: Path, *words: str) -> None:
+    def __init__(
+        self, where: tuple[str, ...], directory: Path, *words: str, **variables: str
+    ) -> None:
         """`where` is the command prefix that enters the namespace."""
-        self.before = where
+        self.before, self.variables = where, variables
         super().__init__(directory, *words)
 
 
@@ -193,9 +195,10 @@ def with_socket(cluster: Cluster, directory: Path) -> str:
 
 FAR: Final = (
     *("unshare", "--net", "sh", "-c"),
-    f'ip link set lo up; ip address add {EXTERNAL_IP}/32 dev lo; exec "$@"',
+    f'ip link set lo up; ip address add {EXTERNAL_IP}/32 dev lo; echo; exec "$@"',
     "sh",
 )
+"""Runs a command in a new network namespace, after printing a line."""
 
 
 class TransparentSetup:
@@ -219,7 +222,7 @@ class TransparentSetup:
     def start(self, service: str, *flags: str, code: str = CALLING_SERVICE) -> Agent:
         args = (f"--service={service}", *flags, "--mesh", "--transparent")
         directory = self.directory / f"{service}-{len(self.agents)}"
-        command = (sys.executable, "-c", code, service)
+        command = (sys.executable, "-S", "-c", code, service)
         agent = Agent(directory, self.cluster.endpoints, *args, "--", *command)
         self.agents.append(agent)
         return agent
@@ -382,16 +385,18 @@ def test_registry_only_blocks_egress(tmp_path: Path) -> None:
     with cluster, Client(cluster.endpoints) as client:
         (port,) = free_ports(1)
         args = ("--service=order", f"--port={port}", "--address=127.0.0.1", "--mesh")
-        command = (sys.executable, "-c", CALLING_SERVICE, "order")
-        agent = AgentAt(FAR, tmp_path / "order", path, *args, "--transparent", "--", *command)
-        where = ["nsenter", f"--target={agent.process.pid}", "--net"]
-        serve = [sys.executable, "-c", CALLING_SERVICE, "outside", "0.0.0.0"]
+        command = (sys.executable, "-S", "-c", CALLING_SERVICE, "order")
+        serve = [*FAR, sys.executable, "-S", "-c", CALLING_SERVICE, "outside", "0.0.0.0"]
         with contextlib.ExitStack() as stack:
-            stack.callback(agent.stop)
-            until(lambda: "is UP" in agent.log(), "order is UP", timeout_s=30.0)
-            outside = subprocess.Popen([*where, *serve], env={"PORT": str(port + 1)})
+            variables = {**os.environ, "PORT": str(port + 1)}
+            outside = subprocess.Popen(serve, env=variables, stdout=subprocess.PIPE)
             stack.enter_context(outside)
             stack.callback(outside.kill)
+            assert outside.stdout and outside.stdout.readline()
+            where = ("nsenter", f"--target={outside.pid}", "--net")
+            agent = AgentAt(where, tmp_path / "order", path, *args, "--transparent", "--", *command)
+            stack.callback(agent.stop)
+            until(lambda: "is UP" in agent.log(), "order is UP", timeout_s=30.0)
 
             def fetch(host: str) -> str:
                 return run_in_namespace(agent, *CURL, f"http://{host}:{port + 1}/").stdout.strip()
@@ -461,7 +466,7 @@ def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> N
             args += ("--exclude-inbound-ports=9091,9090/udp", f"--metrics-listen={address}:9100")
             agent = AgentAt(where, tmp_path / name, path, *args, "--transparent")
             stack.callback(agent.stop)
-            program = [*where, sys.executable, "-c", CALLING_SERVICE, name, "0.0.0.0"]
+            program = [*where, sys.executable, "-S", "-c", CALLING_SERVICE, name, "0.0.0.0"]
             started = subprocess.Popen(program, env={"PORT": str(port)})
             stack.enter_context(started)
             stack.callback(started.kill)

@@ -81,7 +81,7 @@ def test_workload_entries_are_called_like_instances(tmp_path: Path) -> None:
 
         def start(service: str, *flags: str) -> None:
             args = (f"--service={service}", *flags, "--mesh", "--")
-            command = (sys.executable, "-c", CALLING_SERVICE, service)
+            command = (sys.executable, "-S", "-c", CALLING_SERVICE, service)
             agents.append(Agent(tmp_path / service, cluster.endpoints, *args, *command))
 
         def apply(*documents: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
 from tests.support.builds import environment
@@ -62,33 +63,36 @@ wait
 """
 
 CALLING_SERVICE = """
-import http.server, os, sys, time, urllib.request
+import itertools, os, socketserver, sys, time
 name, host = sys.argv[1], sys.argv[2] if len(sys.argv) > 2 else os.environ["HOST"]
 
-class Handler(http.server.BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    def do_GET(self):
-        what, _, rest = self.path.strip("/").partition("/")
-        body = name
-        if what == "call":
-            body = urllib.request.urlopen(rest, timeout=10).read().decode()
-        elif what == "variable":
-            body = os.environ[rest]
-        elif what == "caller":
-            body = self.headers.get("x-forwarded-client-cert", "anonymous")
-        elif what == "slow":
-            time.sleep(0.1)
-        self.send_response(200)
-        self.send_header("content-length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body.encode())
-    def log_message(self, *_):
-        pass
+class Handler(socketserver.StreamRequestHandler):
+    def handle(self):
+        while first := self.rfile.readline():
+            lines = itertools.takewhile(bytes.strip, self.rfile)
+            fields = (line.decode().partition(":") for line in lines)
+            headers = {key.lower(): value.strip() for key, _, value in fields}
+            what, _, rest = first.split()[1].decode().strip("/").partition("/")
+            body = name
+            if what == "call":
+                import urllib.request
+                body = urllib.request.urlopen(rest, timeout=10).read().decode()
+            elif what == "variable":
+                body = os.environ[rest]
+            elif what == "caller":
+                body = headers.get("x-forwarded-client-cert", "anonymous")
+            elif what == "slow":
+                time.sleep(0.1)
+            head = f"HTTP/1.1 200 OK\\r\\ncontent-length: {len(body)}"
+            self.wfile.write(f"{head}\\r\\n\\r\\n{body}".encode())
 
-http.server.ThreadingHTTPServer((host, int(os.environ["PORT"])), Handler).serve_forever()
+class Server(socketserver.ThreadingTCPServer):
+    allow_reuse_address = daemon_threads = True
+
+Server((host, int(os.environ["PORT"])), Handler).serve_forever(None)
 """
 """Arguments: NAME [HOST]. Listens on $HOST:$PORT and responds to /call/URL with the body of that
-URL."""
+URL. It avoids `http.server`, whose import would triple its startup time."""
 
 
 class Agent:
@@ -97,6 +101,8 @@ class Agent:
     subcommand: tuple[str, ...] = ("agent", "run")
     before: tuple[str, ...] = ()
     """Command prefix, for example to run the agent in another namespace."""
+    variables: Mapping[str, str] = {}
+    """Additional environment variables."""
 
     def __init__(self, directory: Path, endpoints: str, *flags: str) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -111,7 +117,7 @@ class Agent:
                 stdout=out,
                 stderr=log,
                 cwd=directory,
-                env=environment(),
+                env=environment(**self.variables),
             )
 
     def log(self) -> str:
