@@ -120,6 +120,7 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
 
     def _execute_child(self, *arguments: Any) -> None:
         call = _arguments.bind(self, *arguments).arguments
+        call["network"], call["args"] = _split_nsenter(call["args"])
         if not _can_preload(call):
             super()._execute_child(*arguments)  # type: ignore[misc]
             _children[:] = [*(each for each in _children if each.returncode is None), self]
@@ -147,6 +148,7 @@ class _Preloaded(_Popen):  # type: ignore[type-arg]
             "environment": dict(os.environ if call["env"] is None else call["env"]),
             "directory": os.path.abspath(call["cwd"] or "."),
             "session": call["start_new_session"],
+            "network": call["network"],
             "owner": _member_owner or os.getpid(),
         }
         try:
@@ -255,6 +257,14 @@ def _started() -> _Preloader | _SelfForker:
 
 def _read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
     return {name: text for name, text in variables.items() if name.startswith(_STARTUP_VARIABLES)}
+
+
+def _split_nsenter(args: Any) -> tuple[str, Any]:
+    """Splits `nsenter --target=PID --net COMMAND…` into the namespace's path and the command."""
+    match args:
+        case ["nsenter", str(target), "--net", *command] if target.startswith("--target="):
+            return f"/proc/{target.removeprefix('--target=')}/ns/net", command
+    return "", args
 
 
 def _can_preload(call: Mapping[str, Any]) -> bool:

@@ -89,6 +89,11 @@ def become(request: dict[str, Any], streams: list[int]) -> NoReturn:
         os.setsid()
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
+    if request.get("network"):
+        namespace = os.open(request["network"], os.O_RDONLY)
+        if ctypes.CDLL(None).setns(namespace, 0):
+            os.write(2, b"cannot enter the network namespace\n")
+            os._exit(1)
     os.closerange(3, 1024)
     os.chdir(request["directory"])
     os.environ.clear()
