@@ -50,7 +50,7 @@ async def until_async(
         waited_s = loop.time() - started
         assert waited_s < limit_s, f"timed out after {limit_s:g} s: {what}"
         # Polling every 5 ms costs more CPU than two idle members.
-        await asyncio.sleep(min(max(0.005, waited_s / 20), 0.05))
+        await asyncio.sleep(min(max(0.005, waited_s / 20), 0.05, limit_s - waited_s))
 
 
 def failure(work: Callable[[float], object], expected: type[E], match: str = "") -> E:
