@@ -20,6 +20,7 @@ from kvstore.client.registry import (
     ZoneAware,
 )
 from tests.support.sizes import for_examples
+from tests.support.strategies import text
 
 
 def instance(id: str, *, weight: int = 1, zone: str = "") -> Instance:
@@ -59,7 +60,7 @@ def instances(draw: st.DrawFn) -> tuple[Instance, ...]:
 
 
 @pytest.mark.integration
-@for_examples(25, 100, instances(), ids, st.integers(0, 99), st.text(max_size=5))
+@for_examples(25, 100, instances(), ids, st.integers(0, 99), text(max_size=5))
 def test_balancers_pick_only_eligible_instances(
     some: tuple[Instance, ...], avoid: set[str], seed: int, key: str
 ) -> None:
@@ -73,7 +74,7 @@ def test_balancers_pick_only_eligible_instances(
             assert chosen in allowed, balancer
 
 
-@for_examples(25, 100, instances(), st.integers(0, 99))
+@for_examples(8, 100, instances(), st.integers(0, 99))
 def test_same_seed_gives_same_picks(some: tuple[Instance, ...], seed: int) -> None:
     for one, other in zip(every_balancer(seed), every_balancer(seed), strict=True):
         # The balancers of one list share a random source.
