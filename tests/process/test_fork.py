@@ -409,6 +409,27 @@ with Client(ENDPOINT) as client:
     run("import grpc\nfrom kvstore.pb.rpc_pb2 import PutRequest" + script, times)
 
 
+def test_child_does_not_send_a_queued_write_of_an_async_client(run: Run) -> None:
+    script = """
+async def main():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        addresses = f"ipv4:127.0.0.1:{silent.getsockname()[1]},{ENDPOINT}"
+        options = [("grpc.min_reconnect_backoff_ms", 100_000)]
+        connect = grpc.aio.insecure_channel
+        grpc.aio.insecure_channel = lambda *_: connect(addresses, options)
+        async with AsyncClient(ENDPOINT, timeout=100, connect_timeout=100) as client:
+            put = asyncio.create_task(client.put(NAME, "v"))
+            with (await asyncio.to_thread(silent.accept))[0]:
+                child = fork(lambda: time.sleep(1))  # lets gRPC try the next address
+            await put
+            await asyncio.to_thread(succeeds, child)
+            assert (await client.get(NAME)).version == 1
+
+asyncio.run(main())
+"""
+    run("import grpc" + script)
+
+
 def test_grpc_can_neither_read_nor_write_during_a_fork(run: Run) -> None:
     script = """
 client, others = Client(ENDPOINT), sockets()

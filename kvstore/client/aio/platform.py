@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar
 
 import grpc
@@ -152,6 +153,25 @@ async def run_concurrently(functions: Iterable[Work], timeout_s: float) -> None:
         await asyncio.wait(tasks, timeout=timeout_s)
 
 
+async def _connected(channel: Any, timeout_s: float | None) -> float | None:
+    """Waits while a channel is connecting, and returns the rest of the timeout.
+
+    A forked child continues to connect, and would also send a request that gRPC has queued.
+    """
+    if channel is None or channel.get_state() not in _CONNECTING:
+        return timeout_s
+    loop = asyncio.get_running_loop()
+    started = loop.time()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while (state := channel.get_state(try_to_connect=True)) in _CONNECTING:
+                await channel.wait_for_state_change(state)
+    return None if timeout_s is None else timeout_s - (loop.time() - started)
+
+
+_CONNECTING: Final = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
+
+
 class AsyncTransport(ConnectionBase):
     """Owns a client's gRPC channels and background tasks."""
 
@@ -243,9 +263,10 @@ class AsyncTransport(ConnectionBase):
         Raises grpc.RpcError or ClientClosedError.
         """
         try:
-            return await self.unary(endpoint, call.method)(
-                call.request, timeout=timeout_s, metadata=metadata
-            )
+            method = self.unary(endpoint, call.method)
+            if call.effect is not Effect.READ:
+                timeout_s = await _connected(self._channels.get(endpoint.text), timeout_s)
+            return await method(call.request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.UsageError:  # the channel was closed concurrently
             raise ClientClosedError("the client is closed") from None
         except asyncio.CancelledError:
