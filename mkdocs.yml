@@ -38,7 +38,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [build/api]
+          paths: [build/api]  # created by scripts/docs
           options:
             allow_inspection: false
             docstring_style: google

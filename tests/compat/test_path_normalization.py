@@ -25,7 +25,6 @@ from tests.support.checking_gateway import STAFF, Edited, Site, activate, custom
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import Gateway
 from tests.support.ports import free_ports
-from tests.support.sizes import nightly
 from tests.support.streams import EchoCalls
 from tests.support.time_limits import until
 
@@ -120,8 +119,14 @@ def test_the_spellings_reach_an_unprotected_application(site: Site) -> None:
     assert len(bypasses(site.gateway.port)) > 0.9 * len(SPELLINGS)
 
 
-@pytest.mark.parametrize("paths", [SAMPLE, nightly(SPELLINGS)], ids=["sample", "all"])
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    ("mode", "paths"),
+    [
+        pytest.param("DEFAULT", SPELLINGS, id="DEFAULT"),
+        *(pytest.param(mode, SAMPLE, id=f"{mode}-sample") for mode in MODES[1:]),
+        *(pytest.param(mode, SPELLINGS, id=mode, marks=pytest.mark.nightly) for mode in MODES[1:]),
+    ],
+)
 def test_no_spelling_avoids_a_check(site: Site, mode: str, paths: Sequence[str]) -> None:
     site.programs["a"].status = 403
     checked = {"to": [{"operation": {"hosts": ["custom.test"], "paths": ["/v1/admin*"]}}]}

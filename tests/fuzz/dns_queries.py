@@ -25,11 +25,10 @@ __all__ = ("TARGETS",)
 _MAX_FRAGMENTS = 400
 
 
-def _desk(size: int = 60) -> ResponderHarness:
-    """By default, the largest service does not fit into a UDP response."""
+def _desk() -> ResponderHarness:
     return ResponderHarness(
         FakeCatalog(
-            *(instance(f"payment-{n}", f"10.0.0.{n}", tags=("blue",)) for n in range(size)),
+            *(instance(f"payment-{each}", f"10.0.0.{each}", tags=("blue",)) for each in range(60)),
             instance("six", "fd00::1", zone="north"),
             instance("down", "10.0.1.1", reported=Status.DOWN),
             instance("host", "db.example.org", service="db", metadata={"a": "b" * 300}),
@@ -120,7 +119,7 @@ def _feed_readers(data: bytes) -> None:
 @contextmanager
 def _names() -> Iterator[Feed]:
     """Queries the input as a name, once per record type."""
-    desk = _desk(size=4)
+    desk = _desk()
     kinds = ("A", "AAAA", "SRV", "TXT", "PTR", "ANY", "SOA", "NS", "CNAME", "HTTPS")
 
     def feed(data: bytes) -> None:

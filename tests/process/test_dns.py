@@ -150,7 +150,7 @@ def test_changes_reach_all_members_and_are_served_without_quorum(tmp_path: Path)
 ROUNDS = int(os.environ.get("KVSTORE_DNS_ROUNDS", "1"))
 
 
-@sized("size", 1, 3)
+@sized("size", 2, 3)
 def test_latency_from_sigterm_to_dns(tmp_path: Path, size: int) -> None:
     """Measures the time from an agent's SIGTERM until no member returns its instance.
 

@@ -33,7 +33,7 @@ from tests.support.policies.layout import Layout
 from tests.support.ports import free_ports
 from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
-from tests.support.xds_versions import SIDECAR, versions
+from tests.support.xds_versions import SIDECAR
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
@@ -48,13 +48,12 @@ def differing(first: dict[str, str], *others: dict[str, str]) -> list[str]:
     ("processes", "manifests"), [(2, "few"), pytest.param(12, "all", marks=pytest.mark.nightly)]
 )
 def test_bytes_depend_on_neither_hash_seed_nor_order(processes: int, manifests: str) -> None:
-    def in_new_process(seed: str) -> dict[str, str]:
+    def versions(seed: str) -> dict[str, str]:
         command = [sys.executable, "-m", "tests.support.xds_versions", seed, manifests]
         variables = environment(PYTHONHASHSEED=seed)
         return dict(json.loads(subprocess.check_output(command, env=variables, cwd=ROOT)))
 
-    first = versions(1, manifests)  # this process has its own hash seed
-    others = [in_new_process(str(seed)) for seed in range(2, processes + 1)]
+    first, *others = (versions(str(seed)) for seed in range(1, processes + 1))
     for client in ("sidecar", "gateway"):
         for kind in ResourceType:
             assert any(f", {client}, {kind.name} " in name for name in first)

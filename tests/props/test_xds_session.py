@@ -27,7 +27,7 @@ def _remembering(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.extensions.mesh.xds.session.MANY_RESOURCES", 1)
 
 
-many_seeds = sized("seeds", 40, int(os.environ.get("KVSTORE_XDS_SEEDS", "100")))
+many_seeds = sized("seeds", *(int(os.environ.get("KVSTORE_XDS_SEEDS", n)) for n in (40, 100)))
 
 
 def world_of(seed: int, *, whole: bool) -> ResourceModel:

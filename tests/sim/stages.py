@@ -67,6 +67,7 @@ STAGES = (
             "tests/sim/test_changing_members.py",
             "tests/sim/test_lease_checkpoints.py",
             "tests/sim/test_lease_stalls.py",
+            "tests/sim/test_many_learners.py",
             "-m",
             "nightly",
         ),

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from copy import copy
-from itertools import cycle, takewhile
+from itertools import cycle
 from typing import NamedTuple
 
 import yaml
@@ -94,8 +94,10 @@ def _transition(
         change = pool.submit(bed.change, resources)
         # Those with two hops go first, so that even a short change sees them.
         steady = cycle(sorted((it for it in cases if it.is_steady), key=lambda it: -it.hops))
-        for case in takewhile(lambda _: wait([change], _INTERVAL_S).not_done, steady):
+        for case in steady:
             check(case, f"allowed during a change, {case.hops} hop(s)")
+            if wait([change], _INTERVAL_S).done:
+                break
         change.result()
     # The first request on a connection matters most, so those that must now be rejected go first.
     for case in sorted(cases, key=lambda it: (it.is_allowed, not it.was_allowed)):

@@ -99,7 +99,7 @@ def test_due_is_bounded_and_loses_nothing() -> None:
 
 def test_churn_keeps_heap_small() -> None:
     liveness = table()
-    for number in range(4_000):
+    for number in range(10_000):
         liveness.track(TrackedLease(number, 10, 30, False), 0.0)
         liveness.untrack(number)
     assert len(liveness._heap) <= 1_100

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from kvstore import errors
-from kvstore.store.node import limits, proposals
 from raft.limits import INFLIGHT_BYTES_MAX, UNCOMMITTED_BYTES_MAX
 from tests.support.sizes import nightly
 from tests.unit.store.node.cluster import Cluster, Peer
@@ -84,17 +83,15 @@ def test_unpersisted_entries_are_limited_by_size(scale: int, leads: bool) -> Non
     assert bound / 2 < peak * scale < bound + SLACK_BYTES
 
 
-@pytest.mark.parametrize("scale", [pytest.param(64, marks=pytest.mark.patches), nightly(1)])
-def test_pending_requests_are_limited_by_size(scale: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.integration
+def test_pending_requests_are_limited_by_size() -> None:
     """The member that received the requests cannot apply what the other members commit."""
-    for name in ("MAX_PENDING_WRITE_BYTES", "MAX_QUEUED_WRITE_BYTES"):
-        monkeypatch.setattr(proposals, name, getattr(limits, name) // scale)
-    cluster = Cluster(scale=scale)
+    cluster = Cluster()
     stalled = others(cluster, cluster.elect())[0]
     cluster.settle()
     stalled.slow_disk = True
     # The lease does not exist, which saves the other members from storing the values.
-    outcomes, value = [], bytes(1_000_000 // scale)
+    outcomes, value = [], bytes(1_000_000)
     while all(outcome.pending for outcome in outcomes):
         outcomes.append(cluster.put(stalled, b"k", value, lease=1))
         cluster.settle()

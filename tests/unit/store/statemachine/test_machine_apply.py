@@ -357,6 +357,6 @@ def test_huge_transaction_takes_many_slices(bench: Bench) -> None:
 
 
 def test_batch_of_large_transactions_takes_many_slices(bench: Bench) -> None:
-    wide = [TxnRequest(success=_many_puts(100, at)) for at in range(0, 2100, 100)]
-    assert _steps(bench, *wide) >= 2100 // 700
-    assert bench.machine.revision == 22
+    wide = [TxnRequest(success=_many_puts(100, at)) for at in range(0, 4000, 100)]
+    assert _steps(bench, *wide) >= 4000 // 700
+    assert bench.machine.revision == 41
