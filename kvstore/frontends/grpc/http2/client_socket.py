@@ -65,9 +65,13 @@ class ServerState:
 
     def connect(self) -> ClientSocket:
         """Creates the protocol for a new connection."""
+        return ClientSocket(self)
+
+    def add(self, client: ClientSocket) -> None:
+        """Registers a connection, which may be long after `connect` if it uses TLS."""
+        self.sockets.add(client)
         if self._sweep_timer is None:
             self._sweep_timer = self.loop.call_later(limits.SLOW_SWEEP_S, self._sweep)
-        return ClientSocket(self)
 
     def _sweep(self) -> None:
         """Expires slow requests, and reschedules itself while any client is connected."""
@@ -144,7 +148,7 @@ class ClientSocket(asyncio.Protocol):
         # uvloop's transports implement asyncio.Transport but do not inherit from it.
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=limits.SOCKET_BUFFER_BYTES)
-        self._server.sockets.add(self)
+        self._server.add(self)
         self._timer = self._server.loop.call_later(limits.PREFACE_S, self._preface_due)
 
     def data_received(self, data: bytes) -> None:

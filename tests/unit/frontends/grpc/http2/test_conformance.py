@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 import time
 from collections.abc import Callable, Iterator
+from unittest.mock import Mock
 
 import pytest
 from hpack import NeverIndexedHeaderTuple
@@ -16,6 +18,7 @@ from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.client_socket import ServerState
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.frames import Setting
+from tests.support.event_loops import on_loop
 from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.http2.raw import (
     ClosedError,
@@ -738,6 +741,17 @@ def test_incomplete_message_times_out(
         raw.data(1, message(b"whole"), end=True)
         assert raw.response(1)[1] == message(b"whole"), "other streams are unaffected"
     harness.wait(lambda: request_budget.REQUEST_BUDGET.bytes == 0)
+
+
+@on_loop
+async def test_slow_requests_expire_if_a_sweep_found_no_connection_during_the_handshake() -> None:
+    server, sweeps = ServerState(Mock(), 100, 0.0, 1.0, None), []
+    client = server.connect()
+    await asyncio.sleep(2 * limits.SLOW_SWEEP_S)
+    client.connection_made(Mock())
+    server.sockets = {Mock(expire_slow_requests=lambda: sweeps.append(1))}
+    await asyncio.sleep(1.5 * limits.SLOW_SWEEP_S)
+    assert sweeps == [1]
 
 
 # Sessions
