@@ -56,9 +56,6 @@ class SimHost:
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Any:
         return self._engine.open(path, tables, quota_bytes=quota_bytes)
 
-    def seal_store(self, path: Path) -> None:
-        """Does nothing, because a simulated verification takes no time."""
-
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         self._engine.verify(path)
 

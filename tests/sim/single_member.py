@@ -98,9 +98,6 @@ class SoloHost:
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Store:
         return SimStoreEngine(self._session).open(path, tables, quota_bytes)
 
-    def seal_store(self, path: Path) -> None:
-        """Does nothing, because a simulated verification takes no time."""
-
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         SimStoreEngine(self._session).verify(path)
 

@@ -22,7 +22,7 @@ from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.store import Store, TableSpec
-from kvstore.store.storage.verification import seal, verify_content
+from kvstore.store.storage.verification import verify_content
 
 
 class Lock(Protocol):
@@ -51,14 +51,10 @@ class Host(Protocol):
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Store:
         """Opens the store at `path`, or creates an empty one. Raises StorageError."""
 
-    def seal_store(self, path: Path) -> None:
-        """Makes the next `verify_content` of a closed store quick, if the file stays unchanged."""
-
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         """Raises StoreCorruptError if a store file, or the image in a snapshot, is corrupt.
 
-        A running member passes `stop`, which cancels the check with CopyCanceledError. Without it,
-        the pages of the store that have not changed since their last check are not parsed again.
+        A running member passes `stop`, which cancels the check with CopyCanceledError.
         """
 
     def worker(self, name: str) -> Worker:
@@ -103,11 +99,8 @@ class OsHost:
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Store:
         return LmdbStore(path, tables, quota_bytes=quota_bytes, time_commit=self._time_commit)
 
-    def seal_store(self, path: Path) -> None:
-        seal(path)
-
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
-        verify_content(path, stop, only_changes=stop is None)
+        verify_content(path, stop)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

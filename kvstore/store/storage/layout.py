@@ -11,7 +11,7 @@
     <data-dir>/member/snap/          snapshot files
     <data-dir>/member/db/store.mdb   the live store
     <data-dir>/member/db/store.mark  how the store was last closed
-    <data-dir>/member/db/store.sum   the checksums of a large store's pages when last known good
+    <data-dir>/member/db/store.sum   the checksums of a large store's pages at its last verification
 
 Store commits are not synced. They survive a process crash in the page cache, but if the cache is
 lost too, the file may mix old and new pages. The marker distinguishes these cases. While a process

@@ -17,8 +17,7 @@ from contextlib import closing, contextmanager, suppress
 from operator import eq
 from pathlib import Path
 from typing import Final
-
-from google_crc32c import value as crc32c
+from zlib import crc32
 
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
@@ -36,7 +35,6 @@ _IN_THREAD_BYTES: Final = 4 * 1024**2
 _READ_PAGES: Final = 30
 _SUMS_SUFFIX: Final = ".sum"
 """A CRC for each page. A wrong or outdated one only makes a check slower."""
-_SEALED_BYTES_MAX: Final = 1024**3
 _POLL_S: Final = 0.05
 
 
@@ -51,60 +49,48 @@ def open_image(path: Path) -> Iterator[Read]:
             yield file.read_at
 
 
-def verify_content(
-    path: Path, stop: Callable[[], bool] | None = None, *, only_changes: bool = False
-) -> None:
+def verify_content(path: Path, stop: Callable[[], bool] | None = None) -> None:
     """Raises StoreCorruptError unless all pages and records are intact.
 
-    A running member passes `stop`, which cancels the check with CopyCanceledError. `only_changes`
-    trusts the pages that have not changed since the last check or `seal`.
+    A running member passes `stop`, which cancels the check with CopyCanceledError.
     """
     if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
-        problem = _first_problem(path, only_changes)
+        problem = _first_problem(path)
     else:
         problem = _in_subprocess(path, stop)
     if problem:
         raise StoreCorruptError(path, *problem)
 
 
-def seal(path: Path) -> None:
-    """Records the checksums of a closed store's pages, so that the next start need not parse them.
-
-    Small files do not need it, and very large ones would delay the shutdown.
-    """
-    with suppress(OSError, DiskError):
-        if _IN_THREAD_BYTES < path.stat().st_size <= _SEALED_BYTES_MAX:
-            path.with_suffix(_SUMS_SUFFIX).write_bytes(_checksums(path))
-
-
-def _checksums(path: Path) -> array[int]:
-    sums, size = array("I"), mmap.PAGESIZE
-    with closing(OsDisk().open(path)) as file:
-        for offset in range(0, file.size(), _READ_PAGES * size):
-            data = file.read_at(offset, _READ_PAGES * size)
-            sums.extend([crc32c(data[at : at + size]) for at in range(0, len(data), size)])
-    return sums
-
-
-def _first_problem(path: Path, only_changes: bool = False) -> list[str]:
+def _first_problem(path: Path) -> list[str]:
+    """Of a member's large store, this parses only the pages that have changed since it passed."""
     sums_path, sums, before = path.with_suffix(_SUMS_SUFFIX), array("I"), array("I")
     if path.name == STORE_NAME and path.stat().st_size > _IN_THREAD_BYTES:
         with suppress(OSError, DiskError, ValueError):
             # This reads the file sequentially, which is much faster on a cold disk than key order.
             sums = _checksums(path)
-            if only_changes:
-                before.frombytes(sums_path.read_bytes())
+            before.frombytes(sums_path.read_bytes())
     if before and before == sums:
         return []
     with open_image(path) as read:
-        problems = PageVerifier(read, unchanged=bytes(map(eq, before, sums))).run()
-    if problems:
-        # Only a complete verification condemns a store.
-        return _first_problem(path) if before else list(problems[0])
-    if sums:
+        unchanged = bytes(map(eq, before, sums))
+        problems = PageVerifier(read, unchanged=unchanged).run()
+        if problems and unchanged:  # only a complete verification condemns a store
+            problems = PageVerifier(read).run()
+    if sums and not problems:
         with suppress(OSError):
             sums_path.write_bytes(sums)
-    return []
+    return list(problems[0]) if problems else []
+
+
+def _checksums(path: Path) -> array[int]:
+    """Each record ends with its CRC-32C, so that of a page would not tell two records apart."""
+    sums, size = array("I"), mmap.PAGESIZE
+    with closing(OsDisk().open(path)) as file:
+        for offset in range(0, file.size(), _READ_PAGES * size):
+            data = memoryview(file.read_at(offset, _READ_PAGES * size))
+            sums.extend([crc32(data[at : at + size]) for at in range(0, len(data), size)])
+    return sums
 
 
 def _in_subprocess(path: Path, stop: Callable[[], bool]) -> list[str]:

@@ -563,7 +563,6 @@ class MemberFiles:
         """Closes the store and unlocks the directory. With `clean`, the store is synced first."""
         if clean:
             self.close_store_clean()
-            self._host.seal_store(self._layout.store)
             self.forget_crashes()
         self.close_store()
         self._lock.release()

@@ -92,8 +92,7 @@ class Scrubber:
         """Verifies the files until it is canceled."""
         runtime = self._runtime
         for number in count(1):
-            # The start may only have shown that the store is unchanged since the shutdown.
-            in_use_bytes = 0 if number == 1 else self._files.store_sizes().in_use_bytes
+            in_use_bytes = self._files.store_sizes().in_use_bytes
             await asyncio.sleep(SCRUB_INTERVAL_S + in_use_bytes / SCRUB_BYTES_PER_S)
             try:
                 await self._verify_store()

@@ -14,7 +14,7 @@ from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from kvstore.store.storage.lmdb_pages import PageVerifier
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec
-from kvstore.store.storage.verification import seal, verify_content
+from kvstore.store.storage.verification import verify_content
 
 PAGE = 4096
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True), TableSpec("unused"))
@@ -122,40 +122,27 @@ def test_only_an_unreadable_page_is_corrupt(tmp_path: Path) -> None:
         PageVerifier(failing(errno.ENOMEM)).run()
 
 
-def test_a_seal_skips_the_verification_only_of_an_unchanged_file(tmp_path: Path) -> None:
-    path = tmp_path / "store.mdb"
-    path.write_bytes(b"not a store" * 500_000)
-    seal(path)
-    verify_content(path, only_changes=True)
-    with pytest.raises(StoreCorruptError):
-        verify_content(path, stop=lambda: False)  # the background check
-    with path.open("r+b") as file:
-        file.seek(5_000_000)
-        file.write(b"!")
-    with pytest.raises(StoreCorruptError):
-        verify_content(path, only_changes=True)
-
-
-def test_a_start_after_a_crash_parses_only_the_changed_leaves(tmp_path, monkeypatch) -> None:
+def test_a_large_store_is_parsed_only_where_it_has_changed(tmp_path, monkeypatch) -> None:
     path, parsed, parse = tmp_path / "store.mdb", [], PageVerifier._leaf
     with closing(create(path, 0)) as store:
-        for keys in (range(20_000), range(0, 20_000, 5_000)):
+        for keys in (range(5_000), range(0, 5_000, 1_250)):
             verify_content(path)
             with closing(store.write()) as txn:
                 for key in keys:
-                    txn.put("plain", b"%08d" % key, b"%d" % len(keys) * 50)
+                    txn.put("plain", b"%08d" % key, bytes([len(keys) % 251]) * 900)
                 txn.commit()
     monkeypatch.setattr(PageVerifier, "_leaf", lambda *args: parsed.append(parse(*args)))
-    verify_content(path, only_changes=True)
-    assert 4 <= len(parsed) < 10
     verify_content(path)
-    assert len(parsed) > 1000
+    assert 4 <= len(parsed) < 10
 
-    content = bytearray(path.read_bytes())
-    content[content.index(b"00012345") + 20] ^= 1
-    path.write_bytes(content)
-    with pytest.raises(StoreCorruptError, match="checksum mismatch"):
-        verify_content(path, only_changes=True)
+    intact = path.read_bytes()
+    at, other = intact.index(b"00002345"), intact.index(b"00004321")
+    flipped = bytes([intact[at] ^ 1])
+    for damage in (flipped, intact[other : other + 912]):  # the second has a valid CRC
+        path.write_bytes(intact[:at] + damage + intact[at + len(damage) :])
+        for _ in range(2):
+            with pytest.raises(StoreCorruptError):
+                verify_content(path)
 
 
 @ENGINES
