@@ -26,6 +26,7 @@ from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.membership import conf_state
 from kvstore.store.statemachine.meta import load_state
 from kvstore.store.storage import snapshot
+from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import (
     DiskError,
@@ -376,8 +377,14 @@ class MemberFiles:
         if aside is not None:
             _LOG.warning("the store was moved to %s", aside)
 
+    def require_data_device(self) -> None:
+        """Raises StorageError if neither the store nor any snapshot has a readable page."""
+        paths = [self._layout.store, *snapshot.snapshots(self._disk, self.snapshot_dir)]
+        require_working_device(self._disk, list(filter(self._disk.exists, paths)))
+
     def quarantine_store(self, reason: object) -> None:
         """Sets a corrupt store aside, so that it is rebuilt."""
+        self.require_data_device()
         self.move_store_aside()
         self.repairs.record(STORE, reason)
 
@@ -452,6 +459,7 @@ class MemberFiles:
         if isinstance(error, DiskError):
             if not error.is_unreadable or error.path != file.path or self._is_readable(file):
                 return False
+            self.require_data_device()
         elif not isinstance(error, SnapshotCorruptError | StoreCorruptError):
             return False
         reason = f"snapshot {file.path} is corrupt: {error.reason}"

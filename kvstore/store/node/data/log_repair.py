@@ -17,6 +17,7 @@ from kvstore.store.node.data.directory import DAMAGED_SUFFIX, MemberFiles
 from kvstore.store.node.data.repair_history import FROM_PEERS, LOG
 from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError
 from kvstore.store.statemachine import StateMachine
+from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.errors import REPLACE, DiskError, StorageError
 from kvstore.store.storage.limits import RECORD_BYTES_MAX
 from kvstore.store.storage.snapshot import read_header
@@ -52,6 +53,8 @@ def repair_log(
     Raises DataDirUnusableError, without changing the log, if only an operator can help.
     """
     disk, directory, problem = files.disk, files.log_dir, _describe(cause)
+    old_segments = segment_files(disk, directory)
+    require_working_device(disk, old_segments)
     witness = read_witness(disk, directory)
     if witness is None:
         raise DataDirUnusableError(
@@ -59,7 +62,6 @@ def repair_log(
             f"votes in {directory} is missing or corrupt. {REPLACE} If no healthy member is left, "
             f"{how_to_salvage(config)}."
         )
-    old_segments = segment_files(disk, directory)
     _reject_foreign_files(files, old_segments, witness)
     end = find_end(disk, directory, witness)
     base = _newest_state(files, machine, (end or witness).last_index)

@@ -184,19 +184,25 @@ def _trusted_machine(files: MemberFiles) -> StateMachine | None:
 
 
 def _distrust_after_crashes(files: MemberFiles) -> None:
-    """Raises StorageError if LMDB may be crashing on the store, and a snapshot can replace it."""
+    """Raises StorageError if LMDB may be crashing on the store, and it can be rebuilt."""
     crashes = files.crashes()
     if crashes:
         _LOG.warning("this member has crashed with a fatal signal; see the file member/crashes")
     if crashes >= CRASHES_BEFORE_REBUILD:
         files.forget_crashes()
-        for snapshot in files.snapshots()[:1]:
-            with suppress(StorageError):
-                files.verify_snapshot(snapshot)
-                break
-        else:
-            return
-        raise StorageError(f"the process has crashed {crashes} times while using it")
+        if _can_rebuild(files):
+            raise StorageError(f"the process has crashed {crashes} times while using it")
+
+
+def _can_rebuild(files: MemberFiles) -> bool:
+    """Returns whether the newest snapshot is intact, and an intact log continues from it."""
+    for snapshot in files.snapshots()[:1]:
+        with suppress(StorageError):
+            files.verify_snapshot(snapshot)
+            wal, recovered = files.open_log(keep_after=max(0, snapshot.index - 1), applied=0)
+            wal.close()
+            return _continues_from(snapshot.index, snapshot.term, recovered)
+    return False
 
 
 def _continues_from(index: int, term: int, recovered: RecoveredLog) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import shutil
 from pathlib import Path
 
@@ -15,7 +17,7 @@ from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError,
 from kvstore.store.node.limits import SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
 from kvstore.store.node.node import Node
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import WalMissingError
+from kvstore.store.storage.errors import StorageError, WalMissingError
 from kvstore.store.storage.wal_remains import readable_headers
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
@@ -289,3 +291,45 @@ async def test_restart_removes_the_segments_of_a_finished_repair(tmp_path: Path)
         assert any(repair_terms())
         await restart(nodes, victim)
         await until_async(lambda: not any(repair_terms()))
+
+
+@pytest.mark.parametrize(("names", "unreadable"), [("abc", ".wal"), ("a", ".mdb .kvs")])
+@on_loop
+async def test_outage_of_a_device_discards_nothing(
+    tmp_path: Path, names: str, unreadable: str, monkeypatch
+) -> None:
+    def failing(fd: int, *arguments):
+        if os.readlink(f"/proc/self/fd/{fd}").endswith(tuple(unreadable.split())):
+            raise OSError(errno.EIO, "injected")
+        return pread(fd, *arguments)
+
+    async with running(tmp_path, *names) as nodes:
+        await write(await nodes.leader())
+        stopped, pread = list(nodes.by_name.values()), os.pread
+        for node in stopped:
+            await crash(node)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "pread", failing)
+            for node in stopped:
+                with pytest.raises(StorageError, match="Check the disk"):
+                    await restart(nodes, node)
+        restarted = [await restart(nodes, node) for node in stopped]
+        assert await count(await nodes.leader()) == WRITES
+        assert not any(map(repairs, restarted))
+
+
+@pytest.mark.parametrize(("corrupt", "repaired"), [(flip_log, "log"), (lambda _: None, "store")])
+@on_loop
+async def test_crashes_discard_the_store_only_if_it_can_be_rebuilt(
+    tmp_path: Path, corrupt, repaired: str
+) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await asyncio.sleep(0.5)
+        await crash(node)
+        corrupt(node)
+        (node.config.data_dir / "member/crashes").write_text("Fatal Python error\n" * 2)
+        node = await restart(nodes, node)
+        assert await count(node) == WRITES
+        assert repairs(node) == {repaired: 1}
