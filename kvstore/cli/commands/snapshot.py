@@ -298,7 +298,7 @@ def salvage(args: tuple[str, ...], data_dir: str, wal_dir: str, **_options: Any)
     _warn(f"cannot use {each}" for each in result.skipped)
     click.echo(
         f"Saved revision {result.revision} at {target}, from {result.source} and "
-        f"{result.entries} log entries"
+        f"{result.entries} log entries, up to term {result.last[0]}, index {result.last[1]}"
     )
     if result.missing:
         raise CliError(f"the backup lacks {result.missing}; compare it with your latest backup")

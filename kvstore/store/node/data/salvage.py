@@ -43,6 +43,8 @@ class Salvaged(NamedTuple):
     entries: int
     """The number of log entries that were applied to it."""
     revision: int
+    last: tuple[int, int]
+    """The term and index of its last entry. Among members, the highest has the latest writes."""
     missing: str
     """What the member may have acknowledged but the backup lacks, or ""."""
     skipped: list[str]
@@ -82,7 +84,8 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
         backup.replace(target)
     disk.sync_dir(target.parent)
     missing = _describe_missing(machine.applied_index, known, end)
-    return Salvaged(source, len(entries), machine.revision, missing, skipped)
+    last = machine.applied_term, machine.applied_index
+    return Salvaged(source, len(entries), machine.revision, last, missing, skipped)
 
 
 def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[Path]:

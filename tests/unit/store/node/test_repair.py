@@ -180,6 +180,7 @@ async def test_salvage_saves_the_intact_part(tmp_path: Path, is_clean: bool, key
     before = {path: path.read_bytes() for path in files(node, "*/*")}
     result = salvage(node.config.data_dir, None, tmp_path / "backup")
     assert bool(result.missing) != is_clean
+    assert result.last == (node.term, node.machine.applied_index - WRITES + keys)
     assert len(read_prefix(tmp_path / "backup", b"k")[1]) == keys
     assert {path: path.read_bytes() for path in files(node, "*/*")} == before
 
