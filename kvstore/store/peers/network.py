@@ -385,7 +385,8 @@ class Peers:
             self._unknown_peers[sender] = self._link(sender, hello.peer_urls)
         else:
             if hello.peer_urls and self.local.repairing():
-                link.urls = tuple(hello.peer_urls)
+                # Either the old member list or the peer's flags may be out of date.
+                link.urls = tuple(dict.fromkeys((*link.urls, *hello.peer_urls)))
             link.nudge()
 
     def disconnected(self, inbound: InboundConnection, hello: Hello) -> None:
