@@ -38,12 +38,17 @@ async def reset(node: Node, path: Path, bcrypt_cost: int) -> None:
 
 
 def _read(path: Path) -> str:
+    if not path.is_file():  # opening a pipe would block
+        raise ValueError("it is not a regular file")
     with path.open("rb") as file:
         data = file.read(_BYTES_MAX)
     is_utf16 = data[:2] in (b"\xff\xfe", b"\xfe\xff")
     password = data.decode("utf-16" if is_utf16 else "utf-8-sig").strip("\r\n")
-    if not password or "\n" in password:
-        raise ValueError("the file must contain the new password as its only line")
+    if not password or min(password) < " ":
+        raise ValueError(
+            "the file must contain the new password as its only line, in UTF-8 and without "
+            "control characters"
+        )
     return password
 
 
