@@ -105,6 +105,9 @@ class Damage:
         elif not _damage_bytes(victim.disk, path, how, rng):
             return False
         victim.disk.fired[f"damaged {kind}"] += 1
+        if kind == "snapshot":
+            newest = max(int(each.stem.split("-")[1], 16) for each in files[kind])
+            victim.disk.damaged_snapshot_index = max(newest, victim.disk.damaged_snapshot_index)
         self._cluster.world.fire(f"damage: {kind} {how}")
         self._cluster.world.log(f"{victim.name} damage: {path} {how}")
         return True

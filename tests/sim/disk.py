@@ -94,6 +94,8 @@ class VirtualDisk:
         self.slowness_percent = 100
         self.extra_ns = 0
         """The time that is added to each job that uses this disk."""
+        self.damaged_snapshot_index = -1
+        """The index of the newest snapshot at the last time that any snapshot was damaged."""
         self.durable_changes = 0
         """Incremented whenever the durable contents may have changed."""
         self.cached_scan: tuple[int, Scan, list[Entry]] | None = None

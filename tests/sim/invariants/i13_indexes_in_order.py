@@ -28,6 +28,8 @@ class IndexesInOrder(Invariant):
         self._durable = durable_logs(world)
         self._now: dict[str, tuple[int, int, int, int]] = {}
         self._purged: dict[str, int] = {}
+        self._newest: dict[str, int] = {}
+        """The highest index of any snapshot that was seen on each host."""
 
     def started(self, p: Process) -> None:
         self._durable.begin(p)
@@ -53,16 +55,20 @@ class IndexesInOrder(Invariant):
         if state_of(p).pending_snapshot is None:
             self._check_settled(p, log.floor_index, applied)
 
+    def _may_have_lost_snapshots(self, p: Process) -> bool:
+        """Returns whether the host has taken no snapshot since one was damaged."""
+        return self._newest.get(p.name, 0) <= p.disk.damaged_snapshot_index
+
     def _check_settled(self, p: Process, base: int, applied: int) -> None:
         if base > applied:
             raise self.violated(f"{p.name} dropped entries up to {base}, but applied {applied}")
         purged = purged_index(p)
         if purged != self._purged.get(p.name):
             self._purged[p.name] = purged
+            self._newest[p.name] = max((self._newest.get(p.name, 0), *snapshot_indexes(p)))
             # A snapshot that was received but not installed may be ahead of the state.
             covering = [index for index in snapshot_indexes(p) if purged <= index <= applied]
-            # The liveness phase requires a host that has lost its snapshots to take a new one.
-            if not covering and purged and not p.disk.fired["damaged snapshot"]:
+            if not covering and purged and not self._may_have_lost_snapshots(p):
                 raise self.violated(
                     f"{p.name} purged its log to {purged} and has applied {applied}, but has no "
                     f"snapshot in between: {snapshot_indexes(p)}"

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 __all__ = ("NoSilentTruncation",)
 
+_DAMAGE = ("flipped", "zeroed", "stale", "misdirected", "damaged")
+
 
 class NoSilentTruncation(Invariant):
     """Compares the recovered log with the log that was durable before the restart."""
@@ -44,9 +46,9 @@ class NoSilentTruncation(Invariant):
                     f"{entry.term}: {committed.data[:40]!r} became {entry.data[:40]!r}"
                 )
         before = self._durable.before(p.member_id)
-        if p.repair_term and not p.has_fatal_fault():
-            raise self.violated(f"{p.name} discarded its log, although its disk had no fault")
-        if before is not None and not (p.repair_term or self._loss_is_covered(p)):
+        if p.repair_term and not any(word in kind for kind in p.disk.fired for word in _DAMAGE):
+            raise self.violated(f"{p.name} discarded its log, although no file was damaged")
+        if before is not None and not self._loss_is_covered(p):
             self._compare(p, before)
 
     def _loss_is_covered(self, p: Process) -> bool:
@@ -70,6 +72,8 @@ class NoSilentTruncation(Invariant):
                 f"{p.name} restarted in term {start.hard_state.term}, but term "
                 f"{before.hard_state.term} was durable"
             )
+        if p.repair_term:
+            return  # I60
         for entry in start.entries:
             durable = before.term_at(entry.index)
             if durable is None or durable == entry.term:
