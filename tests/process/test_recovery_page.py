@@ -13,6 +13,7 @@ from kvstore.errors import EtcdError
 from kvstore.server.root_password import FILE_NAME
 from tests.support.builds import ROOT
 from tests.support.command import kvstore
+from tests.support.ports import free_ports
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 
@@ -81,3 +82,35 @@ def test_lost_root_password(tmp_path: Path) -> None:
         assert reads("new sécret")
         assert not reads("lost")
         assert "sécret" not in server.log()
+
+
+@pytest.mark.parametrize("outdated", ["member list", "flags"])
+def test_repair_after_the_peers_have_moved(tmp_path: Path, outdated: str) -> None:
+    """A repair can start from an old member list, and a peer may announce its old address."""
+    with make_cluster(tmp_path, size=3) as cluster:
+        victim, *peers = cluster.servers
+        for peer, port in zip(peers, free_ports(2), strict=True):
+            with Client(peer.endpoint, timeout=30) as client:
+                member_id = client.status().header.member_id
+                client.member_update(member_id, [f"http://127.0.0.1:{port}"])
+            assert peer.stop() == 0
+            peer.advertised_peer_port = peer.peer_port if outdated == "flags" else None
+            peer.peer_port = port
+            peer.start()
+        with Client(victim.endpoint, timeout=30) as client:
+            client.put("greeting", "hello")
+            assert client.get("greeting")
+        for server in cluster.servers:
+            server.kill()
+        # The store has the current member list, and the first snapshot the original one.
+        lost = ["wal/*.wal"] if outdated == "flags" else ["wal/*.wal", "db/*"]
+        for pattern in lost:
+            for path in (victim.data_dir / "member").glob(pattern):
+                path.unlink()
+        victim.start(wait=False)
+        until(lambda: "member from its peers" in victim.log(), "the repair")
+        for server in peers:
+            server.start(wait=False)
+        victim.wait_ready()
+        with Client(victim.endpoint, timeout=30) as client:
+            assert client.get("greeting").value == b"hello"

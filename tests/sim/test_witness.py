@@ -1,4 +1,4 @@
-"""The witness follows the log closely. The damage profile spares what the witness does not cover."""
+"""The witness follows the log closely. The damage profile spares what it does not cover."""
 
 from __future__ import annotations
 
