@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import mmap
 import struct
-from array import array
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import islice
@@ -35,6 +34,7 @@ _extend: Final = google_crc32c.extend
 _MAGIC: Final = 0xBEEFC0DE
 _HEADER_BYTES: Final = {1: 16, 3: 24}
 """The size of a page header in each file format: LMDB 0.9 and 1.0."""
+HEADER_BYTES_MAX: Final = max(_HEADER_BYTES.values())
 _META: Final = struct.Struct("=II16x48s48sQQ")
 _DATABASE: Final = struct.Struct("=IHHQQQQQ")
 _BOUNDS: Final = struct.Struct("=HHH")
@@ -82,11 +82,14 @@ def _require(condition: object, reason: str) -> None:
 class PageVerifier:
     """Verifies one store. While another process writes to it, a read transaction must be open."""
 
-    def __init__(self, read: Read, *, max_problems: int = 1, unchanged: bytes = b"") -> None:
+    def __init__(
+        self, read: Read, *, max_problems: int = 1, unchanged: bytes = b"", headers: bytes = b""
+    ) -> None:
         """`unchanged` has a 1 for each page that is the same as when the store was known to be
-        intact. The records of such leaves are only counted."""
+        intact. The records of such leaves are only counted, from `headers`: the first
+        HEADER_BYTES_MAX bytes of each page."""
         self._read = read
-        self._unchanged = unchanged
+        self._unchanged, self._headers = unchanged, headers
         self._skipped_overflow_pages = 0
         self._max_problems = max_problems
         self.problems: list[Problem] = []
@@ -220,7 +223,7 @@ class PageVerifier:
             self._found[kind] += 1
             if depth > 1:
                 self._branch(number, page, offsets, depth, low, high)
-            elif self._may_skip(number) and self._found[0]:  # a table's first leaf proves its name
+            elif low and self._may_skip(number):  # a table's first leaf proves its name
                 self._found[0] += len(offsets)
                 ends = [(at + _NODE.size, _NODE.unpack_from(page, at)[2]) for at in _ends(offsets)]
                 _require_order([page[at : at + size] for at, size in ends], low, high)
@@ -258,27 +261,38 @@ class PageVerifier:
         high: bytes | None,
     ) -> None:
         nodes = [_NODE.unpack_from(page, at) for at in offsets]
-        _require_filled(page, offsets, [node[2] for node in nodes])
-        keys = [page[at + 8 : at + 8 + node[2]] for at, node in zip(offsets, nodes, strict=True)]
-        lows = [low, *self._sortable(keys[1:])]  # LMDB ignores the first key
-        _require_order(lows, low, high)
-        # Only the outer leaves of an unchanged branch have bounds that may have changed.
-        inner = range(1, len(nodes) - 1) if depth == 2 and self._may_skip(number) else ()
-        seen, unchanged, skipped = self._seen, self._unchanged, []
-        for at, (node, first, stop) in enumerate(zip(nodes, lows, [*lows[1:], high], strict=True)):
-            child = node[0] | node[1] << 32
-            if at in inner and child < len(seen) and unchanged[child] and not seen[child]:
-                seen[child] = 1
-                skipped.append(child)
-            else:
-                self._page(child, depth - 1, first, stop)
-        self._count(skipped)
+        children = [node[0] | node[1] << 32 for node in nodes]
+
+        def bound(at: int) -> bytes:
+            """Returns the lowest key of a child. LMDB ignores the first one."""
+            start = offsets[at] + _NODE.size
+            return self._sortable([page[start : start + nodes[at][2]]])[0] if at else low
+
+        visited: Sequence[int] = range(len(nodes))
+        if depth == 2 and self._may_skip(number):
+            # Only the outer leaves have bounds that may have changed.
+            inner = [
+                at
+                for at, child in enumerate(children[1:-1], 1)
+                if child < len(self._seen) and self._unchanged[child] and not self._seen[child]
+            ]
+            self._count([children[at] for at in inner])
+            visited = sorted({*visited}.difference(inner))
+        else:
+            _require_filled(page, offsets, [node[2] for node in nodes])
+            _require_order(list(map(bound, visited)), low, high)
+        for at in visited:
+            self._page(
+                children[at], depth - 1, bound(at), bound(at + 1) if at + 1 < len(nodes) else high
+            )
 
     def _count(self, leaves: list[int]) -> None:
-        """Counts leaves and their records from the ends of their offsets."""
-        read, size, header = self._read, self._page_bytes, self._header_bytes
-        ends = array("H", b"".join([read(each * size + header - 4, 2) for each in leaves]))
-        self._found[0] += (sum(ends) - len(leaves) * header * (header == _HEADER_BYTES[1])) // 2
+        """Accounts for leaves, and counts their records from the ends of their offsets."""
+        header, ends = self._header_bytes, memoryview(self._headers).cast("H")
+        for each in leaves:
+            self._seen[each] = 1
+        total = sum([ends[(each * HEADER_BYTES_MAX + header - 4) // 2] for each in leaves])
+        self._found[0] += (total - len(leaves) * header * (header == _HEADER_BYTES[1])) // 2
         self._found[_LEAF] += len(leaves)
 
     def _leaf(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> None:

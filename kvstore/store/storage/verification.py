@@ -28,7 +28,7 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
 )
 from kvstore.store.storage.layout import STORE_NAME
-from kvstore.store.storage.lmdb_pages import PageVerifier, Read
+from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier, Read
 from kvstore.store.storage.subprocesses import lower_priority, start_module
 
 _IN_THREAD_BYTES: Final = 4 * 1024**2
@@ -64,17 +64,18 @@ def verify_content(path: Path, stop: Callable[[], bool] | None = None) -> None:
 
 def _first_problem(path: Path) -> list[str]:
     """Of a member's large store, this parses only the pages that have changed since it passed."""
-    sums_path, sums, before = path.with_suffix(_SUMS_SUFFIX), array("I"), array("I")
+    sums_path, headers = path.with_suffix(_SUMS_SUFFIX), b""
+    sums, before = array("I"), array("I")
     if path.name == STORE_NAME and path.stat().st_size > _IN_THREAD_BYTES:
         with suppress(OSError, DiskError, ValueError):
             # This reads the file sequentially, which is much faster on a cold disk than key order.
-            sums = _checksums(path)
+            sums, headers = _read_pages(path)
             before.frombytes(sums_path.read_bytes())
     if before and before == sums:
         return []
     with open_image(path) as read:
         unchanged = bytes(map(eq, before, sums))
-        problems = PageVerifier(read, unchanged=unchanged).run()
+        problems = PageVerifier(read, unchanged=unchanged, headers=headers).run()
         if problems and unchanged:  # only a complete verification condemns a store
             problems = PageVerifier(read).run()
     if sums and not problems:
@@ -83,14 +84,19 @@ def _first_problem(path: Path) -> list[str]:
     return list(problems[0]) if problems else []
 
 
-def _checksums(path: Path) -> array[int]:
-    """Each record ends with its CRC-32C, so that of a page would not tell two records apart."""
-    sums, size = array("I"), mmap.PAGESIZE
+def _read_pages(path: Path) -> tuple[array[int], bytes]:
+    """Returns the pages' checksums and headers.
+
+    Each record ends with its CRC-32C, so that of a page would not tell two records apart.
+    """
+    sums, headers, size = array("I"), bytearray(), mmap.PAGESIZE
     with closing(OsDisk().open(path)) as file:
         for offset in range(0, file.size(), _READ_PAGES * size):
             data = memoryview(file.read_at(offset, _READ_PAGES * size))
-            sums.extend([crc32(data[at : at + size]) for at in range(0, len(data), size)])
-    return sums
+            starts = range(0, len(data), size)
+            sums.extend([crc32(data[at : at + size]) for at in starts])
+            headers += b"".join([data[at : at + HEADER_BYTES_MAX] for at in starts])
+    return sums, bytes(headers)
 
 
 def _in_subprocess(path: Path, stop: Callable[[], bool]) -> list[str]:

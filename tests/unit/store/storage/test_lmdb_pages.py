@@ -11,7 +11,7 @@ import lmdb
 import pytest
 
 from kvstore.store.storage.errors import DiskError, StoreCorruptError
-from kvstore.store.storage.lmdb_pages import PageVerifier
+from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec
 from kvstore.store.storage.verification import verify_content
@@ -46,9 +46,12 @@ def verify(content: bytes, **options):
     return verifier.run(), verifier.records.get("plain")
 
 
-def same_pages(before: bytes, after: bytes) -> bytes:
+def same_pages(before: bytes, after: bytes) -> dict[str, bytes]:
     starts = range(0, min(len(before), len(after)), PAGE)
-    return bytes(before[at : at + PAGE] == after[at : at + PAGE] for at in starts)
+    return {
+        "unchanged": bytes(before[at : at + PAGE] == after[at : at + PAGE] for at in starts),
+        "headers": b"".join(after[at : at + HEADER_BYTES_MAX] for at in starts),
+    }
 
 
 @ENGINES
@@ -64,7 +67,7 @@ def test_every_commit_and_copy_is_intact(tmp_path: Path, engine: int) -> None:
                     churn(store, rng, model)
             content = (tmp_path / "store").read_bytes()
             assert verify(content) == ([], len(model))
-            assert verify(content, unchanged=same_pages(before, content)) == ([], len(model))
+            assert verify(content, **same_pages(before, content)) == ([], len(model))
         store.copy_to(tmp_path / "copy")
     assert verify((tmp_path / "copy").read_bytes()) == ([], len(model))
 
@@ -92,7 +95,7 @@ def test_corruption_is_reported_or_harmless(tmp_path: Path, engine: int, times: 
         problems, _ = verify(bytes(content), max_problems=1000)
         reported += bool(problems)
         if problems:
-            assert verify(bytes(content), unchanged=same_pages(intact, content))[0], (kind, at)
+            assert verify(bytes(content), **same_pages(intact, content))[0], (kind, at)
         if not problems:
             (tmp_path / "copy").write_bytes(content)
             with (
@@ -157,5 +160,5 @@ def test_skipping_leaves_hides_no_corruption_of_a_table_record(tmp_path: Path, e
     start = intact.index(b"plain")
     for at in range(start, start + 54):
         content = intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :]
-        quick = verify(content, unchanged=same_pages(intact, content))
+        quick = verify(content, **same_pages(intact, content))
         assert bool(quick[0]) == bool(verify(content)[0]), at - start
