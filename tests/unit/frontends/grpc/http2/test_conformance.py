@@ -743,6 +743,7 @@ def test_incomplete_message_times_out(
     harness.wait(lambda: request_budget.REQUEST_BUDGET.bytes == 0)
 
 
+@pytest.mark.patches
 @on_loop
 async def test_slow_requests_expire_if_a_sweep_found_no_connection_during_the_handshake() -> None:
     server, sweeps = ServerState(Mock(), 100, 0.0, 1.0, None), []
