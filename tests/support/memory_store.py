@@ -119,6 +119,9 @@ class MemoryReadTxn:
     def count(self, table: str) -> int:
         return self._table(table).count
 
+    def size_bytes(self, table: str) -> int:
+        return self._table(table).size_bytes
+
     def close(self) -> None:
         self._open = False
 

@@ -52,6 +52,7 @@ from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache, RangeReader, RangeResult
 from kvstore.store.statemachine.results import DELETE, PUT, Change
 from kvstore.store.statemachine.tables import (
+    JOURNAL,
     REVISIONS,
     Version,
     floor_of,
@@ -268,6 +269,11 @@ class StateView:
     def journal_at(self, revision: int, sub: int) -> JournalRecord | None:
         """Returns the record of one change, or None if it was pruned or never journaled."""
         return journal_at(self._txn, revision, sub)
+
+    @property
+    def journal_bytes(self) -> int:
+        """The space that the journal uses in this member's store."""
+        return self._txn.size_bytes(JOURNAL)
 
     def journal_oldest(self) -> JournalRecord | None:
         """Returns the oldest journal record, or None if the journal is empty."""

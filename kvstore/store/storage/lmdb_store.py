@@ -12,10 +12,10 @@ import contextlib
 import fcntl
 import os
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn
 
 import lmdb
 
@@ -39,7 +39,14 @@ from kvstore.store.storage.limits import (
     SPARE_TXNS,
 )
 from kvstore.store.storage.lmdb_engine import engine_version, open_file, table_name
-from kvstore.store.storage.lmdb_txn import Fail, LmdbLongTxn, LmdbReadTxn, LmdbTable, LmdbWriteTxn
+from kvstore.store.storage.lmdb_txn import (
+    Fail,
+    LmdbLongTxn,
+    LmdbReadTxn,
+    LmdbTable,
+    LmdbWriteTxn,
+    stat_bytes,
+)
 from kvstore.store.storage.page_cache import WriteBack
 from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
 
@@ -231,11 +238,9 @@ class LmdbStore:
         return self._size_bytes
 
     def size_in_use_bytes(self) -> int:
-        txn = self._env.begin()
-        try:
-            return self._in_use_bytes(txn)
-        finally:
-            txn.abort()
+        with contextlib.closing(self.read()) as txn:
+            tables = sum(map(txn.size_bytes, self._tables))
+        return _META_PAGES * self._page_bytes + stat_bytes(self._env.stat()) + tables
 
     def check_written(self) -> None:
         if reason := self._write_back.failure():
@@ -317,15 +322,6 @@ class LmdbStore:
             check=self.check_written,
         )
 
-    def _in_use_bytes(self, txn: lmdb.Transaction) -> int:
-        """Returns the total size of the pages in use, which is the size of a compacted copy."""
-        pages = _META_PAGES + _pages(self._env.stat())
-        for table in self._tables.values():
-            pages += _pages(txn.stat(table.root))
-            if table.tail is not None:
-                pages += _pages(txn.stat(table.tail))
-        return pages * self._page_bytes
-
     def _write_ended(self) -> None:
         self._writing = False
         self._size_bytes = 0
@@ -356,11 +352,6 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
     size_bytes = (int(env.info()["last_pgno"]) + 1) * env.stat()["psize"]
     actual_bytes = path.stat().st_size
     return f"the file has {actual_bytes} bytes of {size_bytes}" if actual_bytes < size_bytes else ""
-
-
-def _pages(stat: Mapping[str, object]) -> int:
-    kinds = ("branch_pages", "leaf_pages", "overflow_pages")
-    return sum(cast("int", stat[kind]) for kind in kinds)
 
 
 def _free_bytes(path: Path) -> int:

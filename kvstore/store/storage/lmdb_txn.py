@@ -57,6 +57,11 @@ class LmdbTable:
         self.grows = grows
 
 
+def stat_bytes(stat: Any) -> int:
+    """Returns the size of a database's pages, given LMDB's statistics."""
+    return int(stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]))
+
+
 class LmdbReadTxn:
     """A consistent view of the store; implements `store.ReadTxn`."""
 
@@ -201,6 +206,14 @@ class LmdbReadTxn:
         except lmdb.Error as error:
             self._fail(f"counting table {table}", error)
         return records
+
+    def size_bytes(self, table: str) -> int:
+        spec = self._tables[table]
+        try:
+            stats = [self.raw.stat(each) for each in (spec.root, spec.tail) if each is not None]
+        except lmdb.Error as error:
+            self._fail(f"measuring table {table}", error)
+        return sum(map(stat_bytes, stats))
 
     def close(self) -> None:
         self.raw.abort()

@@ -74,6 +74,9 @@ class ReadTxn(Protocol):
     def count(self, table: str) -> int:
         """Returns the number of records in the table."""
 
+    def size_bytes(self, table: str) -> int:
+        """Returns the space that the table uses, which differs between copies of one state."""
+
     def close(self) -> None:
         """Ends the transaction, aborting any uncommitted writes. Idempotent."""
 
