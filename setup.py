@@ -32,8 +32,8 @@ COMPILED = {
     ),
     "kvstore/store/statemachine": (
         "apply batch command compaction write_txn prediction handlers change_journal key_sweep "
-        "leases folder_cache key_counts machine mvcc overwritten range_cache ranges results "
-        "tables txn view wire"
+        "dead_ranges leases folder_cache key_counts machine mvcc overwritten range_cache ranges "
+        "results tables txn view wire"
     ),
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
     "kvstore/store/statemachine/znodes": "commands paths payloads reads records transaction",

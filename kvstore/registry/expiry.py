@@ -466,7 +466,8 @@ class ExpiryManager:
         more = await self._propose(self._deletions())
         more = await self._propose(self._puts()) or more
         age_ms = self._node.wall_ms() - self._node.machine.clock_ms
-        if self._catalog.instances and age_ms >= limits.CLOCK_STEP_S * 1000:
+        has_history = self._catalog.instances or self._node.machine.journal_records
+        if has_history and age_ms >= limits.CLOCK_STEP_S * 1000:
             await self._node.write_batch_async([], if_term=self._node.term)
         return more
 

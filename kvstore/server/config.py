@@ -261,6 +261,7 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
         auto_compaction_mode=mode,
         auto_compaction_retention=retention,
         auto_compaction_quota_percent=_quota_percent(settings),
+        auto_defrag=settings.flag("auto-defrag"),
         compaction_batch_limit=_count(settings, "compaction-batch-limit"),
         compaction_sleep_ms=_seconds(settings, "compaction-sleep-interval", 0.0) * 1000,
         watch_progress_interval_s=_progress_interval_s(settings),

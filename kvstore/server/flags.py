@@ -336,6 +336,13 @@ _CLUSTERING = (
         is_extension=True,
     ),
     implemented(
+        "auto-defrag",
+        BOOL,
+        "true",
+        "Defragment this member when its store has many free pages and all members are healthy.",
+        is_extension=True,
+    ),
+    implemented(
         "compaction-batch-limit",
         INT,
         "1000",

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.listeners import FILES_MIN, FILES_RECOMMENDED, ReservedFiles, reserved_files
 from tests.sim.disk import CrashPolicy, Hang
-from tests.sim.host import SimWorker
 from tests.sim.prng import Prng
 from tests.sim.process import Process
 from tests.sim.world import MS, SECOND
@@ -89,10 +88,9 @@ class Hardware:
         victim = leader if rng.chance(2, 3) else self._faults.victim(rng)
         if victim is None or victim.runtime is None or not victim.serving:
             return False
-        copies = victim.runtime.copies
-        assert isinstance(copies, SimWorker)
-        copies.stalled_until_ns = self._world.now_ns + rng.between(500, 6_000) * MS
-        self._faults.undo_after(copies.stalled_until_ns - self._world.now_ns, lambda: None)
+        took_ns = rng.between(500, 6_000) * MS
+        victim.slow_down_defragmentation(took_ns // 4, took_ns)
+        self._faults.undo_after(took_ns, lambda: None)
         self._faults.client_network.call(victim, _DEFRAGMENT, b"", 10 * SECOND, lambda _: None)
         return True
 

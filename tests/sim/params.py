@@ -371,6 +371,10 @@ def _members(params: Params, rng: Prng) -> None:
         # Otherwise simulated stores are too small to use the key-order sweep.
         for name, choices in _KEY_SWEEP_LIMITS:
             params.bounds[f"kvstore.store.statemachine.key_sweep.{name}"] = sweep.pick(choices)
+    if rng.fork("deleted keys").chance(1, 2):
+        # Otherwise simulated stores have too few deleted keys to index them.
+        params.bounds["kvstore.store.statemachine.mvcc.STALE_RUN"] = 2
+        params.bounds["kvstore.store.statemachine.dead_ranges.DEAD_SCAN_MIN"] = 3
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))

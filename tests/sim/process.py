@@ -38,7 +38,7 @@ from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
 from tests.sim.clock import Clock
 from tests.sim.disk import CrashPolicy, DiskSession, Hang, ProcessDied, VirtualDisk
-from tests.sim.host import SimHost
+from tests.sim.host import SimHost, SimWorker
 from tests.sim.loop import SimLoop
 from tests.sim.observer import ViolationError
 from tests.sim.prng import Prng
@@ -255,6 +255,19 @@ class Process:
         if not self.alive:
             return
         self._ended_by_itself(reason.kind, reason.message)
+
+    def slow_down_defragmentation(self, copy_ns: int, total_ns: int) -> None:
+        """Delays the copy of the store, and then the swap, during which the member is paused."""
+        runtime, world = self._parts(), self.world
+        copies, quiesce, ends_ns = runtime.copies, runtime.swaps._quiesce, world.now_ns + total_ns
+        assert isinstance(copies, SimWorker)
+        copies.stalled_until_ns = world.now_ns + copy_ns
+
+        async def stall() -> None:
+            copies.stalled_until_ns = max(copies.stalled_until_ns, ends_ns)
+            await quiesce()
+
+        runtime.swaps._quiesce = stall  # type: ignore[method-assign]
 
     def wire_up(self) -> None:
         """Attaches the observers after recovery and before the first loop iteration."""

@@ -322,7 +322,7 @@ def test_a_defragmentation_without_writes_is_a_stall() -> None:
     with directed(1) as sim:
         leader = sim.leader
         grant(sim, 2)
-        leader.runtime.copies.stalled_until_ns = sim.world.now_ns + 4_000 * MS
+        leader.slow_down_defragmentation(0, 4_000 * MS)
         done = sim.call(leader, "Maintenance/Defragment", rpc_pb2.DefragmentRequest())
         assert done.status is CallStatus.OK
         sim.run(1.5)

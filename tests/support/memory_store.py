@@ -78,11 +78,12 @@ class _Table:
 class MemoryReadTxn:
     """A consistent view (see `store.ReadTxn`)."""
 
-    __slots__ = ("_open", "_tables")
+    __slots__ = ("_open", "_tables", "index")
 
     def __init__(self, tables: dict[str, _Table]) -> None:
         self._tables = tables
         self._open = True
+        self.index: object = None
 
     def get(self, table: str, key: bytes) -> bytes | None:
         source = self._table(table)

@@ -14,6 +14,9 @@ A batch that turns out to be long (deleting a million keys takes seconds) is res
 transaction that commits in a thread, because the commit alone can take half a second. Proposers of
 the entries queued after it get their response as soon as the result is certain (see
 `early_responses`).
+
+While compacted versions are about to fill the quota, only one small batch is applied per tick, so
+that the sweep can catch up.
 """
 
 from __future__ import annotations
@@ -70,6 +73,8 @@ _KEY_ONLY_KINDS: Final = frozenset(
 )
 """Entry kinds (by first byte) that affect only their proposer and watchers."""
 _PUT: Final = bytes((CommandKind.PUT,))
+_QUOTA_STEPS: Final = 32
+"""A batch fills at most this fraction of the quota, unless it is a single entry."""
 
 
 class Applier:
@@ -145,6 +150,10 @@ class Applier:
         pointless."""
         self._paused = False
         self._batch_bytes = 0
+        self._applied_in_tick = False
+        self.recorded: list[Entry] | None = None
+        """If set, the applied entries are appended to it."""
+        self.recorded_bytes = 0
 
     @property
     def idle(self) -> bool:
@@ -156,7 +165,24 @@ class Applier:
         """Whether `step` has work to do."""
         if self._batch is not None:
             return not self._committing
-        return self._flush_due or (bool(self._queue) and not self._paused)
+        return self._flush_due or (bool(self._queue) and self._may_begin)
+
+    @property
+    def _may_begin(self) -> bool:
+        """Whether a batch may begin. One whose clients have their responses cannot be delayed."""
+        return not self._paused and not (
+            self._applied_in_tick
+            and self.machine.is_sweep_behind(1)
+            and not self.has_early_responses
+        )
+
+    @property
+    def _max_held_entries(self) -> int:
+        """Held entries are not in the store's size, which during a sweep must be current."""
+        quota_bytes = self.machine.config.quota_bytes
+        if self.machine.swept or quota_bytes <= 0:
+            return HELD_ENTRIES
+        return min(HELD_ENTRIES, quota_bytes // _QUOTA_STEPS // HELD_ENTRY_BYTES)
 
     @property
     def commit_stalled(self) -> bool:
@@ -178,7 +204,7 @@ class Applier:
         self._queue.extend(entries)
         if self._looks_ahead:
             self._look_ahead()
-        elif self._batch is None and not self._paused:
+        elif self._batch is None and self._may_begin:
             self._respond_before_apply()
 
     def abandon(self) -> None:
@@ -202,6 +228,7 @@ class Applier:
 
     def tick(self) -> None:
         """Schedules a flush of the held entries, unless they are few, recent and still growing."""
+        self._applied_in_tick = False
         growing = self.applied_index > self._applied_at_tick
         self._applied_at_tick = self.applied_index
         if not self.machine.holds:
@@ -244,15 +271,16 @@ class Applier:
             return False
         # Begin the next batch.
         if self._batch is None:
-            if self._flush_due or self._held_entries >= HELD_ENTRIES:
+            if self._flush_due or self._held_entries >= self._max_held_entries:
                 self.flush()
-            if self._paused or not self._queue:
+            if not self._queue or not self._may_begin:
                 return False
             if not self.has_early_responses and faults.maybe("apply.wait"):
                 return True
             faults.point("apply.before")
             self._respond_before_apply()
             self._entries = self._next_entries()
+            self._applied_in_tick = True
             self._began = self._clock()
             self._slices = 0
             self._delivered = 0
@@ -398,7 +426,11 @@ class Applier:
         entries: list[Entry] = []
         size = 0
         limit = 1 if faults.maybe("apply.one_entry") else APPLY_BATCH_ENTRIES
-        while queue and len(entries) < limit and size < APPLY_BATCH_BYTES:
+        max_bytes, quota_bytes = APPLY_BATCH_BYTES, self.machine.config.quota_bytes
+        if quota_bytes > 0 and not self.has_early_responses:
+            max_bytes = HELD_BATCH_BYTES if self.machine.is_sweep_behind(1) else max_bytes
+            max_bytes = min(max_bytes, quota_bytes // _QUOTA_STEPS + 1)
+        while queue and len(entries) < limit and size < max_bytes:
             entry = queue.popleft()
             size += len(entry.data)
             entries.append(entry)
@@ -409,6 +441,9 @@ class Applier:
         """Publishes the effects of a committed batch."""
         faults.point("apply.after")
         entries, self._entries = self._entries, []
+        if self.recorded is not None:
+            self.recorded += entries
+            self.recorded_bytes += self._batch_bytes
         took_s = self._clock() - self._began
         self.durations.add(took_s)
         if took_s > SLOW_APPLY_S:

@@ -46,6 +46,7 @@ class NodeConfig:
     """The history to retain, in seconds (periodic) or revisions. 0 disables auto-compaction."""
     auto_compaction_quota_percent: int = 0
     """The history's maximum share of the quota that live data does not use. 0 means no limit."""
+    auto_defrag: bool = True
     compaction_batch_limit: int = 1_000
     compaction_sleep_ms: float = 10.0
     watch_progress_interval_s: float = 600.0

@@ -471,9 +471,12 @@ class MemberRuntime:
         """Runs one slice of the compaction sweep, followed by the same delay as in etcd.
 
         While the member is idle, several slices run back to back, because a delay evicts the
-        sweep's data from the CPU caches.
+        sweep's data from the CPU caches. There is no delay while the store is nearly full.
         """
         core, machine = self.core, self.core.machine
+        if machine.is_sweep_behind(2):
+            machine.sweep(SWEEP_SLICE_REVISIONS)
+            return True
         if machine.swept or self._sweep_delayed:
             self._notify_swept()
             return False

@@ -256,6 +256,23 @@ HISTORY_READ_CHANGES = 4_000
 HISTORY_SLICE_CHANGES = 200
 """The number of changes that it measures in one view, and in one time slice."""
 
+SPACE_CHECK_S = 1.0
+SPACE_WARNING_INTERVAL_S = 3600.0
+"""The check interval without compaction by size, and that of warnings about a filling store."""
+JOURNAL_TRIM_RECORDS = 500
+"""The maximum number of journal records that one command deletes (about 5 ms)."""
+
+DEAD_SCAN_CHECK_S = 0.25
+DEAD_SCAN_DELAY_S = 0.01
+"""The interval of checks for whether deleted keys must be indexed, and the delay between slices."""
+
+DEFRAG_CHECK_S = 5.0
+DEFRAG_RETRY_S = 600.0
+"""The check interval of automatic defragmentation, and the delay after a failure."""
+DEFRAG_REPLAY_ENTRIES = 20_000
+DEFRAG_REPLAY_BYTES = 64 * 1024**2
+"""Limits on what a member applies while it copies its store, and must then apply to the copy."""
+
 MAX_STREAM_CHUNK_KEYS = 10_000
 FIRST_STREAM_CHUNK_KEYS = 10
 """The maximum and initial number of keys per chunk of a streamed range."""

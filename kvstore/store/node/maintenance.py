@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from kvstore.errors import COMPACTED, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.node.auto_defrag import AutoDefrag
 from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.data.log_repair import how_to_salvage
 from kvstore.store.node.features import FeatureNegotiator
@@ -24,21 +25,21 @@ from kvstore.store.node.join_check import JoinChecker
 from kvstore.store.node.learner_relay import LearnerRelay
 from kvstore.store.node.learner_staleness import LearnerStaleness
 from kvstore.store.node.limits import (
-    HISTORY_READ_CHANGES,
-    HISTORY_SLICE_CHANGES,
-    HISTORY_SPANS,
+    DEAD_SCAN_CHECK_S,
+    DEAD_SCAN_DELAY_S,
     PUBLISH_RETRY_S,
     REPAIR_LOG_INTERVAL_S,
     REVISION_COMPACTION_CHECK_S,
-    SIZE_COMPACTION_CHECK_S,
     VERSION_CHECK_S,
 )
 from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.quota_tracker import QuotaTracker
+from kvstore.store.node.space import SpaceManager
 from kvstore.store.statemachine import MEMBER, Job, StateView
+from kvstore.store.statemachine.alarms import automatic
 from kvstore.store.statemachine.command import CommandKind, member_attributes_payload
 from kvstore.store.statemachine.limits import REVISION_GAPS_PREFIX
-from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, VERSION_OVERHEAD_BYTES
+from kvstore.store.storage.errors import StorageError
 from kvstore.store.watch.hub import WatchHub
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ class PeriodicCompaction:
         self._period_s = period_s
         self._compacted_at: float | None = None
 
-    def record(self, now: float, revision: int) -> int | None:
+    def record(self, now: float, revision: int, *, may_compact: bool = True) -> int | None:
         """Records the current revision. Returns the revision to compact to, if a compaction is
         due."""
         self._history.append((now, revision))
@@ -76,71 +77,13 @@ class PeriodicCompaction:
                 self._history.popleft()
             else:
                 break
-        if target is None:
+        if target is None or not may_compact:
             return None
         since = None if self._compacted_at is None else now - self._compacted_at
         if since is not None and since < min(self._period_s, 3600.0):
             return None
         self._compacted_at = now
         return target
-
-    def reset(self) -> None:
-        """Discards the samples, for a member that is not the leader."""
-        self._history.clear()
-        self._compacted_at = None
-
-
-class SizeCompaction:
-    """Limits the history to a percentage of the part of the quota that live data does not use.
-
-    The history is measured in the store, each revision once, so a restart loses nothing.
-    """
-
-    def __init__(self, quota_bytes: int, percent: int) -> None:
-        self._quota_bytes = quota_bytes
-        self._share = percent / 100
-        self._spans: deque[tuple[int, int]] = deque()
-        """Ascending revisions, each with the bytes superseded since the previous one."""
-        self.measured_revision = 0
-
-    def may_be_due(self, used_bytes: int) -> bool:
-        """Returns whether the store would exceed the limit if it held nothing but history."""
-        return used_bytes > self._quota_bytes * self._share
-
-    def measure(self, view: StateView) -> Job[None]:
-        """Measures some more revisions: few, because a view prevents the reuse of pages."""
-        span_bytes = self._quota_bytes // HISTORY_SPANS
-        start = max(self.measured_revision, view.compact_revision) + 1
-        last = size = work = 0
-        for count, change in enumerate(view.changes(start, view.revision + 1), 1):
-            if change.revision > last > 0 and (work > span_bytes or count > HISTORY_READ_CHANGES):
-                break
-            last = change.revision
-            old = None if change.created else view.previous(change.key, last - 1)
-            freed = len(old) + len(change.key) + VERSION_OVERHEAD_BYTES if old else 0
-            size, work = size + freed, work + max(freed, len(change.kv))
-            if count % HISTORY_SLICE_CHANGES == 0:
-                yield
-        else:
-            last = view.revision
-        self.measured_revision = last
-        if size:
-            if self._spans and self._spans[-1][1] + size < span_bytes:
-                size += self._spans.pop()[1]
-            self._spans.append((last, size))
-
-    def target(self, used_bytes: int, compact_revision: int) -> int:
-        """Returns 0 within the limit, or else the revision that frees a quarter of it."""
-        while self._spans and self._spans[0][0] <= compact_revision:
-            self._spans.popleft()
-        history = sum(size for _, size in self._spans)
-        limit = (history + max(self._quota_bytes - used_bytes, 0)) * self._share
-        if history > limit:
-            for revision, size in self._spans:
-                history -= size
-                if history <= limit * 3 / 4:
-                    return revision
-        return 0
 
 
 def _revision_before(count: int, view: StateView) -> Job[int]:
@@ -155,6 +98,11 @@ def _revision_before(count: int, view: StateView) -> Job[int]:
 
 class _Member(ClusterMember, StateReader, Proposer, Protocol):
     """The part of `Node` that background tasks use."""
+
+    start_revision: int
+
+    @property
+    def connected_members(self) -> list[int]: ...
 
     @property
     def watches(self) -> WatchHub: ...
@@ -180,6 +128,7 @@ class BackgroundTasks:
         self.relay = LearnerRelay(node, runtime)
         self.staleness = LearnerStaleness(node)
         self.quota = QuotaTracker(runtime.core, self.alarm_soon)
+        self._defrag = AutoDefrag(runtime)
         runtime.join_status = self.join_checker.join_status
         runtime.on_tick = self.check_quota
         self._tasks: list[asyncio.Task[None]] = []
@@ -190,7 +139,13 @@ class BackgroundTasks:
 
     def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
-        parts = (self.corruption_checker, self.features, self.join_checker, self.relay)
+        parts = (
+            self.corruption_checker,
+            self.features,
+            self.join_checker,
+            self.relay,
+            self._defrag,
+        )
         return {name: handler for part in parts for name, handler in part.rpc_handlers().items()}
 
     def start(self) -> None:
@@ -216,8 +171,14 @@ class BackgroundTasks:
                 self._spawn(self._compact_by_revision, "compaction")
             else:
                 self._spawn(self._compact_by_time, "compaction")
-        if config.auto_compaction_quota_percent:
-            self._spawn(self._compact_by_size, "compaction by size")
+        space = SpaceManager(
+            self._node, self.quota, self.features, self._compact, self._is_store_usable
+        )
+        self._spawn(space.run, "space")
+        self._spawn(space.trim_journal, "service history")
+        self._spawn(self._index_deleted_keys, "index of deleted keys")
+        if config.auto_defrag:
+            self._spawn(self._defrag.run, "defragmentation")
         if self._hash_check_s > 0:
             self._spawn(self._compare, "hash check")
             self._spawn(self._step_down_if_corrupt, "step-down on corruption")
@@ -336,10 +297,8 @@ class BackgroundTasks:
         schedule = PeriodicCompaction(node.config.auto_compaction_retention)
         while True:
             await asyncio.sleep(schedule.interval_s)
-            if not node.is_leader:
-                schedule.reset()
-                continue
-            target = schedule.record(node.clock(), node.revision)
+            # Followers take samples too, so that a new leader need not wait for a whole period.
+            target = schedule.record(node.clock(), node.revision, may_compact=node.is_leader)
             if target is not None:
                 await self._compact(target)
 
@@ -351,26 +310,19 @@ class BackgroundTasks:
             if node.is_leader:
                 await self._compact(await node.read_async(oldest, linearizable=False))
 
-    async def _compact_by_size(self) -> None:
-        """Runs on followers too, because the quota of any member can raise the alarm."""
-        node, config = self._node, self._node.config
-        quota_bytes = config.quota_bytes or DEFAULT_QUOTA_BYTES
-        policy = SizeCompaction(quota_bytes, config.auto_compaction_quota_percent)
+    async def _index_deleted_keys(self) -> None:
+        core = self._runtime.core
         while True:
-            await asyncio.sleep(SIZE_COMPACTION_CHECK_S)
-            revision = node.revision
-            # Until the sweep is done, compacted versions would be taken for live data.
-            while node.leader_id and not node.fenced and node.machine.swept:
-                used_bytes = self._runtime.opened.files.store_sizes().in_use_bytes
-                if target := policy.target(used_bytes, node.machine.compact_revision):
-                    await self._compact(target)
-                    if node.machine.compact_revision < target:
-                        await asyncio.sleep(1.0)
-                elif policy.may_be_due(used_bytes) and policy.measured_revision < revision:
-                    await node.read_async(policy.measure, linearizable=False)
-                    await asyncio.sleep(0)
-                else:
-                    break
+            try:
+                is_busy = not core.jobs.paused and core.machine.index_deleted_keys()
+            except StorageError as error:
+                self._runtime.loop.fail(error)
+                return
+            await asyncio.sleep(DEAD_SCAN_DELAY_S if is_busy else DEAD_SCAN_CHECK_S)
+
+    def _is_store_usable(self) -> bool:
+        node = self._node
+        return bool(node.leader_id) and not (node.fenced or self._runtime.core.jobs.paused)
 
     async def _compact(self, revision: int) -> None:
         if revision <= max(self._node.machine.compact_revision, 0):
@@ -395,7 +347,8 @@ class BackgroundTasks:
         if revision == self._quota_checked_at or node.fenced:
             return
         if node.machine.over_quota(0) and (node.member_id, rpc_pb2.NOSPACE) not in node.alarms():
-            self.alarm_soon(rpc_pb2.NOSPACE)
+            if self.quota.is_full(0):
+                self.alarm_soon(rpc_pb2.NOSPACE)
         elif not node.machine.holds:  # The store's size excludes held entries.
             self._quota_checked_at = revision
 
@@ -436,7 +389,9 @@ class BackgroundTasks:
         request = rpc_pb2.AlarmRequest(
             action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=alarm
         )
-        await node.write_async(CommandKind.ALARM, request.SerializeToString(), MEMBER)
+        clears_itself = alarm == rpc_pb2.NOSPACE and node.config.auto_compaction_quota_percent
+        payload = automatic(request) if clears_itself else request.SerializeToString()
+        await node.write_async(CommandKind.ALARM, payload, MEMBER)
 
     # ---- corruption check ------------------------------------------------------------------
 

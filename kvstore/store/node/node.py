@@ -503,7 +503,7 @@ class Node:
         """
         if self.runtime.disk_monitor.low_on_space:
             raise errors.DISK_SPACE_LOW
-        if not self.machine.over_quota(cost_bytes):
+        if not self.background_tasks.quota.is_full(cost_bytes):
             return False
         self.background_tasks.alarm_soon(rpc_pb2.NOSPACE)
         return True
@@ -653,7 +653,7 @@ class Node:
         return await self.read_async(StateView.hash, linearizable=False)
 
     async def defragment(self) -> None:
-        """Rewrites the store file without its free pages. Applies are paused meanwhile."""
+        """Rewrites the store file without its free pages. Requests wait while it is swapped."""
         await self.runtime.swaps.defragment()
 
     def call_after_sweep(self, done: Callable[[], None]) -> None:

@@ -20,7 +20,7 @@ from kvstore.errors import NO_SPACE
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmType
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.proposals import UNLIMITED_WINDOW_BYTES
-from kvstore.store.statemachine.quota import reserve_bytes
+from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, reserve_bytes
 
 _MIN_SPACE_DIVISOR: Final = 8
 """The remaining space counts as at least this fraction of the reserve. A compacted store reuses its
@@ -44,6 +44,16 @@ class QuotaTracker:
         restart nor clearing the alarm may extend the reserve."""
         self._reserved_bytes = 0
         """The cost of this member's health updates in flight."""
+        self.live_bytes = 0
+        """With compaction by size, the last lower bound on what it cannot free (see `space`)."""
+
+    def is_full(self, cost_bytes: int) -> bool:
+        """Returns whether a write of this cost must be rejected."""
+        machine = self._core.machine
+        if not machine.over_quota(cost_bytes):
+            return False
+        quota_bytes = machine.config.quota_bytes or DEFAULT_QUOTA_BYTES
+        return not machine.config.quota_counts_use or self.live_bytes + cost_bytes >= quota_bytes
 
     @property
     def _has_alarm(self) -> bool:
@@ -59,7 +69,7 @@ class QuotaTracker:
         if left_bytes is None or self._has_alarm:
             return UNLIMITED_WINDOW_BYTES
         if left_bytes <= 0:
-            if self._may_raise_alarm:
+            if self._may_raise_alarm and self.is_full(0):
                 self._may_raise_alarm = False
                 self._raise_alarm(NOSPACE)
             return 0

@@ -13,7 +13,8 @@ Applying any put or delete under the prefix writes a record, regardless of its o
 3. *The journal is bounded.* Expired and excess records are pruned from the front, a few with each
    new record and with each timestamped command. Pruning depends only on the entries, never on how
    they are batched. The journal is thus identical on all members at the same applied index, and is
-   part of the state hash.
+   part of the state hash. Its size in bytes differs between members, so the leader limits that with
+   commands (`kvstore.store.node.space`).
 4. Compaction does not affect it.
 """
 
@@ -123,17 +124,23 @@ class Journal:
         self._count += 1
         self._prune(JOURNAL_PRUNED_PER_RECORD)
 
+    def trim(self, last: bytes) -> None:
+        """Deletes the records up to and including the key `last`."""
+        while (oldest := self._txn.seek(JOURNAL, _FIRST)) is not None and oldest[0] <= last:
+            self._delete_oldest(oldest[0])
+
     def _prune(self, at_most: int) -> None:
         """Deletes up to `at_most` expired or excess records."""
-        txn = self._txn
         while at_most and self._count and self._is_over():
-            oldest = txn.seek(JOURNAL, _FIRST)
+            oldest = self._txn.seek(JOURNAL, _FIRST)
             assert oldest is not None, "the journal has fewer records than its count"
-            txn.delete(JOURNAL, oldest[0])
-            self._count -= 1
-            next_record = txn.seek(JOURNAL, _FIRST)
-            self._oldest_ms = _age_of(next_record)
+            self._delete_oldest(oldest[0])
             at_most -= 1
+
+    def _delete_oldest(self, key: bytes) -> None:
+        self._txn.delete(JOURNAL, key)
+        self._count -= 1
+        self._oldest_ms = _age_of(self._txn.seek(JOURNAL, _FIRST))
 
     def _is_over(self) -> bool:
         too_old = self._oldest_ms < self._age_ms - self._max_age_ms

@@ -55,6 +55,8 @@ class CommandKind(IntEnum):
     """See `batch_payload`."""
     RESERVE_BATCH = 41
     """A BATCH that the NOSPACE alarm does not reject. Requires the feature `HEALTH_RESERVE`."""
+    TRIM_JOURNAL = 42
+    """The key of the last journal record to delete. Requires the feature `SPACE_MANAGEMENT`."""
     ZNODES = 60
     """See `kvstore.store.statemachine.znodes.payloads`. Requires the feature `ZOOKEEPER`."""
 

@@ -29,6 +29,8 @@ class StateMachineConfig:
     quota_bytes: int = DEFAULT_QUOTA_BYTES
     """0 selects etcd's default of 2 GiB, and a negative value is unlimited. Used only by
     `StateMachine.over_quota`."""
+    quota_counts_use: bool = False
+    """Whether the quota counts the pages in use instead of the file."""
     journal_prefix: bytes = JOURNAL_PREFIX
     """The prefix of the keys whose changes are journaled. Empty matches all keys."""
     journal_max_records: int = JOURNAL_MAX_RECORDS

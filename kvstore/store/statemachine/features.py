@@ -42,6 +42,9 @@ command."""
 RAISE_REVISION: Final = "raise-revision"
 """Skipping revisions: the RAISE_REVISION command."""
 
+SPACE_MANAGEMENT: Final = "space-management"
+"""The TRIM_JOURNAL command, and alarms that members may clear (`alarms.automatic`)."""
+
 ZOOKEEPER: Final = "zookeeper"
 """ZooKeeper's nodes and sessions: the ZNODES command."""
 
@@ -62,6 +65,7 @@ KNOWN: Final[dict[str, str]] = {
     ZOOKEEPER: "0.2.0 (a build that has --listen-zookeeper)",
     ZOOKEEPER_SECURITY: "1.0.0",
     LEASE_CHECKPOINTS: "1.0.0",
+    SPACE_MANAGEMENT: "1.1.0",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
@@ -74,6 +78,7 @@ ON_DEMAND: Final = frozenset(
         ZOOKEEPER_SECURITY,
         LEASE_CHECKPOINTS,
         RAISE_REVISION,
+        SPACE_MANAGEMENT,
     )
 )
 """The features that the leader does not enable automatically."""

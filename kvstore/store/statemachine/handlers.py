@@ -13,7 +13,6 @@ from google.protobuf.message import DecodeError
 
 from kvstore import errors
 from kvstore.pb.rpc_pb2 import (
-    AlarmRequest,
     AlarmType,
     CompactionRequest,
     DeleteRangeRequest,
@@ -188,7 +187,14 @@ def _znodes(pending: PendingState, payload: bytes) -> Job[bytes]:
 def _alarm(pending: PendingState, payload: bytes) -> bytes:
     if pending.permissions is not None:
         pending.permissions.require_admin()
-    return alarms.change(pending, AlarmRequest.FromString(payload))
+    return alarms.change(pending, payload)
+
+
+def _trim_journal(pending: PendingState, payload: bytes) -> bytes:
+    if pending.permissions is not None:
+        pending.permissions.require_admin()
+    pending.journal.trim(payload)
+    return b""
 
 
 def _member_attributes(pending: PendingState, payload: bytes) -> bytes:
@@ -268,5 +274,6 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.LOGIN: apply_check.login,
     CommandKind.BATCH: _batch,
     CommandKind.RESERVE_BATCH: _reserve_batch,
+    CommandKind.TRIM_JOURNAL: _trim_journal,
     CommandKind.ZNODES: _znodes,
 }

@@ -30,7 +30,18 @@ SMALL_RANGE_RECORDS = 128
 """A held batch, which cannot yield, may read a range with fewer keys and scanned records."""
 
 STALE_RUN = 24
-"""The number of superseded versions that a scan steps over before it seeks to the next key."""
+"""The number of superseded versions, or of deleted keys, that a scan steps over before it seeks."""
+
+DEAD_RANGES = 32_768
+DEAD_BOUND_BYTES = 512
+"""The number of ranges of deleted keys that are indexed, and the maximum length of their bounds.
+New keys can split them into twice as many, which take about 12 MB, or 75 MB with long keys."""
+DEAD_RECENT = 8_192
+"""The number of recent deletions that are listed, for scans at an earlier revision."""
+DEAD_SCAN_MIN = 1_000
+DEAD_SCAN_DIVISOR = 4
+"""Deleted keys outside those ranges cause a background scan once there are this many, plus the live
+keys divided by this, or once requests have passed that many."""
 
 VERSION_CACHE_ENTRIES = 16_384
 VERSION_KEY_BYTES = 256
@@ -117,8 +128,8 @@ JOURNAL_MAX_RECORDS = 1_000_000
 JOURNAL_MAX_AGE_MS = 7 * 24 * 3600 * 1000
 """The journal's retention limits. The oldest records beyond either are deleted."""
 JOURNAL_STEP_MAX_MS = 60_000
-"""The most that one command can advance the age clock. While instances exist, a timestamped command
-is applied every ten seconds, so real elapsed time is counted in full."""
+"""The most that one command can advance the age clock. While there are records, a timestamped
+command is applied every ten seconds, so real elapsed time is counted in full."""
 
 JOURNAL_PRUNED_PER_RECORD = 2
 JOURNAL_PRUNED_PER_COMMAND = 64

@@ -24,6 +24,7 @@ from kvstore.store.statemachine.apply import ApplyBatch
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.compaction import Superseding, look_ahead, remove, retarget
 from kvstore.store.statemachine.config import StateMachineConfig
+from kvstore.store.statemachine.dead_ranges import DeadRanges
 from kvstore.store.statemachine.hashing import HistoryHash, next_hash
 from kvstore.store.statemachine.key_sweep import KeySweep, is_key_sweep_cheaper, was_interrupted
 from kvstore.store.statemachine.leases import load_leases
@@ -43,7 +44,7 @@ from kvstore.store.statemachine.overwritten import Overwritten
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, EMPTY_STORE_BYTES
 from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache
-from kvstore.store.statemachine.tables import TABLES, Version
+from kvstore.store.statemachine.tables import JOURNAL, TABLES, Version
 from kvstore.store.statemachine.view import StateView
 from kvstore.store.statemachine.write_txn import Lease, PendingState
 from kvstore.store.storage.errors import StorageError
@@ -94,9 +95,12 @@ class StateMachine:
             txn.close()
         self._swept_for: int | None = None
         """The last compaction that is known to be swept. It is cached, because every turn asks."""
+        self._swept_bytes = 0
+        """The bytes in use when the last sweep ended."""
         self._overwritten = Overwritten(self._state.revision)
         self._hashing: HistoryHash | None = None
         """The hash being computed before the next sweep (see `hashing`)."""
+        self._dead = DeadRanges(self._state.revision)
         self._counts = CountCache(self._state.revision)
         self._cache = RangeCache(self._state.revision)
         self.leases: Mapping[int, Lease] = MappingProxyType(self._leases)
@@ -159,6 +163,11 @@ class StateMachine:
         """The latest timestamp carried by a command, in Unix milliseconds; 0 if there was none."""
         return self._state.journal.clock_ms
 
+    @property
+    def journal_records(self) -> int:
+        """The number of records in the journal."""
+        return self._state.journal.records
+
     def conf_state(self) -> ConfState:
         """Returns the membership as a Raft configuration."""
         return membership.conf_state(self._state.members.values())
@@ -172,13 +181,42 @@ class StateMachine:
     def quota_left_bytes(self) -> int | None:
         """The space below the quota, which is negative beyond it, or None if there is no quota."""
         quota = self.config.quota_bytes or DEFAULT_QUOTA_BYTES
-        return quota - max(self._store.size_bytes() - EMPTY_STORE_BYTES, 0) if quota > 0 else None
+        return quota - self.used_bytes if quota > 0 else None
+
+    @property
+    def used_bytes(self) -> int:
+        """What the quota counts: the size of the file as in etcd, or of its pages in use."""
+        store = self._store
+        size = store.size_in_use_bytes() if self.config.quota_counts_use else store.size_bytes()
+        return max(size - EMPTY_STORE_BYTES, 0)
+
+    @property
+    def journal_bytes(self) -> int:
+        """The space that the journal uses, without held batches."""
+        txn = self._store.read()
+        try:
+            return txn.size_bytes(JOURNAL)
+        finally:
+            txn.close()
+
+    def is_sweep_behind(self, eighths: int) -> bool:
+        """Returns whether an unfinished sweep leaves less than `eighths` of the quota unused.
+
+        Live data may leave less than that, so it is at most twice as many eighths of what the
+        last sweep left.
+        """
+        quota = self.config.quota_bytes or DEFAULT_QUOTA_BYTES
+        if self.swept or quota < 0:
+            return False
+        margin = min(quota, 2 * (quota - self._swept_bytes)) * eighths // 8
+        return self._store.size_in_use_bytes() - EMPTY_STORE_BYTES > quota - max(margin, 0)
 
     def view(self) -> StateView:
         """Pins the current state for reading. Close the view promptly."""
         self.settle()
         state = self._state
         txn = self._store.read()
+        txn.index = self._dead
         return StateView(
             txn, state.revision, state.compact_revision, self._counts, self._cache, state.auth
         )
@@ -242,7 +280,10 @@ class StateMachine:
             txn = self._store.write(long=long)
             if hold:
                 self._held = txn
-        pending = PendingState(txn, self._state, self._leases, self.config, self._versions)
+        self._dead.begin_batch(not hold)
+        pending = PendingState(
+            txn, self._state, self._leases, self.config, self._versions, self._dead
+        )
         self._open_batch = pending
         return ApplyBatch(pending, entries, waiting, self)
 
@@ -283,6 +324,7 @@ class StateMachine:
         if self._open_batch is pending:
             self._open_batch = None
             self._versions.clear()
+            self._dead.abandon_batch()
             pending.txn.close()
             if pending.txn is self._held:
                 self._held = None
@@ -315,6 +357,13 @@ class StateMachine:
                 self._leases.pop(number, None)
             else:
                 self._leases[number] = lease
+
+    def index_deleted_keys(self) -> bool:
+        """Runs a slice of the scan in `dead_ranges`. Returns False if none is due or possible."""
+        if self._open_batch is not None:
+            return False
+        with self.peek() as view:
+            return view.index_deleted_keys(self._dead)
 
     @property
     def swept(self) -> bool:
@@ -362,6 +411,8 @@ class StateMachine:
         if work or progress.done or key_sweep is not None:
             progress = self._remove(work, progress, key_sweep, max_revisions)
         self._sweep = progress
+        if self.swept:
+            self._swept_bytes = self._store.size_in_use_bytes()
         return self.swept
 
     def _retarget_sweep(self) -> bool:

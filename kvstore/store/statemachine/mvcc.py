@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvstore.store.statemachine.limits import STALE_RUN
+from kvstore.store.statemachine.dead_ranges import DeadRanges
+from kvstore.store.statemachine.limits import SLICE_RECORDS, STALE_RUN
 from kvstore.store.statemachine.tables import (
     AFTER_ALL_STAMPS,
     FIRST_KEY,
@@ -103,7 +104,7 @@ def _scan_run(
     want = -1 if bounds[0] is None else bounds[0]
     left = bounds[1]
     seen = b""
-    stale = 0
+    stale = dead = 0
     for item in txn.scan(KEYS, span[0], span[1]):
         record_key, record = item
         left -= 1
@@ -113,8 +114,11 @@ def _scan_run(
                 # The key's latest version at the revision. It is live unless it is a tombstone.
                 seen = ordered
                 stale = 0
+                dead = 0 if record else dead + 1
                 if record:
                     found.append(item)
+                elif dead % STALE_RUN == 0 and (end := _skip(txn, ordered, floor)):
+                    return _within(end, span[1]), left
                 if left > 0 and len(found) != want:
                     continue
                 return ordered + AFTER_ALL_STAMPS, left
@@ -124,9 +128,37 @@ def _scan_run(
             # This version is superseded.
             resume = ordered + AFTER_ALL_STAMPS
         stale += 1
+        if stale >= STALE_RUN and dead and (end := _skip(txn, seen, floor)):
+            return _within(max(end, resume), span[1]), left
         if stale >= STALE_RUN or left <= 0:
             return resume, left
     return None, left
+
+
+def _skip(txn: ReadTxn, ordered: bytes, floor: bytes) -> bytes | None:
+    dead = txn.index
+    return dead.skip(ordered, floor) if isinstance(dead, DeadRanges) else None
+
+
+def _within(position: bytes, stop: bytes | None) -> bytes | None:
+    return position if stop is None or position < stop else None
+
+
+def index_deleted_keys(txn: ReadTxn, dead: DeadRanges, revision: int) -> bool:
+    """Runs one step of the scan for `dead`, on the latest state. Returns False if none is due."""
+    start = dead.begin_step()
+    if start is None:
+        return False
+    floor = floor_of(revision)
+    found, stop = walk(txn, start, None, floor=floor, want=None, records=SLICE_RECORDS)
+    is_last = stop is None
+    if stop is None:
+        last = txn.seek_last(KEYS)
+        stop = last[0][:-STAMP_BYTES] + AFTER_ALL_STAMPS if last else start
+    elif not stop.endswith(AFTER_ALL_STAMPS):
+        stop = stop[: -len(floor)]
+    dead.end_step([key for key, _ in found], stop, revision, is_last)
+    return True
 
 
 def fetch(txn: ReadTxn, found: list[LiveVersion]) -> list[bytes]:

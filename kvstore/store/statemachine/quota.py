@@ -23,6 +23,11 @@ def reserve_bytes(quota_bytes: int) -> int:
     return max((quota_bytes or DEFAULT_QUOTA_BYTES) // 10, RESERVE_BYTES_MIN)
 
 
+def journal_limit_bytes(quota_bytes: int, compacts_by_size: bool) -> int:
+    """Returns the journal's share of a quota. Without compaction by size, history has priority."""
+    return quota_bytes // (8 if compacts_by_size else 2)
+
+
 def put_cost(request: PutRequest) -> int:
     """Returns the estimated cost of a put in bytes."""
     return PUT_OVERHEAD_BYTES + len(request.key) + len(request.value)

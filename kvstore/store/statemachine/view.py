@@ -12,6 +12,7 @@ from typing import Final
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
+from kvstore.store.statemachine.alarms import automatic_alarms
 from kvstore.store.statemachine.auth.checks import (
     check_lease_reading,
     check_lease_writing,
@@ -28,6 +29,7 @@ from kvstore.store.statemachine.change_journal import (
     journal_scan,
     journal_search,
 )
+from kvstore.store.statemachine.dead_ranges import DeadRanges
 from kvstore.store.statemachine.hashing import (
     ChunkHash,
     HashResult,
@@ -47,7 +49,7 @@ from kvstore.store.statemachine.key_listing import (
 )
 from kvstore.store.statemachine.leases import attached_keys
 from kvstore.store.statemachine.limits import SLICE_VALUES, SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
-from kvstore.store.statemachine.mvcc import last_put, newest, stored, walk
+from kvstore.store.statemachine.mvcc import index_deleted_keys, last_put, newest, stored, walk
 from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache, RangeReader, RangeResult
 from kvstore.store.statemachine.results import DELETE, PUT, Change
@@ -148,6 +150,10 @@ class StateView:
         floor, keys, records = floor_of(self.revision), SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
         return walk(self._txn, start, stop, floor=floor, want=keys, records=records).resume is None
 
+    def index_deleted_keys(self, dead: DeadRanges) -> bool:
+        """See `StateMachine.index_deleted_keys`."""
+        return index_deleted_keys(self._txn, dead, self.revision)
+
     def read_txn(self, request: TxnRequest) -> Job[bytes]:
         """Executes a read-only transaction and returns a TxnResponse without its header.
 
@@ -170,6 +176,10 @@ class StateView:
     def hash(self) -> Job[int]:
         """Computes a CRC-32C of the applied state. It is equal at equal applied index and term."""
         return hash_state(self._txn, self.compact_revision)
+
+    def automatic_alarms(self) -> list[int]:
+        """Returns the members whose NOSPACE alarm may be cleared without an operator."""
+        return automatic_alarms(self._txn)
 
     def lease_keys(self, lease_id: int) -> Job[list[bytes]]:
         """Returns the keys attached to a lease, in key order; empty for an unknown lease."""

@@ -20,6 +20,7 @@ from kvstore.store.statemachine.auth.state import EMPTY as NO_USERS
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.change_journal import EMPTY, ChangeCause, Journal, JournalExtent
 from kvstore.store.statemachine.config import StateMachineConfig
+from kvstore.store.statemachine.dead_ranges import DeadRanges
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     CHANGES_MAX,
@@ -88,6 +89,7 @@ class PendingState:
 
     __slots__ = (
         "_committed_leases",
+        "_dead",
         "_journaled",
         "_versions",
         "applied",
@@ -121,6 +123,7 @@ class PendingState:
         leases: Mapping[int, Lease],
         config: StateMachineConfig,
         versions: dict[bytes, Version],
+        dead: DeadRanges,
     ) -> None:
         """Starts from `state`. `versions` is a cache shared across batches.
 
@@ -128,6 +131,7 @@ class PendingState:
         """
         self.txn = txn
         self._versions = versions
+        txn.index = self._dead = dead
         self.config = config
 
         # The current entry.
@@ -246,8 +250,10 @@ class PendingState:
         """Writes a key. `before` must be `newest(key)`, and `lease` must exist or be 0."""
         main = self.revision + 1
         sub = self.sub
+        ordered = ordered_key(key)
         if before is None:
             create, version, old_lease = main, 1, 0
+            self._dead.created(ordered)
             self.keys_change += 1
         else:
             create, version, old_lease = before.create, before.version + 1, before.lease
@@ -258,7 +264,7 @@ class PendingState:
         at = revision_key(main, sub)
         self.puts += 1
         txn.put(REVISIONS, at, kv)
-        txn.put(KEYS, ordered_key(key) + stamp_of(at), version_record(create, version, lease))
+        txn.put(KEYS, ordered + stamp_of(at), version_record(create, version, lease))
         if lease != old_lease:
             if old_lease:
                 txn.delete(LEASE_KEYS, lease_id(old_lease) + key)
@@ -285,7 +291,9 @@ class PendingState:
             self.journal.append(main, sub, DELETE, key, self._last_value(key))
         self.keys_change -= 1
         txn.put(REVISIONS, at + TOMBSTONE_MARK, tombstone(key))
-        txn.put(KEYS, ordered_key(key) + stamp_of(at), b"")
+        ordered = ordered_key(key)
+        txn.put(KEYS, ordered + stamp_of(at), b"")
+        self._dead.deleted(ordered, main)
         self._versions.pop(key, None)
         if lease:
             txn.delete(LEASE_KEYS, lease_id(lease) + key)
@@ -306,7 +314,8 @@ class PendingState:
         self.keys_change -= len(victims)
         txn = self.txn
         journaled = self._journaled
-        for sub, (key, _) in enumerate(victims, first):
+        for sub, (key, ordered) in enumerate(victims, first):
+            self._dead.deleted(ordered, main)
             if key.startswith(journaled):
                 self.journal.append(main, sub, DELETE, key, self._last_value(key))
         txn.put_many(

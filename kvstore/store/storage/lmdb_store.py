@@ -123,8 +123,8 @@ class LmdbStore:
         except lmdb.Error as error:
             self._fail("opening", error)
         self._page_bytes: int = self._env.stat()["psize"]
-        self._size_bytes = 0
-        """The size after the last commit, cached because every put needs it; 0 if unknown."""
+        self._size_bytes = self._in_use_bytes = 0
+        """The sizes after the last commit, cached because every put needs one; 0 if unknown."""
 
         # Before reading, verify that no write-back has failed and that the file is complete.
         self._write_back = WriteBack(path)
@@ -238,9 +238,12 @@ class LmdbStore:
         return self._size_bytes
 
     def size_in_use_bytes(self) -> int:
-        with contextlib.closing(self.read()) as txn:
-            tables = sum(map(txn.size_bytes, self._tables))
-        return _META_PAGES * self._page_bytes + stat_bytes(self._env.stat()) + tables
+        if not self._in_use_bytes and not self._closed:
+            with contextlib.closing(self.read()) as txn:
+                tables = sum(map(txn.size_bytes, self._tables))
+            metadata = _META_PAGES * self._page_bytes + stat_bytes(self._env.stat())
+            self._in_use_bytes = metadata + tables
+        return self._in_use_bytes
 
     def check_written(self) -> None:
         if reason := self._write_back.failure():
@@ -324,7 +327,7 @@ class LmdbStore:
 
     def _write_ended(self) -> None:
         self._writing = False
-        self._size_bytes = 0
+        self._size_bytes = self._in_use_bytes = 0
         self._preallocator.extend(self.size_bytes())
 
     def _fail(self, action: str, error: lmdb.Error) -> NoReturn:

@@ -65,11 +65,12 @@ def stat_bytes(stat: Any) -> int:
 class LmdbReadTxn:
     """A consistent view of the store; implements `store.ReadTxn`."""
 
-    __slots__ = ("_cursors", "_fail", "_get", "_tables", "raw")
+    __slots__ = ("_cursors", "_fail", "_get", "_tables", "index", "raw")
 
     def __init__(self, raw: Any, tables: dict[str, LmdbTable], fail: Fail) -> None:
         self.raw = raw
         """The underlying LMDB transaction, used for copying the store."""
+        self.index: object = None
         self._get = raw.get
         self._tables = tables
         self._fail = fail

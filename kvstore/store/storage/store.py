@@ -41,6 +41,9 @@ class EngineInfo:
 class ReadTxn(Protocol):
     """A consistent view. Reads verify checksums and raise StoreCorruptError on a mismatch."""
 
+    index: object
+    """None, or an index of the store that the caller attaches for its own readers."""
+
     def get(self, table: str, key: bytes) -> bytes | None:
         """Returns the value of `key`, or None."""
 

@@ -21,7 +21,7 @@ from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.lease_deadlines import minimum_ttl_s
-from kvstore.store.node.limits import DAMAGED_BYTES_MAX
+from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.membership import conf_state
 from kvstore.store.statemachine.meta import load_state
@@ -42,7 +42,7 @@ from kvstore.store.storage.snapshot_stream import SnapshotStream
 from kvstore.store.storage.store import ReadTxn, Store
 from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity, log_exists
 from kvstore.store.storage.wal_witness import WITNESS_NAME
-from raft.types import HardState, SnapshotMeta
+from raft.types import Entry, HardState, SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
 _SCRATCH = "scratch"
@@ -87,6 +87,7 @@ class MemberFiles:
             min_lease_ttl_s=minimum_ttl_s(ticks, config.heartbeat_ms),
             max_learners=config.max_learners,
             quota_bytes=config.quota_bytes,
+            quota_counts_use=config.auto_compaction_quota_percent > 0,
         )
 
     @classmethod
@@ -412,10 +413,25 @@ class MemberFiles:
         """Removes the file that was prepared for `take_next_store`."""
         self._disk.unlink(self._next_store)
 
-    def copy_store(self) -> None:
-        """Makes a compact copy of the store for `take_next_store`. Writes must be paused."""
+    def copy_store(self, stop: Callable[[], bool] = lambda: False) -> None:
+        """Makes a compact copy of the store for `take_next_store`, as of the last commit."""
         self.drop_next_store()
-        self.store.copy_to(self._next_store)
+        self.store.copy_to(self._next_store, stop=stop)
+
+    def update_copy(self, entries: list[Entry]) -> None:
+        """Applies those of the entries to the copy that it lacks, and syncs it."""
+        path, quota = self._next_store, max(self._config.quota_bytes, 0)
+        try:
+            with closing(self._host.open_store(path, StateMachine.TABLES, quota_bytes=quota)) as to:
+                machine = StateMachine(to, self.machine_config)
+                missing = [entry for entry in entries if entry.index > machine.applied_index]
+                for first in range(0, len(missing), APPLY_BATCH_ENTRIES):
+                    batch = machine.begin(missing[first : first + APPLY_BATCH_ENTRIES], ())
+                    while not batch.step():
+                        pass
+                to.sync()
+        finally:
+            self._disk.unlink(self._lock_of(path))
 
     def take_next_store(self) -> Store:
         """Replaces the store with the prepared file, and opens it."""

@@ -1,8 +1,8 @@
 """Replaces the store of a running member with an installed snapshot or a defragmented copy.
 
-Applies and new reads are paused meanwhile, but Raft, ticks and the WAL keep running. Recovery works
-after a crash at any step: the WAL is the source of truth until the snapshot is valid, and the store
-can always be rebuilt from the two.
+The new store is prepared while the member serves. Applies and new reads are paused for the swap,
+but Raft, ticks and the WAL keep running. Recovery works after a crash at any step: the WAL is the
+source of truth until the snapshot is valid, and the store can always be rebuilt from the two.
 """
 
 from __future__ import annotations
@@ -17,16 +17,18 @@ from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
+from kvstore.store.node.limits import DEFRAG_REPLAY_BYTES, DEFRAG_REPLAY_ENTRIES
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store
 from raft.node import Persist
-from raft.types import SnapshotMeta
+from raft.types import Entry, SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
 _READS_GRACE_S = 1.0
 """The grace period for in-flight reads before the store is closed."""
 _POLL_S = 0.002
+_REPLAY_CHECK_S = 0.05
 
 
 class _Runtime(StorageContext, Protocol):
@@ -45,6 +47,11 @@ class StoreSwaps:
         self._closed = False
         self._prepared: SnapshotMeta | None = None
         """The snapshot whose store has already been extracted next to the current one."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a replacement is in progress."""
+        return self._lock.locked()
 
     async def close(self) -> None:
         """Waits for the replacement in progress, and prevents further ones."""
@@ -146,28 +153,49 @@ class StoreSwaps:
             if self._closed:
                 raise STOPPED
             self._prepared = None  # The copy overwrites the prepared store.
-            await runtime.backups.detach_from_store()
-            runtime.core.pause()
-            await self._quiesce()
-            machine = runtime.core.machine
-            store = files.store
+            applier, store = runtime.core.applier, files.store
+            machine, metrics = applier.machine, runtime.metrics
+            runtime.snapshots.hold_copies()
             try:
-                metrics = runtime.metrics
                 with (
                     metrics.defrag_inflight.track_inprogress(),
                     metrics.backend_defrag_seconds.time(),
                 ):
-                    await runtime.copies.run(files.copy_store)
+                    await self._copy_and_pause()
                     machine = await self._replace(files.take_next_store)
             except StorageError as error:
                 if not files.store_open or files.store is not store:
                     # The old store has been closed, so the swap cannot be rolled back.
                     runtime.loop.fail(error)
+                else:
+                    runtime.copies.submit(files.drop_next_store, lambda _value, _error: None)
                 raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
             finally:
+                applier.recorded = None
+                runtime.snapshots.allow_copies()
                 runtime.core.resume(machine)
                 runtime.core.hub.restored()
                 runtime.loop.wake()
+
+    async def _copy_and_pause(self) -> None:
+        """Copies the store while applies continue, then pauses them and updates the copy."""
+        runtime = self._runtime
+        files, applier = runtime.opened.files, runtime.core.applier
+        applier.flush()
+        entries: list[Entry] = []
+        applier.recorded, applier.recorded_bytes = entries, 0
+        copy = asyncio.ensure_future(
+            runtime.copies.run(lambda: files.copy_store(lambda: self._closed))
+        )
+        while not (await asyncio.wait((copy,), timeout=_REPLAY_CHECK_S))[0]:
+            if len(entries) > DEFRAG_REPLAY_ENTRIES or applier.recorded_bytes > DEFRAG_REPLAY_BYTES:
+                runtime.core.pause()
+        copy.result()
+        await runtime.backups.detach_from_store()
+        runtime.core.pause()
+        await self._quiesce()
+        if entries:
+            await runtime.copies.run(lambda: files.update_copy(entries))
 
     async def _quiesce(self) -> None:
         """Waits until no transaction is open, failing reads that exceed the grace period."""

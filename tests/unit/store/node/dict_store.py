@@ -12,6 +12,8 @@ Tables = dict[str, dict[bytes, bytes]]
 
 
 class DictTxn:
+    index = None
+
     def __init__(self, store: DictStore, *, writable: bool) -> None:
         self._store = store
         self._writable = writable

@@ -1,0 +1,266 @@
+"""Keeps a store within its quota: compacts by size, trims the journal and clears NOSPACE.
+
+With compaction by size, the quota counts the bytes in use. Part of them is history that the member
+can free by itself, so it rejects writes only once it has measured that the rest fills the quota.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, Protocol
+
+from kvstore.errors import EtcdError, detach
+from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
+from kvstore.store.node.features import FeatureNegotiator
+from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.limits import (
+    HISTORY_READ_CHANGES,
+    HISTORY_SLICE_CHANGES,
+    HISTORY_SPANS,
+    JOURNAL_TRIM_RECORDS,
+    SIZE_COMPACTION_CHECK_S,
+    SPACE_CHECK_S,
+    SPACE_WARNING_INTERVAL_S,
+)
+from kvstore.store.node.quota_tracker import QuotaTracker
+from kvstore.store.statemachine import MEMBER, Job, StateView
+from kvstore.store.statemachine.alarms import automatic
+from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.features import SPACE_MANAGEMENT
+from kvstore.store.statemachine.quota import (
+    DEFAULT_QUOTA_BYTES,
+    VERSION_OVERHEAD_BYTES,
+    journal_limit_bytes,
+)
+from kvstore.store.statemachine.results import DELETE
+from kvstore.store.statemachine.tables import revision_key
+
+_LOG = logging.getLogger(__name__)
+_HISTORY_MARGIN: Final = 4
+"""How many times its size the history can take in partly filled pages."""
+_RESUME_SHARE: Final = 0.95
+_WARNING_SHARE: Final = 0.7
+"""The shares of the quota below which the alarm is cleared, and above which the member warns."""
+
+
+class SizeCompaction:
+    """Limits the history to a percentage of the part of the quota that live data does not use.
+
+    The history is measured in the store, each revision once, so a restart loses nothing.
+    """
+
+    def __init__(self, quota_bytes: int, percent: int) -> None:
+        self._quota_bytes = quota_bytes
+        self._share = percent / 100
+        self._spans: deque[tuple[int, int]] = deque()
+        """Ascending revisions, each with the bytes superseded since the previous one."""
+        self._tombstone_bytes = 0
+        """The size of the deletions at `measured_revision`. Only a later compaction frees it."""
+        self.measured_revision = 0
+
+    def may_be_due(self, used_bytes: int) -> bool:
+        """Returns whether the store would exceed the limit if it held nothing but history."""
+        return used_bytes > self._quota_bytes * self._share
+
+    def measure(self, view: StateView) -> Job[None]:
+        """Measures some more revisions: few, because a view prevents the reuse of pages."""
+        span_bytes = self._quota_bytes // HISTORY_SPANS
+        start = max(self.measured_revision + 1, view.compact_revision)
+        last = size = work = 0
+        for count, change in enumerate(view.changes(start, view.revision + 1), 1):
+            if change.revision > last:
+                if last and (work > span_bytes or count > HISTORY_READ_CHANGES):
+                    break
+                size, self._tombstone_bytes = size + self._tombstone_bytes, 0
+            last = change.revision
+            old = None if change.created else view.previous(change.key, last - 1)
+            freed = len(old) + len(change.key) + VERSION_OVERHEAD_BYTES if old else 0
+            if change.kind == DELETE:
+                self._tombstone_bytes += 2 * len(change.key) + VERSION_OVERHEAD_BYTES
+            size, work = size + freed, work + max(freed, len(change.kv))
+            if count % HISTORY_SLICE_CHANGES == 0:
+                yield
+        else:
+            last = view.revision
+        self.measured_revision = last
+        if size:
+            if self._spans and self._spans[-1][1] + size < span_bytes:
+                size += self._spans.pop()[1]
+            self._spans.append((last, size))
+
+    def history_bytes(self, compact_revision: int) -> int:
+        """Returns the measured size of what compactions can free."""
+        while self._spans and self._spans[0][0] <= compact_revision:
+            self._spans.popleft()
+        return sum(size for _, size in self._spans) + self._tombstone_bytes
+
+    def target(self, used_bytes: int, compact_revision: int) -> int:
+        """Returns 0 within the limit, or else the revision that frees a quarter of it."""
+        history = self.history_bytes(compact_revision) - self._tombstone_bytes
+        limit = (history + max(self._quota_bytes - used_bytes, 0)) * self._share
+        if history > limit:
+            for revision, size in self._spans:
+                history -= size
+                if history <= limit * 3 / 4:
+                    return revision
+        return 0
+
+
+def _journal_cut(size_bytes: int, view: StateView) -> Job[bytes]:
+    """Returns the position of the oldest journal records that have about this size."""
+    cut = b""
+    for count, record in enumerate(view.journal(0), 1):
+        cut = revision_key(record.revision, record.sub)
+        size_bytes -= len(record.key) + len(record.value) + VERSION_OVERHEAD_BYTES
+        if size_bytes <= 0 or count == JOURNAL_TRIM_RECORDS:
+            break
+        if count % HISTORY_SLICE_CHANGES == 0:
+            yield
+    return cut
+
+
+def _automatic_alarms(view: StateView) -> Job[list[int]]:
+    yield
+    return view.automatic_alarms()
+
+
+class _Member(ClusterMember, StateReader, Proposer, Protocol):
+    """The part of `Node` that space management uses."""
+
+    start_revision: int
+
+    @property
+    def connected_members(self) -> list[int]: ...
+
+
+class SpaceManager:
+    """Runs on followers too, because the quota of any member can raise the alarm."""
+
+    def __init__(
+        self,
+        node: _Member,
+        quota: QuotaTracker,
+        features: FeatureNegotiator,
+        compact: Callable[[int], Awaitable[None]],
+        is_usable: Callable[[], bool],
+    ) -> None:
+        """`is_usable` returns whether the store is open and follows the leader."""
+        self._node, self._quota, self._features = node, quota, features
+        self._compact, self._is_usable = compact, is_usable
+        config = node.config
+        self._quota_bytes = config.quota_bytes if config.quota_bytes > 0 else DEFAULT_QUOTA_BYTES
+        self._by_size = config.auto_compaction_quota_percent > 0
+        self._policy = SizeCompaction(self._quota_bytes, config.auto_compaction_quota_percent)
+        self._journal_limit_bytes = journal_limit_bytes(self._quota_bytes, self._by_size)
+        self._is_new_cluster = config.initial_cluster_state == "new" and node.start_revision == 1
+        self._is_new_cluster &= not node.machine.cluster_version
+        self._demand_at = self._warn_at = 0.0
+        self._interval_s = SIZE_COMPACTION_CHECK_S if self._by_size else SPACE_CHECK_S
+
+    async def run(self) -> None:
+        """Manages the space until it is canceled."""
+        while True:
+            await asyncio.sleep(self._interval_s)
+            if self._is_usable() and not self._by_size and self._node.config.quota_bytes >= 0:
+                self._warn(self._node.machine.used_bytes)
+            elif self._is_usable() and self._by_size:
+                await self._compact_by_size()
+
+    async def trim_journal(self) -> None:
+        """Keeps the journal within its limit while this member is the leader."""
+        node, limit = self._node, self._journal_limit_bytes
+        while True:
+            await asyncio.sleep(self._interval_s)
+            if not (node.is_leader and self._is_usable()):
+                continue
+            if node.machine.journal_bytes > limit // 4 or (self._by_size and self._is_new_cluster):
+                await self._enable_feature()
+            while self._is_usable() and (excess := self._journal_excess_bytes()):
+                cut = partial(_journal_cut, excess + limit // 8)
+                payload = await node.read_async(cut, linearizable=False)
+                await node.write_async(CommandKind.TRIM_JOURNAL, payload, MEMBER)
+
+    def _journal_excess_bytes(self) -> int:
+        machine = self._node.machine
+        if SPACE_MANAGEMENT not in machine.features:
+            return 0
+        return max(machine.journal_bytes - self._journal_limit_bytes, 0)
+
+    async def _compact_by_size(self) -> None:
+        """Measures the history, and compacts it if that is due."""
+        node, policy = self._node, self._policy
+        is_over = node.machine.over_quota(0)
+        if is_over:
+            await node.linearize()  # The state of a member that is catching up proves nothing.
+        machine = node.machine
+        if not (machine.swept and self._is_usable()):
+            return  # Compacted versions would be taken for live data.
+        revision, compacted, used = machine.revision, machine.compact_revision, machine.used_bytes
+        kept = used - self._journal_excess_bytes()
+        while policy.may_be_due(used) and policy.measured_revision < revision:
+            if not is_over and policy.target(used, compacted):
+                break
+            await node.read_async(policy.measure, linearizable=False)
+            await asyncio.sleep(0)
+        if node.machine.compact_revision != compacted:
+            return
+        history = policy.history_bytes(compacted)
+        if not policy.may_be_due(used):
+            await self._measured(0, kept)
+        elif policy.measured_revision >= revision:
+            await self._measured(kept - _HISTORY_MARGIN * history, kept - history)
+        if target := policy.target(used, compacted):
+            await self._compact(target)
+            if node.machine.compact_revision < target:
+                await asyncio.sleep(1.0)
+
+    async def _measured(self, min_live_bytes: int, max_live_bytes: int) -> None:
+        """Acts on the bounds of the data that no compaction can free."""
+        node = self._node
+        if min_live_bytes > self._quota_bytes // 2:
+            await self._enable_feature()
+        self._quota.live_bytes = min_live_bytes
+        self._warn(min_live_bytes)
+        if not node.machine.alarms or max_live_bytes >= self._quota_bytes * _RESUME_SHARE:
+            return
+        for member_id in await node.read_async(_automatic_alarms, linearizable=False):
+            # A member that is down or removed cannot clear its alarm. It can raise it again.
+            is_absent = node.is_leader and member_id not in node.connected_members
+            if member_id == node.member_id or is_absent:
+                _LOG.warning("there is room again; clearing alarm NOSPACE of member %x", member_id)
+                request = AlarmRequest(
+                    action=AlarmRequest.DEACTIVATE, memberID=member_id, alarm=NOSPACE
+                )
+                await node.write_async(CommandKind.ALARM, automatic(request), MEMBER)
+
+    async def _enable_feature(self) -> None:
+        """Enables the feature before it is needed, because a member may be down by then."""
+        node = self._node
+        if SPACE_MANAGEMENT in node.machine.features or node.clock() < self._demand_at:
+            return
+        if node.connected_members == node.remote_members:
+            try:
+                await self._features.demand(SPACE_MANAGEMENT, SPACE_CHECK_S)
+            except EtcdError as error:
+                detach(error)
+                self._demand_at = node.clock() + 10 * SPACE_CHECK_S
+                _LOG.debug("cannot trim the service history or clear NOSPACE yet: %s", error)
+
+    def _warn(self, used_bytes: int) -> None:
+        now = self._node.clock()
+        if used_bytes < self._quota_bytes * _WARNING_SHARE or now < self._warn_at:
+            return
+        self._warn_at = now + SPACE_WARNING_INTERVAL_S
+        _LOG.warning(
+            "%s %d%% of the quota of %d MiB, and writes fail at 100%%; %s",
+            "live data uses" if self._by_size else "the store uses",
+            100 * used_bytes // self._quota_bytes,
+            self._quota_bytes >> 20,
+            "delete keys, or raise --quota-backend-bytes"
+            if self._by_size
+            else "set --auto-compaction-quota-percent=50 to discard old revisions as needed",
+        )

@@ -1,0 +1,207 @@
+"""A member stays within its quota without an operator."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.node import Node
+from kvstore.store.statemachine import CommandKind, features
+from kvstore.store.statemachine.features import SPACE_MANAGEMENT
+from kvstore.store.statemachine.limits import JOURNAL_PREFIX
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, get, put, running
+
+QUOTA = 2 * 1024**2
+SIZE = 30_000
+MANUAL: dict[str, Any] = {"quota_bytes": QUOTA, "unsafe_no_fsync": True}
+BY_SIZE = {**MANUAL, "auto_compaction_quota_percent": 50}
+
+
+async def write(node: Node, key: bytes, size: int = SIZE) -> None:
+    """Writes as a front end does, and fails if that is rejected."""
+    assert not node.over_quota(size)
+    await put(node, key, bytes(size))
+
+
+async def fill(node: Node, size: int = SIZE) -> None:
+    """Adds keys until the member rejects one."""
+    for number in range(2 * QUOTA // size):
+        if node.over_quota(size):
+            break
+        await put(node, b"live/%d" % number, bytes(size))
+        await asyncio.sleep(0.05)
+    await until_async(node.alarms)
+
+
+async def delete_all(node: Node) -> None:
+    request = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
+    await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
+
+
+async def compact(node: Node) -> None:
+    request = rpc_pb2.CompactionRequest(revision=node.revision)
+    await node.write_async(CommandKind.COMPACT, request.SerializeToString())
+
+
+async def activate(node: Node, alarm: int) -> None:
+    request = rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=node.member_id, alarm=alarm)
+    await node.write_async(CommandKind.ALARM, request.SerializeToString())
+
+
+def hashes_agree(nodes: Nodes) -> Any:
+    async def agree() -> bool:
+        return len({await node.hash() for node in nodes.by_name.values()}) == 1
+
+    return until_async(agree)
+
+
+@on_loop
+async def test_a_writer_that_outruns_the_compaction_is_not_rejected(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", **BY_SIZE) as nodes:
+        node = nodes.by_name["a"]
+        for _ in range(4):
+            await asyncio.gather(*(write(node, b"k") for _ in range(QUOTA // SIZE)))
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(1)
+        assert not node.alarms() and node.machine.used_bytes < QUOTA * 0.6
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("settings", [BY_SIZE, MANUAL], ids=["by size", "manual"])
+@on_loop
+async def test_a_returning_member_stays_within_its_quota(tmp_path: Path, settings: Any) -> None:
+    async with running(tmp_path, "a", "b", "c", **settings) as nodes:
+        leader = nodes.by_name["a"]
+        await nodes.have_lead(leader)
+        await nodes.by_name["c"].stop()
+        for number in range(4 * QUOTA // SIZE):
+            await write(leader, b"k")
+            await asyncio.sleep(0.02)
+            if settings is MANUAL and number % 20 == 0:
+                await compact(leader)
+        slow_sweep = {"compaction_sleep_ms": 5_000.0, "auto_defrag": False}
+        late = await nodes.start("c", nodes.urls("a", "b", "c"), **slow_sweep)
+        await until_async(lambda: late.revision == leader.revision)
+        await asyncio.sleep(1)
+        assert not leader.alarms() and late.status().db_size < QUOTA * 1.05
+
+
+@on_loop
+async def test_nospace_clears_itself_once_there_is_room(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running(tmp_path, "a", **BY_SIZE) as nodes:
+        node = nodes.by_name["a"]
+        await fill(node)
+        assert QUOTA * 0.95 < node.machine.used_bytes < QUOTA * 1.1
+        assert "raise --quota-backend-bytes" in caplog.text
+        await node.stop()
+        node = await nodes.start("a", nodes.urls("a"))
+        await asyncio.sleep(10)
+        assert node.alarms()
+        await delete_all(node)
+        await until_async(lambda: not node.alarms(), timeout_s=2)
+        await write(node, b"k")
+
+
+@pytest.mark.parametrize(
+    "case", ["no compaction by size", "activated too", "corrupt", "old member"]
+)
+@on_loop
+async def test_other_alarms_need_an_operator(
+    tmp_path: Path, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if case == "old member":
+        known = {name: "1.0.0" for name in features.KNOWN if name != SPACE_MANAGEMENT}
+        monkeypatch.setattr("kvstore.store.node.features.KNOWN", {**known, SPACE_MANAGEMENT: ""})
+        monkeypatch.setattr(
+            "kvstore.store.node.features.FeatureNegotiator._list_supported",
+            lambda *_: asyncio.sleep(0, list(known)),
+        )
+    settings = MANUAL if case == "no compaction by size" else BY_SIZE
+    async with running(tmp_path, "a", **settings) as nodes:
+        node = nodes.by_name["a"]
+        await fill(node)
+        if case == "activated too":
+            await activate(node, rpc_pb2.NOSPACE)
+        await delete_all(node)
+        await compact(node)
+        if case == "corrupt":
+            await activate(node, rpc_pb2.CORRUPT)
+        await asyncio.sleep(20)
+        expected = rpc_pb2.CORRUPT if case == "corrupt" else rpc_pb2.NOSPACE
+        assert node.alarms() == [(node.member_id, expected)]
+
+
+@pytest.mark.integration
+@on_loop
+async def test_the_leader_clears_the_alarm_of_a_member_that_is_down(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c", **{**BY_SIZE, "quota_bytes": 4 * QUOTA}) as nodes:
+        await nodes.by_name["c"].stop()
+        small = await nodes.start("c", nodes.urls("a", "b", "c"), **BY_SIZE)
+        await nodes.have_lead(leader := nodes.by_name["a"])
+        await fill(small)
+        await asyncio.sleep(5)
+        assert leader.alarms() == [(small.member_id, rpc_pb2.NOSPACE)]
+        await small.stop()
+        await until_async(lambda: not leader.alarms())
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("settings", "share"), [(BY_SIZE, 8), (MANUAL, 2)])
+@on_loop
+async def test_the_service_history_has_a_limit_in_bytes(
+    tmp_path: Path, settings: Any, share: int
+) -> None:
+    async with running(tmp_path, "a", "b", **settings) as nodes:
+        node = nodes.by_name["a"]
+        for number in range(QUOTA // 8_000):
+            await write(node, JOURNAL_PREFIX + b"web", 8_000)
+            await asyncio.sleep(0.1)
+            if settings is MANUAL and number % 20 == 0:
+                await compact(node)
+        await asyncio.sleep(2)
+        assert QUOTA // share * 0.7 < node.machine.journal_bytes <= QUOTA // share
+        with node.machine.view() as view:
+            revisions = [record.revision for record in view.journal(0)]
+        assert revisions == list(range(revisions[0], node.revision + 1))
+        await hashes_agree(nodes)
+
+
+@on_loop
+async def test_an_upgraded_cluster_can_be_rolled_back_until_space_is_short(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running(tmp_path, "a", **MANUAL) as nodes:
+        node = nodes.by_name["a"]
+        for _ in range(QUOTA * 3 // 4 // SIZE):
+            await write(node, b"k")
+        await asyncio.sleep(3)
+        (warning,) = (each for each in caplog.records if "quota" in each.message)
+        assert warning.levelno == logging.WARNING
+        assert "--auto-compaction-quota-percent=50" in warning.message
+        await node.stop()
+        node = await nodes.start("a", nodes.urls("a"), **BY_SIZE)
+        await until_async(lambda: node.compact_revision > 0)
+        await asyncio.sleep(10)
+        assert not node.machine.features
+
+
+@on_loop
+async def test_periodic_compaction_survives_frequent_leader_changes(tmp_path: Path) -> None:
+    settings = {"auto_compaction_retention": 10.0, "unsafe_no_fsync": True}
+    async with running(tmp_path, "a", "b", **settings) as nodes:
+        revisions = []
+        for name in "ab" * 4:
+            await nodes.have_lead(node := nodes.by_name[name])
+            revisions.append(await put(node, b"k"))
+            await asyncio.sleep(4)
+        assert revisions[1] <= node.compact_revision <= revisions[-3]
+        assert (await get(node, b"k", revision=revisions[-3])).kvs
