@@ -60,6 +60,7 @@ def check(ctx: click.Context, /, data_dir: Path | None, wal_dir: Path | None, qu
             "Missing option '--data-dir' (to benchmark a cluster, use `check perf`)."
         )
     # Imported lazily so that --help does not load the storage library.
+    from kvstore.server.backups import TABLES
     from kvstore.store.storage.check import check_data_dir
     from kvstore.store.storage.layout import DirectoryLock, Layout
 
@@ -69,7 +70,7 @@ def check(ctx: click.Context, /, data_dir: Path | None, wal_dir: Path | None, qu
     holder = DirectoryLock.holder(layout.lock_file)
     if holder is not None:
         raise click.UsageError(f"{data_dir} is in use by process {holder}; stop it first")
-    report = check_data_dir(data_dir, wal_dir=wal_dir)
+    report = check_data_dir(data_dir, wal_dir=wal_dir, tables=TABLES)
     if not quiet:
         for note in report.notes:
             click.echo(note)

@@ -11,9 +11,11 @@ from kvstore.store.node.data.restore import (
     snapshot_status,
 )
 from kvstore.store.node.data.salvage import salvage
+from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.errors import StorageError
 
 __all__ = (
+    "TABLES",
     "RestoreError",
     "RestoreResult",
     "SnapshotStatus",

@@ -114,7 +114,7 @@ def _main(path: Path) -> int:
             contextlib.closing(store.read()) as txn,
             open(sys.stdout.fileno(), "wb", _WRITE_BYTES, closefd=False) as out,
         ):
-            verify_content(path)
+            verify_content(path, StateMachine.TABLES)
             writer = BoltWriter(exported_buckets(txn, time_marks))
             out.write(NUMBER.pack(writer.size_bytes))
             out.writelines(writer.chunks())

@@ -17,6 +17,7 @@ from typing import Protocol
 
 from kvstore.store.node.busy_polling import BusyPolling, has_cpu_quota
 from kvstore.store.node.threads import ThreadWorker, Worker
+from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb_store import LmdbStore
@@ -100,7 +101,7 @@ class OsHost:
         return LmdbStore(path, tables, quota_bytes=quota_bytes, time_commit=self._time_commit)
 
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
-        verify_content(path, stop)
+        verify_content(path, TABLES, stop)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

@@ -7,6 +7,7 @@ than the WAL contains. The member detects that at startup.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -25,6 +26,7 @@ from kvstore.store.storage.lmdb_engine import check_engine, engine_name
 from kvstore.store.storage.lmdb_pages import PageVerifier
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.snapshot import snapshots, verify
+from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.verification import open_image
 from kvstore.store.storage.wal_scan import scan_log
 
@@ -54,16 +56,21 @@ class DataDirReport:
 
 
 def check_data_dir(
-    data_dir: Path, *, wal_dir: Path | None = None, disk: Disk | None = None
+    data_dir: Path,
+    *,
+    wal_dir: Path | None = None,
+    disk: Disk | None = None,
+    tables: Sequence[TableSpec] = (),
 ) -> DataDirReport:
-    """Verifies a member's data directory without modifying it."""
-    check = _Check(disk or OsDisk(), Layout(data_dir, wal_dir))
+    """Verifies a member's data directory without modifying it, and that it has these tables."""
+    check = _Check(disk or OsDisk(), Layout(data_dir, wal_dir), database_names(tables))
     check.run()
     return DataDirReport(tuple(check.problems), tuple(check.notes))
 
 
 class _Check:
-    def __init__(self, disk: Disk, layout: Layout) -> None:
+    def __init__(self, disk: Disk, layout: Layout, databases: list[str]) -> None:
+        self._databases = databases
         self._disk = disk
         self._layout = layout
         self.problems: list[DataDirProblem] = []
@@ -184,7 +191,7 @@ class _Check:
     def _check_content(self, path: Path, remedy: str) -> bool:
         """Returns whether all pages and records of a store or snapshot are intact."""
         with open_image(path) as read:
-            verifier = PageVerifier(read, max_problems=_PROBLEMS_MAX)
+            verifier = PageVerifier(read, self._databases, max_problems=_PROBLEMS_MAX)
             for location, reason in verifier.run():
                 self._report(f"{path}, {location}", f"{reason}; {remedy}")
         if path == self._layout.store:

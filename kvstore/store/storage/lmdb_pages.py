@@ -15,7 +15,7 @@ from __future__ import annotations
 import mmap
 import struct
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from operator import add, lt, or_
 from typing import Final, NamedTuple
@@ -44,7 +44,7 @@ _BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 1, 2, 4, 8
 _PAGE_KINDS: Final = 0x6F
 """The flags that determine how LMDB reads a page."""
 _BIG_VALUE, _TABLE = 1, 2
-_KEY_FLAGS, _INTEGER_KEYS = 0x7E, 8
+_KEY_FLAGS, _INTEGER_KEYS, _ENCRYPTED = 0x7E, 8, 0x2000
 _DEPTH_MAX: Final = 32
 _NO_PAGE: Final = 2**64 - 1
 _TAIL: Final = "/tail"
@@ -83,11 +83,20 @@ class PageVerifier:
     """Verifies one store. While another process writes to it, a read transaction must be open."""
 
     def __init__(
-        self, read: Read, *, max_problems: int = 1, unchanged: bytes = b"", headers: bytes = b""
+        self,
+        read: Read,
+        databases: Collection[str],
+        *,
+        max_problems: int = 1,
+        unchanged: bytes = b"",
+        headers: bytes = b"",
     ) -> None:
-        """`unchanged` has a 1 for each page that is the same as when the store was known to be
+        """A store has exactly the `databases`, if any are given, or none at all.
+
+        `unchanged` has a 1 for each page that is the same as when the store was known to be
         intact. The records of such leaves are only counted, from `headers`: the first
         HEADER_BYTES_MAX bytes of each page."""
+        self._databases = set(databases)
         self._read = read
         self._unchanged, self._headers = unchanged, headers
         self._skipped_overflow_pages = 0
@@ -116,6 +125,8 @@ class PageVerifier:
             self._report("its meta pages", error)
             return self.problems
         self._database(_MAIN, main)
+        if self._tables and self._databases and (differing := self._databases ^ {*self._tables}):
+            self._report("its table names", f"missing or unknown: {sorted(differing)}")
         for name, table in self._tables.items():
             self._database(name, table)
             self.records[name] = self._found[0]
@@ -161,6 +172,7 @@ class PageVerifier:
             flags = _BOUNDS.unpack_from(pages, at + header - _BOUNDS.size)[0]
             found = magic, other_version, free_list.page_bytes, flags & _PAGE_KINDS
             _require(found == (_MAGIC, version, page_bytes, _META_PAGE), "invalid header")
+            _require(not free_list.flags & _ENCRYPTED, "invalid flags")
             metas.append((transaction, last, free_list, _Database(*_DATABASE.unpack(main))))
         # LMDB selects a meta page by the parity of the latest transaction.
         even, odd = metas[0][0], metas[1][0]
@@ -190,6 +202,8 @@ class PageVerifier:
         flags = record.flags ^ _INTEGER_KEYS if name == _FREE_LIST else record.flags
         if name == _FREE_LIST:
             flags &= _KEY_FLAGS  # the others are those of the environment
+        else:
+            flags |= record.page_bytes  # unused here, but other values keep a store from opening
         if flags or record.depth > _DEPTH_MAX or (record.root == _NO_PAGE) != (record.depth == 0):
             self._report(f"the record of table {name}", "invalid flags or depth")
         elif record.depth:

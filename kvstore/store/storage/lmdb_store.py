@@ -41,7 +41,7 @@ from kvstore.store.storage.limits import (
 from kvstore.store.storage.lmdb_engine import engine_version, open_file, table_name
 from kvstore.store.storage.lmdb_txn import Fail, LmdbLongTxn, LmdbReadTxn, LmdbTable, LmdbWriteTxn
 from kvstore.store.storage.page_cache import WriteBack
-from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
+from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec, database_names, tail_name
 
 _CORRUPTION_ERRORS: Final = (
     lmdb.CorruptedError,
@@ -60,11 +60,6 @@ _META_PAGES: Final = 2
 _TABLE_FLAGS_END: Final = 6
 """LMDB's table record starts with padding and key ordering flags, which are all zero for our
 tables."""
-
-
-def tail_name(table: str) -> str:
-    """Returns the name of the database that holds long keys beyond their first segment."""
-    return f"{table}/tail"
 
 
 class LmdbStore:
@@ -161,9 +156,7 @@ class LmdbStore:
         LMDB would create an empty table and its data would be lost.
         """
         found = {table_name(bytes(name)): bytes(record) for name, record in txn.cursor()}
-        names = {spec.name for spec in tables}
-        names |= {tail_name(spec.name) for spec in tables if spec.long_keys}
-        expected = {name.encode() for name in names}
+        expected = {name.encode() for name in database_names(tables)}
         if found and set(found) != expected:
             differing = ", ".join(repr(name) for name in sorted(set(found) ^ expected))
             raise StoreCorruptError(

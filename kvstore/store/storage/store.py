@@ -29,6 +29,16 @@ class TableSpec:
     """Whether new keys always sort last, so that pages can be filled completely."""
 
 
+def tail_name(table: str) -> str:
+    """Returns the name of the database that holds long keys beyond their first segment."""
+    return f"{table}/tail"
+
+
+def database_names(tables: Sequence[TableSpec]) -> list[str]:
+    """Returns the names of the databases that a store with these tables has."""
+    return [spec.name for spec in tables] + [tail_name(s.name) for s in tables if s.long_keys]
+
+
 @dataclass(frozen=True, slots=True)
 class EngineInfo:
     """The engine that produced a store image. Recorded in the snapshot header."""

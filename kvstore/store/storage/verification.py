@@ -12,7 +12,7 @@ import os
 import subprocess
 import sys
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from operator import eq
 from pathlib import Path
@@ -29,6 +29,7 @@ from kvstore.store.storage.errors import (
 )
 from kvstore.store.storage.layout import STORE_NAME
 from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier, Read
+from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.subprocesses import lower_priority, start_module
 
 _IN_THREAD_BYTES: Final = 4 * 1024**2
@@ -49,20 +50,23 @@ def open_image(path: Path) -> Iterator[Read]:
             yield file.read_at
 
 
-def verify_content(path: Path, stop: Callable[[], bool] | None = None) -> None:
+def verify_content(
+    path: Path, tables: Sequence[TableSpec], stop: Callable[[], bool] | None = None
+) -> None:
     """Raises StoreCorruptError unless all pages and records are intact.
 
     A running member passes `stop`, which cancels the check with CopyCanceledError.
     """
+    databases = database_names(tables)
     if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
-        problem = _first_problem(path)
+        problem = _first_problem(path, databases)
     else:
-        problem = _in_subprocess(path, stop)
+        problem = _in_subprocess(path, databases, stop)
     if problem:
         raise StoreCorruptError(path, *problem)
 
 
-def _first_problem(path: Path) -> list[str]:
+def _first_problem(path: Path, databases: list[str]) -> list[str]:
     """Of a member's large store, this parses only the pages that have changed since it passed."""
     sums_path, headers = path.with_suffix(_SUMS_SUFFIX), b""
     sums, before = array("I"), array("I")
@@ -75,9 +79,9 @@ def _first_problem(path: Path) -> list[str]:
         return []
     with open_image(path) as read:
         unchanged = bytes(map(eq, before, sums))
-        problems = PageVerifier(read, unchanged=unchanged, headers=headers).run()
+        problems = PageVerifier(read, databases, unchanged=unchanged, headers=headers).run()
         if problems and unchanged:  # only a complete verification condemns a store
-            problems = PageVerifier(read).run()
+            problems = PageVerifier(read, databases).run()
     if sums and not problems:
         with suppress(OSError):
             sums_path.write_bytes(sums)
@@ -99,9 +103,9 @@ def _read_pages(path: Path) -> tuple[array[int], bytes]:
     return sums, bytes(headers)
 
 
-def _in_subprocess(path: Path, stop: Callable[[], bool]) -> list[str]:
+def _in_subprocess(path: Path, databases: list[str], stop: Callable[[], bool]) -> list[str]:
     try:
-        process = start_module(__name__, str(path))
+        process = start_module(__name__, str(path), *databases)
     except OSError as error:
         raise StoreFailedError(path, "verifying", str(error)) from error
     with process:
@@ -122,6 +126,6 @@ def _in_subprocess(path: Path, stop: Callable[[], bool]) -> list[str]:
 if __name__ == "__main__":
     lower_priority()
     try:
-        json.dump(_first_problem(Path(sys.argv[1])), sys.stdout)
+        json.dump(_first_problem(Path(sys.argv[1]), sys.argv[2:]), sys.stdout)
     except KeyboardInterrupt:
         os._exit(1)

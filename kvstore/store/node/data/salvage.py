@@ -11,7 +11,7 @@ import hashlib
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -58,6 +58,8 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
         raise DirectoryLockedError(data_dir, holder)
     skipped: list[str] = []
     witness = read_witness(disk, layout.wal)
+    if witness:
+        _require_one_cluster(layout, witness.cluster_id)
     end = witness and find_end(disk, layout.wal, witness)
     known = end or witness
     with tempfile.TemporaryDirectory(prefix=".kvstore-", dir=target.parent) as scratch:
@@ -88,6 +90,19 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
     return Salvaged(source, len(entries), machine.revision, last, missing, skipped)
 
 
+def _require_one_cluster(layout: Layout, cluster_id: int) -> None:
+    """Raises StorageError if a snapshot is of another cluster than the log."""
+    for path in snapshot.snapshots(OsDisk(), layout.snap):
+        owner = cluster_id
+        with suppress(StorageError):
+            owner = snapshot.read_header(OsDisk(), path).cluster_id
+        if owner != cluster_id:
+            raise StorageError(
+                f"the log in {layout.wal} belongs to cluster {cluster_id:x}, but {path} to cluster "
+                f"{owner:x}; check --wal-dir"
+            )
+
+
 def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[Path]:
     """Copies each state that passes verification to `copy`, and yields its source."""
     disk = OsDisk()
@@ -101,7 +116,7 @@ def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[P
                 shutil.copyfile(path, copy)
             else:
                 snapshot.extract_to(disk, path, copy)
-            verify_content(copy)
+            verify_content(copy, StateMachine.TABLES)
         except (StorageError, OSError) as error:
             skipped.append(f"{path}: {getattr(error, 'reason', error)}")
         else:

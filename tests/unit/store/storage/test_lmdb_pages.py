@@ -13,11 +13,12 @@ import pytest
 from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier
 from kvstore.store.storage.lmdb_store import LmdbStore
-from kvstore.store.storage.store import TableSpec
+from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.verification import verify_content
 
 PAGE = 4096
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True), TableSpec("unused"))
+NAMES = database_names(TABLES)
 ENGINES = pytest.mark.parametrize("engine", [0, 1], ids=["lmdb 0.9", "lmdb 1.0"])
 
 
@@ -42,7 +43,7 @@ def create(path: Path, engine: int) -> LmdbStore:
 
 def verify(content: bytes, **options):
     """Returns the problems, and the number of records in the table `plain`."""
-    verifier = PageVerifier(lambda offset, size: content[offset : offset + size], **options)
+    verifier = PageVerifier(lambda offset, size: content[offset : offset + size], NAMES, **options)
     return verifier.run(), verifier.records.get("plain")
 
 
@@ -120,22 +121,22 @@ def test_only_an_unreadable_page_is_corrupt(tmp_path: Path) -> None:
 
         return read
 
-    assert "injected" in PageVerifier(failing(errno.EIO)).run()[0].reason
+    assert "injected" in PageVerifier(failing(errno.EIO), NAMES).run()[0].reason
     with pytest.raises(DiskError):
-        PageVerifier(failing(errno.ENOMEM)).run()
+        PageVerifier(failing(errno.ENOMEM), NAMES).run()
 
 
 def test_a_large_store_is_parsed_only_where_it_has_changed(tmp_path, monkeypatch) -> None:
     path, parsed, parse = tmp_path / "store.mdb", [], PageVerifier._leaf
     with closing(create(path, 0)) as store:
         for keys in (range(5_000), range(0, 5_000, 1_250)):
-            verify_content(path)
+            verify_content(path, TABLES)
             with closing(store.write()) as txn:
                 for key in keys:
                     txn.put("plain", b"%08d" % key, bytes([len(keys) % 251]) * 900)
                 txn.commit()
     monkeypatch.setattr(PageVerifier, "_leaf", lambda *args: parsed.append(parse(*args)))
-    verify_content(path)
+    verify_content(path, TABLES)
     assert 4 <= len(parsed) < 10
 
     intact = path.read_bytes()
@@ -145,7 +146,7 @@ def test_a_large_store_is_parsed_only_where_it_has_changed(tmp_path, monkeypatch
         path.write_bytes(intact[:at] + damage + intact[at + len(damage) :])
         for _ in range(2):
             with pytest.raises(StoreCorruptError):
-                verify_content(path)
+                verify_content(path, TABLES)
 
 
 @ENGINES
@@ -162,3 +163,26 @@ def test_skipping_leaves_hides_no_corruption_of_a_table_record(tmp_path: Path, e
         content = intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :]
         quick = verify(content, **same_pages(intact, content))
         assert bool(quick[0]) == bool(verify(content)[0]), at - start
+
+
+@ENGINES
+def test_a_verified_table_list_can_be_opened(tmp_path: Path, engine: int) -> None:
+    """A snapshot that passes but cannot be opened would replace the usable ones."""
+    with closing(create(tmp_path / "store", engine)) as store:
+        with closing(store.write()) as txn:
+            txn.put("plain", b"key", b"value")
+            txn.commit()
+        store.copy_to(tmp_path / "copy")
+    intact = (tmp_path / "copy").read_bytes()
+    start = intact.index(b"unused")
+    end = start - start % PAGE + PAGE
+    first = min(intact.index(name.encode(), end - PAGE) for name in NAMES) - 8
+    # A flip of the transaction ID, which follows, can select the previous commit. That is intact.
+    for at in (*range(144), *range(PAGE, PAGE + 144), *range(first, end)):
+        content = intact[:at] + bytes([intact[at] ^ 1 << at % 8]) + intact[at + 1 :]
+        if not verify(content)[0]:
+            (tmp_path / "copy").write_bytes(content)
+            with closing(LmdbStore(tmp_path / "copy", TABLES)) as store:
+                with closing(store.read()) as txn:
+                    assert list(txn.scan("plain")) == [(b"key", b"value")], at
+                store.copy_to(tmp_path / f"copy-{at}")
