@@ -84,7 +84,7 @@ def test_lost_root_password(tmp_path: Path) -> None:
         assert "sécret" not in server.log()
 
 
-@pytest.mark.parametrize("outdated", ["member list", "flags"])
+@pytest.mark.parametrize("outdated", ["member list", "flags", "both"])
 def test_repair_after_the_peers_have_moved(tmp_path: Path, outdated: str) -> None:
     """A repair can start from an old member list, and a peer may announce its old address."""
     with make_cluster(tmp_path, size=3) as cluster:
@@ -94,7 +94,7 @@ def test_repair_after_the_peers_have_moved(tmp_path: Path, outdated: str) -> Non
                 member_id = client.status().header.member_id
                 client.member_update(member_id, [f"http://127.0.0.1:{port}"])
             assert peer.stop() == 0
-            peer.advertised_peer_port = peer.peer_port if outdated == "flags" else None
+            peer.advertised_peer_port = peer.peer_port if outdated != "member list" else None
             peer.peer_port = port
             peer.start()
         with Client(victim.endpoint, timeout=30) as client:

@@ -34,6 +34,8 @@ class Dialer:
     """Called when a peer rejects this member because it was removed."""
     frames: MessageFrames
     """Encodes messages, reusing the encoding of entries that go to several peers."""
+    registered_urls: Callable[[], tuple[str, ...]] = tuple
+    """Returns this member's URLs in the member list, which `member update` may have changed."""
 
     async def dial(
         self, url: str, target: int, purpose: Purpose, connection: OutboundConnection
@@ -52,7 +54,7 @@ class Dialer:
                             self.cluster_id,
                             self.member_id,
                             target,
-                            self.peer_urls,
+                            tuple(dict.fromkeys((*self.peer_urls, *self.registered_urls()))),
                         )
                     )
                 )

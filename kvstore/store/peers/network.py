@@ -163,6 +163,7 @@ class Peers:
             network.client_tls,
             local.on_removed,
             MessageFrames(),
+            self._registered_urls,
         )
         self._loop = asyncio.get_running_loop()
         self._links: dict[int, Link] = {}
@@ -242,6 +243,10 @@ class Peers:
                 link = self._link(member_id, member.peer_urls)
             link.urls = member.peer_urls
             self._links[member_id] = link
+
+    def _registered_urls(self) -> tuple[str, ...]:
+        members = self.local.cluster().members
+        return next((each.peer_urls for each in members if each.id == self.member_id), ())
 
     def _link(self, peer_id: int, urls: Sequence[str]) -> Link:
         return Link(
