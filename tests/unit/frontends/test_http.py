@@ -107,6 +107,7 @@ class FakeNode:
     silent: bool = False
     fenced: bool = False
     repairing: bool = False
+    repairs = SimpleNamespace(totals={"store": 0})
     disk_problem: str = ""
     requests: list[Any] = field(default_factory=list)
     watches: FakeWatches = field(default_factory=FakeWatches)
