@@ -31,6 +31,7 @@ from kvstore.store.node.limits import (
     REPAIR_LOG_INTERVAL_S,
     REVISION_COMPACTION_CHECK_S,
     SIZE_COMPACTION_CHECK_S,
+    SNAPSHOT_RETRY_S,
     VERSION_CHECK_S,
 )
 from kvstore.store.node.membership_propagation import MembershipPropagation
@@ -39,6 +40,7 @@ from kvstore.store.statemachine import MEMBER, Job, StateView
 from kvstore.store.statemachine.command import CommandKind, member_attributes_payload
 from kvstore.store.statemachine.limits import REVISION_GAPS_PREFIX
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, VERSION_OVERHEAD_BYTES
+from kvstore.store.storage.errors import StorageError
 from kvstore.store.watch.hub import WatchHub
 
 if TYPE_CHECKING:
@@ -249,7 +251,7 @@ class BackgroundTasks:
         """Logs what a repair from peers is waiting for, and its end."""
         runtime, logged_at = self._runtime, self._node.clock()
         if not runtime.opened.wal.has_repair_segments:
-            return
+            return None
         while runtime.repairing:
             await asyncio.sleep(VERSION_CHECK_S)
             if self._node.clock() - logged_at >= REPAIR_LOG_INTERVAL_S and not self._node.leader_id:
@@ -263,7 +265,12 @@ class BackgroundTasks:
                 )
         _LOG.warning("this member has been repaired from its peers; check its disk")
         await runtime.copies.run(runtime.opened.files.trim_damaged)
-        await runtime.snapshots.replace_log()  # Older versions reject the segments of a repair.
+        while True:
+            try:
+                return await runtime.snapshots.replace_log()  # Older versions reject its segments.
+            except StorageError as error:
+                _LOG.error("cannot replace the log of the repair with a snapshot yet: %s", error)
+            await asyncio.sleep(SNAPSHOT_RETRY_S)
 
     # ---- publishing ------------------------------------------------------------------------
 

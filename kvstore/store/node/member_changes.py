@@ -62,7 +62,7 @@ class MemberChanges:
         self._node = node
         self._core = runtime.core
         self._loop = runtime.loop
-        self._peers = runtime.peers
+        self._peers, self._disk_monitor = runtime.peers, runtime.disk_monitor
         self._transfer = runtime.transfer
         self.propagation = MembershipPropagation(node, runtime)
 
@@ -78,7 +78,7 @@ class MemberChanges:
                 node.machine.members,
                 node.member_id,
                 node.clock(),
-                self._peers.active_since,
+                self._healthy_since,
                 strict=node.config.strict_reconfig_check,
             )
             try:
@@ -89,6 +89,11 @@ class MemberChanges:
                     raise
                 detach(error)
             await node.linearize()
+
+    def _healthy_since(self, member_id: int) -> float | None:
+        """A member that is under repair or has a stalled disk counts as one that is down."""
+        is_able = not self._disk_monitor.is_unable(member_id)
+        return self._peers.active_since(member_id) if is_able else None
 
     async def _authorize(self, principal: Principal | None) -> None:
         """Raises EtcdError unless the client is an administrator. Propose immediately afterwards.

@@ -541,11 +541,11 @@ class MemberFiles:
 
         return describe
 
-    def require_snapshot_space(self) -> None:
-        """Raises StorageError if a snapshot would leave no space for the next WAL segment."""
+    def require_snapshot_space(self, segments: int = 1) -> None:
+        """Raises StorageError if a snapshot would leave no space for the next WAL segments."""
         needed = self.store_sizes().in_use_bytes
         free = self._disk.free_bytes(self.snapshot_dir)
-        if free < needed + self._config.wal_segment_bytes:
+        if free < needed + segments * self._config.wal_segment_bytes:
             raise StorageError(
                 f"not enough disk space for a snapshot: it needs {needed >> 20} MiB, and "
                 f"{free >> 20} MiB are free in {self.snapshot_dir}. Free some space; until then "

@@ -204,6 +204,10 @@ class DiskMonitor:
         self.write_error = self.problem if unable else None
         return others if spare else ()
 
+    def is_unable(self, member_id: int) -> bool:
+        """Returns whether another member reports that it cannot take part in a quorum."""
+        return (DISK_HANGS, member_id) in self._peer_problems
+
     def others_without(self, *problems: str) -> list[int]:
         """Returns the other connected voters whose disks have none of the given problems."""
         runtime = self._runtime

@@ -63,6 +63,8 @@ class Snapshots:
         self._runtime = runtime
         self._files = runtime.opened.files
         self._create_lock = asyncio.Lock()
+        self._replacing_log_to: int | None = None
+        """The last index before the segment that an unfinished `replace_log` has started."""
         self._copies_held = False
         self._sends: dict[int, asyncio.Task[None]] = {}
         self._periodic: asyncio.Task[None] | None = None
@@ -187,13 +189,20 @@ class Snapshots:
             return snapshot
 
     async def replace_log(self) -> None:
-        """Makes the existing WAL segments unnecessary, and removes them."""
+        """Makes the existing WAL segments unnecessary, and removes them.
+
+        Raises StorageError. Another attempt then uses the same new segment.
+        """
         runtime = self._runtime
         raft = runtime.core.raft
-        last = await runtime.loop.disk.run(runtime.opened.wal.start_segment)
+        if self._replacing_log_to is None:
+            self._files.require_snapshot_space(segments=2)
+            self._replacing_log_to = await runtime.loop.disk.run(runtime.opened.wal.start_segment)
+        last = self._replacing_log_to
         while raft.applied_index < min(last, raft.last_index):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(SNAPSHOT_CHECK_S / 10)
         await self.make(alone=True)
+        self._replacing_log_to = None
 
     async def verify_all(self) -> None:
         """Verifies the snapshots, and takes a new one if one is corrupt or missing."""

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.errors import EtcdError
 from kvstore.store.node.data import scrubbing
 from kvstore.store.node.data.restore import read_prefix
 from kvstore.store.node.data.salvage import salvage
 from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError, StopKind
-from kvstore.store.node.limits import SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
+from kvstore.store.node.limits import HEALTHY_CONNECTION_S, SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
 from kvstore.store.node.node import Node
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import StorageError, WalMissingError
@@ -292,6 +293,53 @@ async def test_restart_removes_the_segments_of_a_finished_repair(tmp_path: Path)
         assert any(repair_terms())
         await restart(nodes, victim)
         await until_async(lambda: not any(repair_terms()))
+
+
+@on_loop
+async def test_a_repairing_member_does_not_justify_a_removal(tmp_path: Path) -> None:
+    async with running(tmp_path, *NAMES) as nodes:
+        leader = await nodes.leader()
+        victim, other = others(nodes, leader)
+        await write(leader)
+        await lose_power(victim)
+        delete_log(victim)
+        victim = await restart(nodes, victim)
+        victim.runtime.core.applier.pause()  # as if it had much to catch up on
+        await asyncio.sleep(HEALTHY_CONNECTION_S + 3)
+        leader = await nodes.leader()
+        assert victim.repairing
+        with pytest.raises(EtcdError, match="unhealthy"):
+            await leader.member_remove(other.member_id)
+        assert len(await leader.member_remove(victim.member_id)) == 2
+
+
+@on_loop
+async def test_failed_snapshots_after_a_repair_add_no_segments(tmp_path: Path) -> None:
+    def fail(*_arguments, **_options) -> None:
+        raise StorageError("injected")
+
+    async with running(tmp_path, *NAMES) as nodes:
+        leader = await nodes.leader()
+        victim, _ = others(nodes, leader)
+        await write(leader)
+        await lose_power(victim)
+        delete_log(victim)
+        victim = await restart(nodes, victim)
+        opened = victim.runtime.opened
+        opened.files.write_snapshot = fail
+        await asyncio.sleep(25)
+        assert len(files(victim, "wal/*.wal")) == 2
+        del opened.files.write_snapshot
+        await until_async(lambda: len(files(victim, "wal/*.wal")) == 1, timeout_s=15)
+
+
+@on_loop
+async def test_salvage_rejects_the_log_of_another_cluster(tmp_path: Path) -> None:
+    for name in "ab":
+        async with running(tmp_path, name):
+            pass
+    with pytest.raises(StorageError, match="check --wal-dir"):
+        salvage(tmp_path / "a", tmp_path / "b/member/wal", tmp_path / "backup")
 
 
 @pytest.mark.parametrize(("names", "unreadable"), [("abc", ".wal"), ("a", ".mdb .kvs")])
