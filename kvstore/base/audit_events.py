@@ -101,8 +101,6 @@ class AuditRules(NamedTuple):
     """The fields of HTTP requests, by a pattern for "METHOD PATH". A field is `name=SOURCE,...` for
     the first value, or `name[]=SOURCE,...` for all. A source is a path in the body, `?parameter`,
     or `?` for the names of the parameters."""
-    secret_paths: tuple[str, ...] = ()
-    """Patterns for the part of a path after which a credential follows, on any port."""
 
 
 INSTANCE_FIELDS: Final = "address=address ports[]=ports.* weight=weight reported=reported ttl=ttl_s"

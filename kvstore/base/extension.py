@@ -8,6 +8,7 @@ only when it needs it. The interface is internal.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import cache
 from importlib import import_module
@@ -74,6 +75,8 @@ class Extension(NamedTuple):
     `kvstore.server.dns.Names`."""
     audit_rules: str = ""
     """What to record about its RPCs and routes: a `kvstore.base.audit_events.AuditRules`."""
+    secret_paths: tuple[str, ...] = ()
+    """Patterns for the part of an HTTP path after which a credential follows, on any port."""
 
     owned_keys: str = ""
     """Its keys, and how they are restored and mirrored: a `kvstore.model.key_copies.KeyOwner`."""
@@ -114,6 +117,14 @@ def installed() -> tuple[Extension, ...]:
 def declared(field: str) -> list[Any]:
     """Imports and returns what the extensions refer to in one field of their declarations."""
     return [each.load(getattr(each, field)) for each in installed() if getattr(each, field)]
+
+
+def without_secret_path(path: str) -> str:
+    """Returns an HTTP path as it may be logged."""
+    for each in installed():
+        for pattern in each.secret_paths:
+            path = re.sub(f"(?s)({pattern}).+", r"\1…", path)
+    return path
 
 
 def prefix_flags() -> dict[str, str]:

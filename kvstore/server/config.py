@@ -65,6 +65,7 @@ class ServerConfig:
     metrics_urls: tuple[ListenUrl, ...]
     extensive_metrics: bool
     """Whether gRPC latency histograms are exported."""
+    slow_request_s: float
     grpc: GrpcConfig
     dns: DnsConfig
     datacenter: str
@@ -160,6 +161,7 @@ def build_config(settings: Settings) -> ServerConfig:
         json_api=settings.flag("enable-grpc-gateway"),
         metrics_urls=metrics_urls,
         extensive_metrics=metrics == "extensive",
+        slow_request_s=settings.seconds("warning-unary-request-duration") or 0.3,  # as in etcd
         grpc=_grpc_config(settings),
         dns=dns,
         datacenter=datacenter,

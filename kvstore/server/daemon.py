@@ -194,6 +194,7 @@ class _Server:
         config, node = self._config, self.node
         context = self._build_core(ports, cipher)
         api = context.api
+        api.table.slow_requests.threshold_s = config.slow_request_s
         for component in config.components:
             if running := component(context):
                 await self._components.enter_async_context(running)

@@ -429,12 +429,11 @@ _OBSERVABILITY = (
         "the threshold is fixed; etcd_server_slow_apply_total counts applies over 100 ms",
         aliases=("experimental-warning-apply-duration",),
     ),
-    ignored(
+    implemented(
         "warning-unary-request-duration",
         DURATION,
         "300ms",
-        "Log unary requests that take longer than this.",
-        "individual requests are not timed",
+        "Log requests of any API that take longer than this, unless they wait by design.",
         aliases=("experimental-warning-unary-request-duration",),
     ),
 )

@@ -69,6 +69,7 @@ class HttpServers:
         """`context` is called after aiohttp has been loaded."""
         self._config = config
         self._middlewares = middlewares
+        self._slow_requests = api.table.slow_requests
         self._context = context
         self._node = node
         self._metrics = metrics
@@ -188,6 +189,7 @@ class HttpServers:
                 ),
                 port,
                 self._middlewares if is_main else (),
+                self._slow_requests,
             )
             for port, is_main in (("http", True), ("metrics", False))
         )
@@ -294,7 +296,7 @@ async def serving_api(context: ComponentContext, name: str, module: str) -> Asyn
     from kvstore.frontends.http.server import HttpServer
 
     app = importlib.import_module(module).make_app(context.http_context())
-    server = HttpServer(app, name, context.middlewares)
+    server = HttpServer(app, name, context.middlewares, context.api.table.slow_requests)
     try:
         await server.prepare()
         await _serve(server, context.sockets[f"listen-{name}"], context.tls_acceptor("http"))

@@ -39,5 +39,5 @@ def test_audit_rules_can_match(extension: Extension) -> None:
     assert {path.split("/")[1] for path in rules.rpcs} <= extension.rpcs.keys()
     assert rules.rpcs.keys() <= RPCS.keys()
     assert not rules.routes or extension.listeners or extension.routes or extension.api_handlers
-    for pattern in (*rules.routes, *rules.secret_paths):
+    for pattern in (*rules.routes, *extension.secret_paths):
         re.compile(pattern)

@@ -26,7 +26,7 @@ from kvstore.base.audit_events import (
     result_of,
 )
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
-from kvstore.base.extension import declared
+from kvstore.base.extension import declared, without_secret_path
 from kvstore.extensions.audit.log import AuditLog
 from kvstore.frontends.grpc.authentication import Authenticator, actor_of
 from kvstore.frontends.grpc.http2.client_socket import peer_name
@@ -43,9 +43,6 @@ _PATTERNS: Final = [
     for rules in _RULES
     for pattern, fields in rules.routes.items()
 ]
-_SECRET_PATHS: Final = [
-    re.compile(f"({pattern}).+", re.DOTALL) for rules in _RULES for pattern in rules.secret_paths
-]
 
 
 def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
@@ -56,9 +53,7 @@ def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
         api = request.app[PORT]
         peer = "" if request.transport is None else peer_name(request.transport)
         # The query string is omitted, because it can contain tokens and values.
-        path = request.path
-        for pattern in _SECRET_PATHS:
-            path = pattern.sub(r"\1…", path)
+        path = without_secret_path(request.path)
         kind = None if request.method in READ_METHODS else CHANGE
         event = AuditedRequest(api, peer, f"{request.method} {path}", kind)
         CURRENT.set(event)

@@ -23,5 +23,6 @@ EXTENSION = Extension(
     owned_keys="key_copies:ConsulKeyOwner",
     prefix_flag="consul-kv-prefix",
     audit_rules="declarations:AUDIT_RULES",
+    secret_paths=("/v1/+acl/+[^/]*/",),  # the legacy ACL endpoints
     import_source="importer:ConsulSourceKind",
 )

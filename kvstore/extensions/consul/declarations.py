@@ -46,13 +46,9 @@ _ROUTES: Final = {
     "(POST|PUT) /v1/query(/.*)?": "name=Name target_service=Service.Service",
     "PUT /v1/event/fire/.*": "node_filter=?node service_filter=?service tag_filter=?tag",
 }
-_LEGACY_ACL: Final = "/v1/+acl/+[^/]*/"
-"""These endpoints have a token in the path, even if a client sends them to the wrong port."""
 _IMPORT: Final = AuditRule(
     CHANGE,
     listed("object=kind object_id=id saved=record", saved=bool),
     lambda request: bool(request.id),
 )
-AUDIT_RULES: Final = AuditRules(
-    {"/kvstore.consul.v1.Consul/ImportAcl": _IMPORT}, routes=_ROUTES, secret_paths=(_LEGACY_ACL,)
-)
+AUDIT_RULES: Final = AuditRules({"/kvstore.consul.v1.Consul/ImportAcl": _IMPORT}, routes=_ROUTES)

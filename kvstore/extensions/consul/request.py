@@ -22,7 +22,7 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import address_of
 from kvstore.frontends.http.fast_path import SharedWait
 from kvstore.frontends.http.headers import parse_unsigned
-from kvstore.frontends.http.messages import channel_of
+from kvstore.frontends.http.messages import channel_of, exempt_from_slow_log
 from kvstore.store.node.users import UserPermissions
 
 _DECODE_FAILED: Final = "Request decode failed"
@@ -68,6 +68,8 @@ class ConsulRequest:
         """The client's `?index`; with 0 the request does not block."""
         if self.has("wait"):
             self.requested_wait_s()  # validates it
+        if self.index or self.has("hash"):
+            exempt_from_slow_log(request)
 
     @property
     def wait_s(self) -> float:

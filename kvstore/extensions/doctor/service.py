@@ -166,5 +166,6 @@ def configure(settings: Settings, _notes: list[str]) -> Component:
         service = api.parts.add(DiagnosticsService(context.node, api.interceptors, api.table))
         service.flags = redacted_flags(settings)
         service.register(api.table)
+        api.table.waiting.add(f"{service.path}Report")
 
     return component

@@ -32,7 +32,7 @@ from kvstore.frontends.grpc.call import BidiMethod
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.headers import parse_unsigned
-from kvstore.frontends.http.messages import WriteChunk, start_stream
+from kvstore.frontends.http.messages import WriteChunk, exempt_from_slow_log, start_stream
 from kvstore.model.names import ServiceName
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import (
@@ -262,6 +262,7 @@ class EventHandlers:
             await asyncio.sleep(limits.REVISION_POLL_S)
 
     async def _stream(self, req: ApiRequest, listener: _Listener) -> web.StreamResponse:
+        exempt_from_slow_log(req.request)
         response = web.StreamResponse(headers=_HEADERS)
         write = await start_stream(req.request, response)
         await _write(req, write, b"retry: 1000\nid: %d\n\n" % min(listener.sent_revisions.values()))

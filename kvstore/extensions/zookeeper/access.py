@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Final
 from weakref import WeakValueDictionary
 
-from kvstore.base.audit_events import DENIED, LOGIN, OK
+from kvstore.base.audit_events import DENIED, LOGIN, OK, Actor
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.errors import AUTH_FAILED, NO_PASSWORD_USER, EtcdError, detach
 from kvstore.extensions.zookeeper import auditing
@@ -42,6 +42,7 @@ class AccessPolicy:
     def __init__(self, node: Node, api: GrpcApi, settings: ZooKeeperSettings) -> None:
         self.node = node
         self.authenticator = api.authenticator
+        self.slow_requests = api.table.slow_requests
         self.prefix = settings.prefix
         self.required_schemes = settings.required_schemes
         self.default = Principal(AuthMethod.CERTIFICATE, settings.user) if settings.user else None
@@ -201,12 +202,17 @@ class ConnectionAccess:
         """Adds a write or a denial to the audit log. `paths` are those of the results."""
         policy = self._policy
         if (log := policy.authenticator.audit_log) is not None:
-            actor = actor_of(auditing.API, self._peer, self.principal)
-            if self._sasl_user and self.principal in (None, policy.default, self._sasl_user):
-                actor = (*actor[:2], self._sasl_user.user, "sasl")
-            elif self.principal is not None and self.principal is policy.default:
-                actor = (*actor[:3], "none")
-            auditing.record(log, actor, policy.prefix, request, code, zxid, paths, session_id)
+            auditing.record(log, self.actor, policy.prefix, request, code, zxid, paths, session_id)
+
+    @property
+    def actor(self) -> Actor:
+        """The client, as the logs describe it."""
+        actor, default = actor_of(auditing.API, self._peer, self.principal), self._policy.default
+        if self._sasl_user and self.principal in (None, default, self._sasl_user):
+            return (*actor[:2], self._sasl_user.user, "sasl")
+        if self.principal is not None and self.principal is default:
+            return (*actor[:3], "none")
+        return actor
 
 
 # ---- logins -------------------------------------------------------------------------------------

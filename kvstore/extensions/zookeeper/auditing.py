@@ -1,11 +1,12 @@
-"""Describes ZooKeeper requests for the audit log: paths, but never data or credentials."""
+"""Describes ZooKeeper requests for the logs: paths, but never data or credentials."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 from kvstore.base.audit_events import CHANGE, DENIED, FAILED, OK, UNKNOWN, Actor, AuditSink, Fields
+from kvstore.base.slow_requests import Target
 from kvstore.extensions.zookeeper.audit_rules import acl_entries, without_secrets
 from kvstore.extensions.zookeeper.messages import Multi, Request, Write
 from kvstore.store.statemachine.znodes.types import (
@@ -61,6 +62,14 @@ def record(
     else:
         fields["revision"] = zxid
     log.record(CHANGE, actor, _name(subject), _RESULTS.get(code, FAILED), fields)
+
+
+def summary(request: Request) -> tuple[str, Iterator[Target]]:
+    """Returns the operation and the paths of a slow request."""
+    subject = request.operation if isinstance(request, Write) else request
+    parts: Any = getattr(request, "operations", None) or getattr(request, "reads", (subject,))
+    paths = ({"path": without_secrets(each.path)} for each in parts if hasattr(each, "path"))
+    return _name(subject), paths
 
 
 def _details(operation: Operation, code: int) -> Fields:

@@ -10,10 +10,11 @@ from typing import Any, Final, Protocol, cast
 
 from kvstore.base.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
 from kvstore.errors import EtcdError, detach
+from kvstore.extensions.zookeeper import auditing
 from kvstore.extensions.zookeeper.access import AccessPolicy, ConnectionAccess
 from kvstore.extensions.zookeeper.identities import x509_id
 from kvstore.extensions.zookeeper.jute import JuteError, decode_connect, decode_request
-from kvstore.extensions.zookeeper.messages import AddAuth, OpCode, Unsupported
+from kvstore.extensions.zookeeper.messages import AddAuth, OpCode, Request, Unsupported
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.extensions.zookeeper.session import Session
@@ -84,6 +85,7 @@ class Connection(asyncio.Protocol):
         self.principal: Principal | None = None
         self.may_read = self.may_write = False
         self.audit: Callable[..., None] | None = None
+        self.slow_s = listener.policy.slow_requests.threshold_s
         self.received = self.sent = 0
 
     # ---- asyncio.Protocol ----------------------------------------------------------------
@@ -326,6 +328,11 @@ class Connection(asyncio.Protocol):
     def warn(self, message: str) -> None:
         """Logs a problem with this client, at a limited rate."""
         self._listener.warn(self.address, message)
+
+    def log_slow(self, request: Request, took_s: float, size: int, sent: int | None) -> None:
+        """Adds a request to the log of slow requests."""
+        log, actor = self._listener.policy.slow_requests, self._access.actor
+        log.record(took_s, actor, *auditing.summary(request), size, sent)
 
     def _drop(self, reason: str, message: str = "") -> None:
         if not self._closed:

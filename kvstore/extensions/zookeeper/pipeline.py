@@ -7,6 +7,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from time import monotonic
 from typing import Any, Final, Protocol
 
 from kvstore.errors import EtcdError
@@ -49,6 +50,13 @@ class Client(Protocol):
     def audit(self) -> Callable[[Request, int, int, Sequence[str], int], None] | None:
         """Records a request with its error code, its zxid and the paths that it created."""
 
+    @property
+    def slow_s(self) -> float:
+        """The duration above which a request is slow."""
+
+    def log_slow(self, request: Request, took_s: float, size: int, sent: int | None) -> None:
+        """Logs a slow request with its size, and that of its response if there is one."""
+
     def sasl_finished(self, user: str, accepted: bool) -> None:
         """Records the result of SASL authentication, and updates the permissions."""
 
@@ -79,8 +87,9 @@ class Pipeline(ABC):
         self.active = False
         """Whether the client has shown a sign of life since the server's last tick."""
         self._tree = tree
-        self._queue: deque[tuple[int, Any, int]] = deque()
-        """The xid, request and size of each request without a response."""
+        self._queue: deque[tuple[int, Any, int, float]] = deque()
+        """The xid, request, size and arrival time of each request without a response."""
+        self._slow_s = client.slow_s
         self.queued_bytes = 0
         self._busy = True
         """Whether a step, or the handshake, is in progress."""
@@ -112,7 +121,7 @@ class Pipeline(ABC):
         if self.closed:
             return
         self.active = True
-        self._queue.append((xid, request, size))
+        self._queue.append((xid, request, size, monotonic()))
         self.queued_bytes += size
         full = len(self._queue) >= MAX_QUEUED_REQUESTS or self.queued_bytes >= MAX_QUEUED_BYTES
         if full and not self._reading_paused:
@@ -170,6 +179,8 @@ class Pipeline(ABC):
     def connection_lost(self) -> None:
         """Discards the queued requests. Idempotent."""
         self.closed = True
+        if self._queue:
+            self._dequeue(None)
         self._queue.clear()
         self._held_events.clear()
         if self._task is not None:
@@ -226,13 +237,22 @@ class Pipeline(ABC):
         """Responds to the oldest request, by default with the current revision as its zxid."""
         if self.closed:
             return
-        xid, request, size = self._queue.popleft()
-        self.queued_bytes -= size
+        xid, request, _, _ = self._queue[0]
         if zxid is None:
             zxid = self._tree.revision
         if code in _DENIALS and (audit := self.client.audit) is not None:
             audit(request, code, zxid, (), 0)
-        self.client.send(jute.response(xid, zxid, code, body))
+        self._dequeue(jute.response(xid, zxid, code, body))
+
+    def _dequeue(self, response: bytes | None) -> None:
+        """Removes the oldest request, logs it if it was slow, and sends its response."""
+        _, request, size, received_at = self._queue.popleft()
+        self.queued_bytes -= size
+        took_s: float = monotonic() - received_at
+        if took_s > self._slow_s:
+            self.client.log_slow(request, took_s, size, None if response is None else len(response))
+        if response is not None:
+            self.client.send(response)
 
     def _complete(self, finish: Callable[[], None]) -> None:
         """Ends the current step. `finish` sends its responses."""

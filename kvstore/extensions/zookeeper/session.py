@@ -450,8 +450,8 @@ class Session(Pipeline):
             if type(request) is SetWatches:
                 request, rest = split_watches(request)
                 if rest is not None:
-                    xid, _, size = queue[0]
-                    queue[0] = xid, rest, size
+                    xid, _, size, received_at = queue[0]
+                    queue[0] = xid, rest, size, received_at
                     read(self, tree, request)
                     continue
             try:
@@ -497,7 +497,7 @@ class Session(Pipeline):
         writes: list[Request] = []
         total_bytes = cost = 0
         max_bytes = min(MAX_STEP_BYTES, node.config.max_request_bytes // 4)
-        for _, request, size in self._queue:
+        for _, request, size, _ in self._queue:
             total_bytes += size
             if type(request) is not Write and type(request) is not Multi:
                 break
@@ -581,8 +581,7 @@ class Session(Pipeline):
     def _respond_to_write(self, outcome: Outcome) -> None:
         if self.closed:
             return
-        xid, request, size = self._queue.popleft()
-        self.queued_bytes -= size
+        xid, request, _, _ = self._queue[0]
         code, results, zxid = outcome
         zxid = zxid or self._tree.revision
         if type(request) is Multi and (results or not code):
@@ -590,7 +589,7 @@ class Session(Pipeline):
         else:
             body = b"" if code else jute.write_body(request.opcode, results[0])
             frame = jute.response(xid, zxid, code, body)
-        self.client.send(frame)
+        self._dequeue(frame)
         if code and code in (Code.SESSION_EXPIRED, Code.SESSION_MOVED):
             self.close("the session has expired or moved")
 

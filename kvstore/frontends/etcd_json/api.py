@@ -30,7 +30,7 @@ from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
-from kvstore.frontends.http.messages import start_stream
+from kvstore.frontends.http.messages import exempt_from_slow_log, start_stream
 from kvstore.security.settings import certificate_user
 
 _NOT_FOUND = EtcdError(Code.NOT_FOUND, "Not Found")
@@ -56,7 +56,7 @@ class EtcdJsonApi(HttpApi):
         origin_denial: Callable[[web.Request], str] = lambda _request: "",
     ) -> None:
         self._routes = find_routes(table)
-        self._calls = InProcessCalls(table)
+        self._calls = InProcessCalls(table, "etcd-json")
         self._max_message_bytes = max_request_bytes + REQUEST_OVERHEAD_BYTES
         self._bodies = BodyReader(self._max_message_bytes, table.authenticate)
         self._origins = origins
@@ -80,6 +80,7 @@ class EtcdJsonApi(HttpApi):
     async def _respond(self, request: web.Request) -> web.StreamResponse:
         note_api("etcd-json")
         note_kind(None)  # reads use POST too, and each RPC records itself
+        exempt_from_slow_log(request)  # only the RPC knows the user and the keys
         transport = request.transport
         if transport is not None and certificate_user(transport) and self._auth_enabled():
             # Over gRPC the certificate would identify a user, but here it does not. Reject the

@@ -28,6 +28,7 @@ from typing import Any, ClassVar, Final, Protocol
 from mypy_extensions import mypyc_attr
 
 from kvstore.base.metrics import FastHistogram
+from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.results import Response
@@ -307,6 +308,10 @@ class MethodTable:
         self.authenticate: Callable[[Any], None] = _allow_all
         """Raises if the caller must be authenticated and is not. Called before a large request is
         read."""
+        self.slow_requests = SlowRequestLog()
+        """Shared by all APIs of the member."""
+        self.waiting: set[str] = set()
+        """The paths of the unary methods that can wait by design, and so never count as slow."""
 
     def enable_histograms(self) -> None:
         """Enables latency histograms for all methods."""

@@ -30,6 +30,7 @@ from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.frontends.grpc.service import message_types
+from kvstore.frontends.grpc.slow_calls import HEAD_BYTES, record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
 
 _LOG = logging.getLogger(__name__)
@@ -124,8 +125,10 @@ class InProcessCalls:
     """Runs the in-process calls of one front end. Methods raise the EtcdError to return to the
     client."""
 
-    def __init__(self, table: MethodTable) -> None:
+    def __init__(self, table: MethodTable, api: str = "") -> None:
+        """`api` names a front end whose slow requests are logged as their calls."""
         self._table = table
+        self._api = api
         self._timeouts: set[asyncio.Timeout] = set()
         self._stopped = False
 
@@ -158,13 +161,21 @@ class InProcessCalls:
         async with self._tracked(method, caller):
             self._received(method, payload)
             for retries_left in reversed(range(_LEADER_CHANGES_MAX + 1)):
+                call, start, response = _call(payload, caller), monotonic(), None
                 try:
-                    response = await _call(payload, caller).result(method.handler)
+                    response = await call.result(method.handler)
                     break
                 except EtcdError as error:
                     if error != LEADER_CHANGED or not retries_left:
                         raise
                     detach(error)
+                finally:
+                    took_s = monotonic() - start
+                    if self._api and took_s > self._table.slow_requests.threshold_s:
+                        sizes = len(payload), None if response is None else len(response)
+                        head = payload[:HEAD_BYTES]
+                        record_slow_call(self._table, self._api, method, call, took_s, head, *sizes)
+            assert response is not None  # the last attempt raises
             self._sent(method, response)
         return response
 

@@ -11,11 +11,16 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextvars import Context
+from time import monotonic
 from typing import Any, Final, NamedTuple, cast
 
 from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
+from kvstore.base.extension import without_secret_path
+from kvstore.base.slow_requests import SlowRequestLog
+from kvstore.frontends.grpc.authentication import actor_of
+from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.http.bodies import discard_body
 from kvstore.frontends.http.fast_path import Exchange, FastPath
 from kvstore.frontends.http.flow_control import Buffer, FlowControl
@@ -35,11 +40,14 @@ from kvstore.frontends.http.messages import (
 )
 from kvstore.frontends.http.replays import Replay, ReplayKey
 from kvstore.frontends.http.shared_waits import ParkedQuery, WaitGroup
+from kvstore.registry.authorization import PRINCIPAL
 
 _LOG = logging.getLogger(__name__)
 
 PIPELINED_MAX: Final = 16
 """Responses written per event loop iteration, so that one client cannot block the others."""
+_LOGGED_PARAMETERS: Final = ("prefix", "recurse", "keys")
+"""These select a range of keys. Other query parameters can contain tokens and values."""
 _NO_HEADERS: Final = RequestHead(b"")
 _BAD_REQUEST: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\n"
@@ -59,6 +67,7 @@ class Site(NamedTuple):
     linger_s: float
     connections: set[HttpConnection]
     unflushed: list[HttpConnection]
+    slow_requests: SlowRequestLog
 
 
 def _flush_all(connections: list[HttpConnection]) -> None:
@@ -73,6 +82,7 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, site: Site) -> None:
         self._site = site
         self._fast = site.fast
+        self._slow_s: float = site.slow_requests.threshold_s
         self._hooks = list(site.app.on_response_prepare)
         self._loop = asyncio.get_running_loop()
         self._line, self._head = b"", _NO_HEADERS
@@ -93,6 +103,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("FlowControl", transport)
         self._channel = Channel(self._transport)
+        self._peer = peer_name(self._transport)
         self._site.connections.add(self)
         self._idle_since = self._loop.time()
         self._timer = self._loop.call_later(self._site.idle_s, self._close_if_idle)
@@ -258,6 +269,7 @@ class HttpConnection(asyncio.Protocol):
     async def _run(self, request: Request) -> None:
         """Runs the handler, sends its response, and continues with the next request."""
         is_reusable, public = False, cast("web.Request", request)
+        started_at: float = monotonic()
         try:
             try:
                 if self._head.expects and request.version is HttpVersion11:
@@ -270,12 +282,14 @@ class HttpConnection(asyncio.Protocol):
             if not request.is_responding:
                 for hook in self._hooks:
                     await hook(public, response)
+            self._log_if_slow(request, started_at, response)
             is_reusable = self._finish(request, response)
             if request.has_unread_body:
                 is_reusable &= await discard_body(public, self._site.linger_s)
         except asyncio.CancelledError:
             # A canceled task keeps its traceback, in which `asyncio.timeout` refers to the task.
             is_reusable = False
+            self._log_if_slow(request, started_at, None)
         except Exception:
             _LOG.exception("cannot send an HTTP response; please report this error")
         finally:
@@ -284,6 +298,21 @@ class HttpConnection(asyncio.Protocol):
             if not is_reusable:
                 self.close()
         self._serve_input()
+
+    def _log_if_slow(self, request: Request, started_at: float, response: Any) -> None:
+        took_s: float = monotonic() - started_at
+        if took_s > self._slow_s and request.is_timed:
+            request.is_timed = False
+            actor = actor_of(self._fast.port, self._peer, PRINCIPAL.get())
+            target = {
+                name: request.query[name] for name in _LOGGED_PARAMETERS if name in request.query
+            }
+            target["path"] = without_secret_path(request.path)
+            is_unknown = response is None or request.is_responding
+            sent = None if is_unknown else len(getattr(response, "body", None) or b"")
+            self._site.slow_requests.record(
+                took_s, actor, request.method, [target], request.content_length, sent
+            )
 
     def _continue(self, request: Request) -> None:
         if request.headers["Expect"].lower() != "100-continue":

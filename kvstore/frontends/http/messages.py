@@ -286,6 +286,7 @@ class Request:
         self.match_info: Mapping[str, str] = _NO_QUERY
         self.exchange: Exchange | None = None
         self.is_responding = False
+        self.is_timed = True
         self.unsent: int | None = 0
         """What a streamed response still has to send: a length, `CHUNKED`, or None if unknown."""
         self._values: dict[object, Any] = {}
@@ -380,6 +381,12 @@ def channel_of(request: Any) -> Channel | None:
     if isinstance(request, Request):
         return request.channel
     return None if request.transport is None else Channel(request.transport)
+
+
+def exempt_from_slow_log(request: Any) -> None:
+    """Marks a request that waits by design, or that is logged elsewhere if it is slow."""
+    if isinstance(request, Request):
+        request.is_timed = False
 
 
 def _parse_query(text: str) -> MultiDict[str]:

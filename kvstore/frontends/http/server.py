@@ -16,6 +16,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.base.listeners import ConnectionListener
+from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.frontends.http.connection import HttpConnection, Site
 from kvstore.frontends.http.fast_path import FastPath, TracingMiddleware
 from kvstore.frontends.http.flow_control import FlowControl
@@ -70,7 +71,11 @@ class HttpServer:
     """
 
     def __init__(
-        self, app: web.Application, port: str = "http", middlewares: Sequence[Middleware] = ()
+        self,
+        app: web.Application,
+        port: str = "http",
+        middlewares: Sequence[Middleware] = (),
+        slow_requests: SlowRequestLog | None = None,
     ) -> None:
         """`port` is the listener type used in logs and metrics. `middlewares` run before the
         application's own."""
@@ -78,6 +83,7 @@ class HttpServer:
         app[PORT] = self._port = port
         samples = (each.sample for each in middlewares if isinstance(each, TracingMiddleware))
         self.fast_path = FastPath(port, next(samples, None))
+        self._slow_requests = slow_requests or SlowRequestLog()
         self._connections: set[HttpConnection] = set()
         app.on_shutdown.append(self._finish_requests)  # after the hooks that end blocking queries
         self._runner = web.AppRunner(
@@ -105,7 +111,15 @@ class HttpServer:
         )
         app = self._runner.app
         site = Site(
-            app, _handler_of(app), self.fast_path, full, IDLE_S, LINGER_S, self._connections, []
+            app,
+            _handler_of(app),
+            self.fast_path,
+            full,
+            IDLE_S,
+            LINGER_S,
+            self._connections,
+            [],
+            self._slow_requests,
         )
         self._factory = lambda: FlowControl(HttpConnection(site) if DIRECT in app else full())
         return self._factory

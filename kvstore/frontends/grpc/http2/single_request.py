@@ -35,6 +35,7 @@ from kvstore.frontends.grpc.http2.output import SendState
 from kvstore.frontends.grpc.http2.requests import Request
 from kvstore.frontends.grpc.http2.responses import trailers_only
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
+from kvstore.frontends.grpc.slow_calls import HEAD_BYTES, record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
 
 log = logging.getLogger(__name__)
@@ -53,12 +54,13 @@ _TWO_MESSAGES: Final = EtcdError(Code.INTERNAL, "grpc: more than one message in 
 class CallContext:
     """State shared by all calls of a server."""
 
-    __slots__ = ("deadlines", "max_message_bytes", "table")
+    __slots__ = ("deadlines", "max_message_bytes", "slow_s", "table")
 
     def __init__(self, table: MethodTable, max_message_bytes: int, deadlines: Deadlines) -> None:
         self.table = table
         self.max_message_bytes = max_message_bytes
         self.deadlines = deadlines
+        self.slow_s: float = table.slow_requests.threshold_s
 
     def buffer_data(self, source: object, inbox: Inbox, payload: bytes, size: int) -> bool:
         """Buffers DATA like `Inbox.feed`, but accepts large messages only from authenticated
@@ -81,8 +83,10 @@ class _SingleRequest(Call, ABC):
         "_connection",
         "_context",
         "_delta",
+        "_head",
         "_inbox",
         "_request",
+        "_request_bytes",
         "_started_at",
         "_stream_id",
         "_task",
@@ -111,18 +115,26 @@ class _SingleRequest(Call, ABC):
         self._bucket: Bucket | None = None
         self._task: asyncio.Task[Any] | None = None
         self.method.started += 1
-        self._started_at = monotonic() if self.method.durations is not None else 0.0
+        self._started_at = monotonic()
+        self._head = b""
+        """The start of a unary call's request, because handlers discard `payload`."""
+        self._request_bytes = -1
+        """The size of a unary call's request, once it is complete."""
 
     @property
     def certificate_user(self) -> str | None:
         return self._connection.certificate_user
 
-    def _record_latency(self) -> None:
-        """Records the latency of the completed call."""
-        durations = self.method.durations
-        # the call may have started before histograms were enabled
-        if durations is not None and self._started_at:
-            durations.add(monotonic() - self._started_at)
+    def _record_latency(self, response: bytes | None = None) -> None:
+        """Records the latency of the completed call, and logs a slow unary call."""
+        took_s: float = monotonic() - self._started_at
+        method, head, size = self.method, self._head, self._request_bytes
+        self._head = b""  # it may contain a password
+        if method.durations is not None:
+            method.durations.add(took_s)
+        if took_s > self._context.slow_s and size >= 0:
+            sent = None if response is None else len(response)
+            record_slow_call(self._context.table, "grpc", method, self, took_s, head, size, sent)
 
     @abstractmethod
     def expire(self) -> None: ...
@@ -233,6 +245,8 @@ class UnaryCall(_SingleRequest):
     def _run(self) -> None:
         method: UnaryMethod = self.method  # type: ignore[assignment]
         result: UnaryResult
+        self._request_bytes = size = len(self.payload)
+        self._head = self.payload if size <= HEAD_BYTES else self.payload[:HEAD_BYTES]
         try:
             result = method.handler(self)
         except EtcdError as error:
@@ -268,8 +282,7 @@ class UnaryCall(_SingleRequest):
         connection, method = self._connection, self.method
         if self._bucket is not None or self._inbox is not None or self._task is not None:
             self._release()
-        if method.durations is not None:
-            self._record_latency()
+        self._record_latency(body if error is None else None)
         if error is None and len(body) > limits.SMALL_RESPONSE_BYTES and connection.congested:
             error = _UNREAD
         if error is None:

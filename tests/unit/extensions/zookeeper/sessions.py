@@ -22,6 +22,7 @@ class FakeClient:
     address = "127.0.0.1"
     certificate_name = principal = audit = None
     may_read = may_write = True
+    slow_s = float("inf")
     connected: zk.Connected
 
     def __init__(self, server: ZooKeeperServer) -> None:
@@ -33,6 +34,9 @@ class FakeClient:
 
     def sasl_finished(self, user: str, accepted: bool) -> None:
         raise AssertionError("SASL is tested on a real connection")
+
+    def log_slow(self, *_: object) -> None:
+        raise AssertionError("slow requests are tested on a real connection")
 
     def warn(self, message: str) -> None:
         self.warnings.append(message)
