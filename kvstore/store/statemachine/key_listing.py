@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     FOLDER_COUNTED,
@@ -17,8 +18,9 @@ from kvstore.store.statemachine.limits import (
     SLICE_VALUES,
     SLICE_VERSIONS,
 )
-from kvstore.store.statemachine.mvcc import newest_any, stored, walk
+from kvstore.store.statemachine.mvcc import newest, newest_any, stored, walk
 from kvstore.store.statemachine.tables import (
+    REVISIONS,
     Version,
     floor_of,
     key_of,
@@ -148,6 +150,25 @@ def key_sizes(
             yield
             spent = 0
     return sizes, resume
+
+
+def history_sizes(
+    txn: ReadTxn, stop: bytes | None
+) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
+    """Like `key_sizes`, for superseded versions and deletions, newest first. The first `stop` is
+    None."""
+    yield from ()
+    sizes: list[tuple[bytes, int]] = []
+    spent = 0
+    for count, (at, kv) in enumerate(txn.scan(REVISIONS, b"", stop, reverse=True), 1):
+        key = KeyValue.FromString(kv).key
+        live = newest(txn, key)
+        if live is None or live.at != at:
+            sizes.append((key, len(kv)))
+        spent += len(kv)
+        if count == SLICE_VALUES // 8 or spent >= SLICE_BYTES:
+            return sizes, at
+    return sizes, None
 
 
 def versions(

@@ -40,6 +40,7 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.key_listing import (
     KeyListing,
     KeyRevision,
+    history_sizes,
     key_sizes,
     list_level,
     live_keys,
@@ -216,6 +217,12 @@ class StateView:
     def key_sizes(self, position: bytes) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
         """Measures the next few keys; see `key_listing`."""
         return key_sizes(self._txn, self.revision, position)
+
+    def history_sizes(
+        self, stop: bytes | None
+    ) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
+        """Measures the next few old versions; see `key_listing`."""
+        return history_sizes(self._txn, stop)
 
     def versions(
         self, key: bytes, revision: int, limit: int, max_bytes: int
