@@ -159,7 +159,9 @@ groups:
           severity: critical
         annotations:
           summary: The store of {{ $labels.job }} has reached its quota.
-          description: All members reject puts and new leases until the NOSPACE alarm is disarmed.
+          description: >-
+            All members reject puts and new leases. With --auto-compaction-quota-percent=50, the alarm
+            clears itself once the live data fits. Otherwise compact, defragment and disarm it.
           runbook_url: docs/how-to/troubleshooting.md#database-space-exceeded-nospace
 
       - alert: KvstoreClusterCorrupt

@@ -20,17 +20,18 @@ class PrefixSizes:
     def __init__(self) -> None:
         self._totals: dict[bytes, list[int]] = {}
 
-    def add(self, key: bytes, size_bytes: int) -> None:
+    def add(self, key: bytes, size_bytes: int, *, is_history: bool = False) -> None:
         totals = self._totals
         match = _TWO_LEVELS.match(key)
         prefix = match[0] if match else b""
         if match and prefix not in totals and len(totals) >= _PREFIXES_MAX:
             prefix = match[1] if match[1] in totals or len(totals) < 2 * _PREFIXES_MAX else b""
-        total = totals.setdefault(prefix, [0, 0])
+        total = totals.setdefault(prefix, [0, 0, 0])
         total[0] += size_bytes
-        total[1] += 1
+        total[1] += not is_history
+        total[2] += size_bytes if is_history else 0
 
-    def largest(self, count: int) -> list[tuple[bytes, int, int]]:
-        """Returns (prefix, keys, bytes), in descending order of bytes and then of keys."""
+    def largest(self, count: int) -> list[tuple[bytes, int, int, int]]:
+        """Returns (prefix, keys, live bytes, history bytes), the most bytes and then keys first."""
         top = heapq.nlargest(count, self._totals.items(), key=lambda item: item[1])
-        return [(prefix, keys, size) for prefix, (size, keys) in top]
+        return [(prefix, keys, size - history, history) for prefix, (size, keys, history) in top]

@@ -19,7 +19,7 @@ class ReportRequest(_message.Message):
     def __init__(self, metrics: bool = ..., sample_ms: _Optional[int] = ..., scan_ms: _Optional[int] = ..., backup_ms: _Optional[int] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("time_ms", "version", "platform", "auth_enabled", "flags", "metrics", "clients", "prefixes", "scan_complete", "has_backup", "backup_revision", "backup")
+    __slots__ = ("time_ms", "version", "platform", "auth_enabled", "flags", "metrics", "clients", "prefixes", "scan_complete", "has_backup", "backup_revision", "backup", "space")
     class FlagsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class ReportResponse(_message.Message):
     HAS_BACKUP_FIELD_NUMBER: _ClassVar[int]
     BACKUP_REVISION_FIELD_NUMBER: _ClassVar[int]
     BACKUP_FIELD_NUMBER: _ClassVar[int]
+    SPACE_FIELD_NUMBER: _ClassVar[int]
     time_ms: int
     version: str
     platform: str
@@ -51,7 +52,20 @@ class ReportResponse(_message.Message):
     has_backup: bool
     backup_revision: int
     backup: BackupCheck
-    def __init__(self, time_ms: _Optional[int] = ..., version: _Optional[str] = ..., platform: _Optional[str] = ..., auth_enabled: bool = ..., flags: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixSize, _Mapping]]] = ..., scan_complete: bool = ..., has_backup: bool = ..., backup_revision: _Optional[int] = ..., backup: _Optional[_Union[BackupCheck, _Mapping]] = ...) -> None: ...
+    space: Space
+    def __init__(self, time_ms: _Optional[int] = ..., version: _Optional[str] = ..., platform: _Optional[str] = ..., auth_enabled: bool = ..., flags: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixSize, _Mapping]]] = ..., scan_complete: bool = ..., has_backup: bool = ..., backup_revision: _Optional[int] = ..., backup: _Optional[_Union[BackupCheck, _Mapping]] = ..., space: _Optional[_Union[Space, _Mapping]] = ...) -> None: ...
+
+class Space(_message.Message):
+    __slots__ = ("live_bytes", "history_bytes", "history_complete", "service_history_bytes")
+    LIVE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_HISTORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    live_bytes: int
+    history_bytes: int
+    history_complete: bool
+    service_history_bytes: int
+    def __init__(self, live_bytes: _Optional[int] = ..., history_bytes: _Optional[int] = ..., history_complete: bool = ..., service_history_bytes: _Optional[int] = ...) -> None: ...
 
 class BackupCheck(_message.Message):
     __slots__ = ("name", "revision", "error", "complete")
@@ -78,11 +92,17 @@ class ClientActivity(_message.Message):
     def __init__(self, host: _Optional[str] = ..., connections: _Optional[int] = ..., requests: _Optional[int] = ..., frames_sent: _Optional[int] = ...) -> None: ...
 
 class PrefixSize(_message.Message):
-    __slots__ = ("prefix", "keys", "size_bytes")
+    __slots__ = ("prefix", "keys", "size_bytes", "history_bytes", "writers", "writer_count")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WRITERS_FIELD_NUMBER: _ClassVar[int]
+    WRITER_COUNT_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     keys: int
     size_bytes: int
-    def __init__(self, prefix: _Optional[bytes] = ..., keys: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+    history_bytes: int
+    writers: _containers.RepeatedScalarFieldContainer[str]
+    writer_count: int
+    def __init__(self, prefix: _Optional[bytes] = ..., keys: _Optional[int] = ..., size_bytes: _Optional[int] = ..., history_bytes: _Optional[int] = ..., writers: _Optional[_Iterable[str]] = ..., writer_count: _Optional[int] = ...) -> None: ...

@@ -78,10 +78,19 @@ def test_secured_member_and_bundle_without_secrets(tmp_path: Path) -> None:
         with Client(url, ca=str(authority.file)) as client:
             client.put("/app/CANARY-key/\x1b[2J", "CANARY-value" * 100)
             client.put("/small/\x1b[2J/k", "v")
+            for _ in range(150):  # more than one step of the scan
+                client.put("/hot/key", bytes(1000))
+            client.put("/deleted/key", bytes(5000))
+            client.delete("/deleted/key")
         for command in (
             ["user", "add", "root:CANARY-password"],
             ["user", "add", "guest:CANARY-guest"],
             ["user", "grant-role", "root", "root"],
+            ["user", "add", "CANARY-writer:x"],
+            ["role", "add", "hot"],
+            ["role", "grant-permission", "hot", "write", "/hot/key"],
+            ["role", "grant-permission", "hot", "read", "/app/", "--prefix"],
+            ["user", "grant-role", "CANARY-writer", "hot"],
             ["auth", "enable"],
         ):
             assert CliRunner().invoke(cli, [*command, ca, f"--endpoints={url}"]).exit_code == 0
@@ -95,7 +104,11 @@ def test_secured_member_and_bundle_without_secrets(tmp_path: Path) -> None:
         result = run(given, ca, f"--token={token}", f"--bundle={bundle}")
         assert result.exit_code == 12
         assert "a certificate of the client port expires in 1.0 days" in result.stdout
-        assert "/app/CANARY-key/: 1.2 kB in 1 key" in result.stdout
+        assert "/app/CANARY-key/: 1.2 kB in 1 key\n" in result.stdout
+        assert "live data: 2.3 kB; history: 157 kB; service history: 0 B\n" in result.stdout
+        hot = "/hot/: 1.0 kB in 1 key, and 152 kB of history; writable by CANARY-writer\n"
+        assert hot in result.stdout
+        assert "/deleted/: 0 B in 0 keys, and 5.0 kB of history\n" in result.stdout
         assert "no scheduled backups" in result.stdout
         assert "not checked" not in result.stdout
         assert "\x1b" not in result.stdout
@@ -419,7 +432,16 @@ def test_etcd(tmp_path: Path) -> None:
         report = examine(cluster.servers[0].endpoint)
     assert "3 of 3" in found(report, "quorum", "info")
     assert "etcd 3." in found(report, "versions", "info")
-    assert report["prefixes"] == [{"prefix": "/a/b/", "keys": 1, "size_bytes": None}]
+    assert report["prefixes"] == [
+        {
+            "prefix": "/a/b/",
+            "keys": 1,
+            "size_bytes": None,
+            "history_bytes": None,
+            "writers": [],
+            "writer_count": 0,
+        }
+    ]
     for check in ("clocks", "quota", "fragmentation", "compaction"):
         assert report["checks"][check]["status"] == "ok"
     for check in ("ports", "backups", "clients"):

@@ -171,6 +171,6 @@ def _scan(cluster: ClusterObservation, probes: list[Probe], scan_s: float, limit
     cluster.prefixes_error = f"{probe.member.name}: timed out"
 
     def scan() -> None:
-        cluster.prefixes, cluster.prefixes_error = probe.scan_prefixes(scan_s)
+        cluster.prefixes, cluster.space, cluster.prefixes_error = probe.scan_prefixes(scan_s)
 
     _run([scan], limit_s + scan_s)

@@ -62,11 +62,25 @@ class ClientActivity(NamedTuple):
 
 
 class PrefixSize(NamedTuple):
-    """The current keys with a prefix. The empty prefix stands for keys that have none."""
+    """The keys with a prefix. The empty prefix stands for keys that have none."""
 
     prefix: str
     keys: int
     size_bytes: int | None
+    """Of the current keys and values."""
+    history_bytes: int | None = None
+    writers: tuple[str, ...] = ()
+    """The first of the users, other than administrators, that may write such keys."""
+    writer_count: int = 0
+
+
+class Space(NamedTuple):
+    """What one member's store holds."""
+
+    live_bytes: int
+    history_bytes: int
+    history_complete: bool
+    service_history_bytes: int
 
 
 @dataclass
@@ -132,6 +146,7 @@ class ClusterObservation:
     has_member_list: bool = False
     """If false, `members` holds the given endpoints."""
     prefixes: list[PrefixSize] | None = None
+    space: Space | None = None
     prefixes_error: str = ""
     """Why `prefixes` is missing or covers only some keys."""
 

@@ -32,6 +32,7 @@ from kvstore.extensions.doctor.observations import (
     MemberObservation,
     MetricSamples,
     PrefixSize,
+    Space,
 )
 from kvstore.pb import diagnostics_pb2, rpc_pb2
 from kvstore.pb.names import alarm_name
@@ -236,23 +237,33 @@ class Probe:
                 found.name, found.revision, found.error, found.complete
             )
 
-    def scan_prefixes(self, seconds: float) -> tuple[list[PrefixSize] | None, str]:
-        """Returns the largest prefixes, and why they are missing or incomplete."""
+    def scan_prefixes(self, seconds: float) -> tuple[list[PrefixSize] | None, Space | None, str]:
+        """Returns the largest prefixes, the totals, and why they are missing or incomplete."""
+        space = None
         try:
             if self.member.has_diagnostics:
                 request = diagnostics_pb2.ReportRequest(scan_ms=round(seconds * 1000))
                 report = self._call(request, seconds)
                 complete = report.scan_complete
+                if complete and report.HasField("space"):
+                    space = Space(*(getattr(report.space, name) for name in Space._fields))
                 prefixes = [
-                    PrefixSize(_text(each.prefix), each.keys, each.size_bytes)
+                    PrefixSize(
+                        _text(each.prefix),
+                        each.keys,
+                        each.size_bytes,
+                        each.history_bytes if space else None,
+                        tuple(each.writers),
+                        each.writer_count,
+                    )
                     for each in report.prefixes
                 ]
             else:
                 prefixes, complete = self._count_keys(time.monotonic() + seconds)
         except EtcdError as error:
-            return None, f"{self.member.name}: {_reason(error)}"
+            return None, None, f"{self.member.name}: {_reason(error)}"
         partial = f"only the first keys were scanned in {seconds:g} s; raise --scan-timeout"
-        return prefixes, "" if complete else partial
+        return prefixes, space, "" if complete else partial
 
     def _count_keys(self, deadline: float) -> tuple[list[PrefixSize], bool]:
         """Counts keys through the etcd API, without transferring their values."""
@@ -268,7 +279,9 @@ class Probe:
                 break
             request.key = page.kvs[-1].key + b"\0"
         largest = sizes.largest(_LISTED)
-        return [PrefixSize(_text(prefix), keys, None) for prefix, keys, _ in largest], not page.more
+        return [
+            PrefixSize(_text(prefix), keys, None) for prefix, keys, *_ in largest
+        ], not page.more
 
 
 def _text(prefix: bytes) -> str:

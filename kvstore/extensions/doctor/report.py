@@ -59,6 +59,7 @@ def as_json(cluster: ClusterObservation, results: Results) -> str:
         },
         "members": [_member(each) for each in cluster.members],
         "prefixes": None if prefixes is None else [each._asdict() for each in prefixes],
+        "space": cluster.space and cluster.space._asdict(),
     }
     return json.dumps(document, indent=2)
 
@@ -79,10 +80,11 @@ def _without_backup_error(member: MemberObservation) -> MemberObservation:
 
 
 def as_bundle(cluster: ClusterObservation, skip: Collection[str]) -> bytes:
-    """Returns a gzipped tar archive. Prefixes are numbered, because keys can contain secrets."""
+    """Returns a gzipped tar archive, without user names. Prefixes are numbered, because keys can
+    contain secrets."""
     if cluster.prefixes is not None:
         numbered = [
-            each._replace(prefix=each.prefix and f"(prefix {number})")
+            each._replace(prefix=each.prefix and f"(prefix {number})", writers=())
             for number, each in enumerate(cluster.prefixes, 1)
         ]
         cluster = replace(cluster, prefixes=numbered)

@@ -7,6 +7,7 @@ import platform
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from kvstore.base.audit_events import AuditRules, service_rules
@@ -23,10 +24,13 @@ from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS
+from kvstore.store.node.users import AuthMethod, Principal
 
 AUDIT_RULES: Final = AuditRules(service_rules("kvstore.diagnostics.v1.Diagnostics", "Report"))
 _DURATION_MAX_MS: Final = 60_000
 _LISTED: Final = 10
+_ScanStep = Callable[[Any, Any], Any]
+"""Takes a position and a view. Its job returns keys with sizes, and the next position."""
 
 
 class DiagnosticsService(GrpcService):
@@ -105,24 +109,45 @@ class DiagnosticsService(GrpcService):
         return {key: each for read in self._table.traffic for key, each in read().items()}
 
     async def _scan_prefixes(self, seconds: float, response: pb.ReportResponse) -> None:
-        sizes = PrefixSizes()
-        position: bytes | None = b""
+        sizes, space = PrefixSizes(), response.space
+
+        async def scan(step: _ScanStep, position: bytes | None, *, is_history: bool) -> None:
+            # Each step uses a new view, so the scan pins no pages and survives a compaction.
+            while True:
+                job = partial(step, position)
+                found, position = await self._node.read_async(job, linearizable=False)
+                for key, size_bytes in found:
+                    sizes.add(key, size_bytes, is_history=is_history)
+                total = sum(size_bytes for _, size_bytes in found)
+                space.history_bytes += total if is_history else 0
+                space.live_bytes += 0 if is_history else total
+                if position is None:
+                    return
+                await asyncio.sleep(0)
+
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                # Each step uses a new view, so the scan pins no pages and survives a compaction.
-                while position is not None:
-                    found, position = await self._key_sizes(position)
-                    for key, size_bytes in found:
-                        sizes.add(key, size_bytes)
-                    await asyncio.sleep(0)
-        response.scan_complete = position is None
-        for prefix, keys, size_bytes in sizes.largest(_LISTED):
-            response.prefixes.add(prefix=prefix, keys=keys, size_bytes=size_bytes)
+                await scan(lambda at, view: view.key_sizes(at), b"", is_history=False)
+                response.scan_complete = True
+                with self._node.machine.peek() as view:
+                    space.service_history_bytes = view.journal_bytes
+                await scan(lambda at, view: view.history_sizes(at), None, is_history=True)
+                space.history_complete = True
+        for prefix, keys, live, history in sizes.largest(_LISTED):
+            response.prefixes.add(prefix=prefix, keys=keys, size_bytes=live, history_bytes=history)
+        await self._add_writers(response)
 
-    async def _key_sizes(self, position: bytes) -> tuple[list[tuple[bytes, int]], bytes | None]:
-        return await self._node.read_async(
-            lambda view: view.key_sizes(position), linearizable=False
-        )
+    async def _add_writers(self, response: pb.ReportResponse) -> None:
+        """Keys do not record who wrote them, so this names the users that may."""
+        auth = self._node.users.state
+        for name in sorted(auth.users) if auth.enabled else ():
+            permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, name))
+            for each in response.prefixes:
+                span = each.prefix, each.prefix[:-1] + b"0"  # "0" follows "/"
+                if permissions and each.prefix and permissions.writable.within(*span):
+                    each.writer_count += 1
+                    each.writers.extend([name] if each.writer_count <= _LISTED else [])
+            await asyncio.sleep(0)
 
 
 # ---- component ----------------------------------------------------------------------------------

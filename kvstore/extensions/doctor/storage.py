@@ -6,7 +6,7 @@ from typing import Final
 
 from kvstore.cli.go_format import size
 from kvstore.extensions.doctor.findings import Finding, Findings, Severity, not_checked
-from kvstore.extensions.doctor.observations import ClusterObservation, latency
+from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation, latency
 
 _SLOW_FSYNC_S: Final = 0.016
 """The first histogram bound above the recommended 10 ms."""
@@ -19,11 +19,21 @@ _QUOTA_CRITICAL: Final = 0.95
 _FRAGMENTED_BYTES: Final = 100 * 1000**2
 _UNCOMPACTED_REVISIONS: Final = 10_000
 _RETAINED_REVISIONS: Final = 1_000_000
-_RECLAIM: Final = "Run `kvstore compaction` and `kvstore defrag`, or raise --quota-backend-bytes."
-_ALARM_REMEDIES: Final = {
-    "NOSPACE": f"{_RECLAIM} Then run `kvstore alarm disarm`.",
-    "CORRUPT": "Find the corrupt member with `kvstore endpoint hashkv --cluster`, and replace it.",
-}
+_BY_SIZE: Final = "Start every member with --auto-compaction-quota-percent=50"
+_RECLAIM: Final = (
+    f"{_BY_SIZE}, or run `kvstore compaction` and `kvstore defrag`, or raise --quota-backend-bytes."
+)
+_REPLACE: Final = (
+    "Find the corrupt member with `kvstore endpoint hashkv --cluster`, and replace it."
+)
+_DELETE: Final = "Delete keys (see the `prefixes` check), or raise --quota-backend-bytes."
+
+
+def _history_percent(member: MemberObservation) -> int:
+    """Returns the setting of compaction by size. If it is not 0, the quota counts bytes in use."""
+    flags = member.flags or {}
+    # Version 1.0.0, which lacks --auto-defrag, always counts the size of the file.
+    return int(flags.get("auto-compaction-quota-percent", 0)) if "auto-defrag" in flags else 0
 
 
 def disks(cluster: ClusterObservation) -> Findings:
@@ -58,16 +68,27 @@ def quota(cluster: ClusterObservation) -> Findings:
     known = [each.alarms for each in cluster.responding if each.alarms is not None]
     if not known:
         yield Finding("unknown", "", "cannot read the alarms, which needs a quorum and a login")
+    remedies = {
+        "NOSPACE": f"{_DELETE} The alarm then clears itself, unless an operator raised it."
+        if all(map(_history_percent, cluster.responding))
+        else f"{_RECLAIM} Then run `kvstore alarm disarm`.",
+        "CORRUPT": _REPLACE,
+    }
     for alarm in sorted({alarm for alarms in known for alarm in alarms}):
         message = f"the {alarm} alarm is active, so writes are rejected"
-        yield Finding("critical", "", message, _ALARM_REMEDIES.get(alarm, ""))
+        yield Finding("critical", "", message, remedies.get(alarm, ""))
     for member in cluster.responding:
-        if member.db_bytes is None or member.quota_bytes is None:
+        percent = _history_percent(member)
+        used = member.db_in_use_bytes if percent else member.db_bytes
+        # Above 50 percent, history leaves less of the quota free by design.
+        margin = min(1.0, (100 - percent) / 50)
+        if used is None or member.quota_bytes is None:
             yield not_checked(member, "the quota", "metrics")
-        elif (share := member.db_bytes / member.quota_bytes) >= _QUOTA_WARNING:
-            severity: Severity = "critical" if share >= _QUOTA_CRITICAL else "warning"
+        elif (share := used / member.quota_bytes) >= 1 - margin * (1 - _QUOTA_WARNING):
+            is_critical = share >= 1 - margin * (1 - _QUOTA_CRITICAL)
+            severity: Severity = "critical" if is_critical else "warning"
             message = f"the database uses {share:.0%} of its quota of {size(member.quota_bytes)}"
-            yield Finding(severity, member.name, message, _RECLAIM)
+            yield Finding(severity, member.name, message, _DELETE if percent else _RECLAIM)
 
 
 def fragmentation(cluster: ClusterObservation) -> Findings:
@@ -81,7 +102,10 @@ def fragmentation(cluster: ClusterObservation) -> Findings:
         if free > member.db_in_use_bytes and free >= worthwhile:
             message = f"{size(free)} of the database's {size(member.db_bytes)} is free space"
             remedy = f"Run `kvstore defrag --endpoints {member.endpoint}`, one member at a time."
-            yield Finding("warning", member.name, message, remedy)
+            if (member.flags or {}).get("auto-defrag") == "true":
+                yield Finding("info", member.name, f"{message}, which it reuses or reclaims itself")
+            else:
+                yield Finding("warning", member.name, message, remedy)
 
 
 def compaction(cluster: ClusterObservation) -> Findings:
@@ -89,7 +113,7 @@ def compaction(cluster: ClusterObservation) -> Findings:
     flags = (each.flags or {} for each in cluster.responding)
     if any(each.get("auto-compaction-quota-percent", "0") != "0" for each in flags):
         return  # Compaction by size also runs on followers.
-    remedy = "Start every member with --auto-compaction-retention=1h."
+    remedy = f"{_BY_SIZE}, with or without --auto-compaction-retention."
     enabled = {
         each.name: bool(each.flags.get("auto-compaction-retention", "0").strip("0.hms"))
         for each in cluster.responding

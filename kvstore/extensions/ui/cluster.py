@@ -133,6 +133,7 @@ class MemberStats:
             "store_bytes": status.db_size,
             "store_in_use_bytes": status.db_in_use,
             "quota_bytes": status.quota,
+            "compacts_by_size": bool(self._node.config.auto_compaction_quota_percent),
             "disk_free_bytes": self._node.free_disk_bytes(),
             "problems": status.errors,
             "requests": list(self._requests),

@@ -118,7 +118,11 @@ def to_api_error(error: EtcdError) -> UiApiError:
         status, code, do = _KINDS[Code.RESOURCE_EXHAUSTED]
     elif error == NO_SPACE:
         status, code = HTTPStatus.INSUFFICIENT_STORAGE, "no_space"
-        do = "Compact, defragment, and clear the alarm: kvstore alarm disarm"
+        do = (
+            "Delete keys or raise the quota. Unless the members run with "
+            "--auto-compaction-quota-percent=50, also compact, defragment, and clear the alarm: "
+            "kvstore alarm disarm"
+        )
     message = error.message
     for prefix in _PREFIXES:
         message = message.removeprefix(prefix)

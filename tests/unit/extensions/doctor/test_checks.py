@@ -227,7 +227,33 @@ def test_prefixes_are_limited_and_exclude_the_last_segment() -> None:
     sizes.add(b"/a/last", 7)
     for number in range(10_100):
         sizes.add(b"b/%d/key" % number, 1)
-    assert sizes.largest(3) == [(b"b/", 102, 102), (b"/a/", 1, 7), (b"", 1, 5)]
+    sizes.add(b"bare", 3, is_history=True)
+    assert sizes.largest(3) == [(b"b/", 102, 102, 0), (b"", 1, 5, 3), (b"/a/", 1, 7, 0)]
+
+
+@pytest.mark.parametrize(
+    ("percent", "in_use", "expected", "remedy"),
+    [
+        ("0", 10, "critical", "--auto-compaction-quota-percent=50"),
+        ("50", 10, "ok", ""),
+        ("50", 81, "warning", "Delete keys"),
+        ("50", 96, "critical", "Delete keys"),
+        ("90", 92, "ok", ""),
+        ("90", 97, "warning", "Delete keys"),
+    ],
+)
+def test_quota_counts_bytes_in_use_with_compaction_by_size(percent, in_use, expected, remedy):
+    flags = {"auto-compaction-quota-percent": percent, "auto-defrag": "true"}
+    observed = member(flags=flags, alarms=[], db_bytes=99, db_in_use_bytes=in_use, quota_bytes=100)
+    findings = run_checks(ClusterObservation(0, [observed], has_member_list=True))["quota"]
+    assert status_of(findings) == expected
+    assert remedy in as_text({"quota": findings})
+
+
+@pytest.mark.parametrize(("automatic", "expected"), [("true", "ok"), ("false", "warning")])
+def test_free_space_needs_no_action_with_auto_defrag(automatic: str, expected: str) -> None:
+    sizes = {"db_bytes": 99, "db_in_use_bytes": 10, "quota_bytes": 100}
+    assert status("fragmentation", member(flags={"auto-defrag": automatic}, **sizes)) == expected
 
 
 def test_without_credentials() -> None:

@@ -6,6 +6,9 @@ import { icon } from "../icons.js";
 import { ago, bytes, count, number, percent, span } from "../words.js";
 import { command, curve, loading, errorBox } from "./parts.js";
 
+const SELF_CLEARING = " With --auto-compaction-quota-percent=50, members discard old history and"
+  + " clear this alarm themselves once the live data fits.";
+
 const POLL_MS = 2000;
 const MAX_LAG = 1000; // log entries; a smaller lag is normal
 
@@ -47,7 +50,8 @@ export function cluster(page) {
         status.alarms.map((each) =>
           h("p", { class: "remark warning", key: `${each.member} ${each.alarm}` }, icon("alarm"),
             h("span", {}, h("b", {}, `${each.alarm} on ${each.member}. `),
-              "After fixing the cause, run: ", command(each.clear, page)))),
+              "After fixing the cause, run: ", command(each.clear, page),
+              each.alarm === "NOSPACE" ? SELF_CLEARING : ""))),
         status.backup && backup(status.backup),
         h("ul", { class: "cards members" }, status.members.map((each) => member(each, status))));
     },
@@ -121,7 +125,8 @@ function curves({ requests, latency_ms: latency }) {
       curve(latency, `p99 latency ${time}`)));
 }
 
-function disk({ store_bytes: used, quota_bytes: quota, disk_free_bytes: free }) {
+function disk({ quota_bytes: quota, disk_free_bytes: free, ...store }) {
+  const used = store.compacts_by_size ? store.store_in_use_bytes : store.store_bytes;
   const share = quota ? used / quota : 0;
   return h("div", { class: "disk" },
     h("small", {}, `Database: ${bytes(used)} of ${bytes(quota)}`,
