@@ -238,6 +238,47 @@ def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> N
     assert release.secret("kvstore-client-tls") == certificate
 
 
+def quota_percents(members: Any) -> list[str]:
+    (container,) = members["spec"]["template"]["spec"]["containers"]
+    return [each.partition("=")[2] for each in container["args"] if "quota-percent" in each]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, ["50"]),
+        ({"compactionQuotaPercent": None}, ["50"]),
+        ({"compactionQuotaPercent": 30}, ["30"]),
+        ({"compactionQuotaPercent": 0}, []),
+        ({"compactionRetention": "0", "compactionQuotaPercent": "50"}, []),
+        ({"compactionRetention": 0}, []),
+        ({"compactionRetention": "0h0m"}, []),
+        ({"extraArgs": ["--auto-compaction-quota-percent=20"]}, ["20"]),
+        ({"extraArgs": ["--quota-backend-bytes=-1"]}, []),
+        ({"extraEnv": [{"name": "KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT", "value": "0"}]}, []),
+    ],
+)
+def test_a_new_cluster_compacts_by_size(values: dict[str, Any], expected: list[str]) -> None:
+    (members,) = (each for each in render(values) if each["kind"] == "StatefulSet")
+    assert quota_percents(members) == expected
+
+
+def test_an_upgrade_never_starts_to_discard_history(port: int, tmp_path: Path) -> None:
+    release = Release(port, "history", tmp_path)
+
+    def apply(**values: Any) -> list[str]:
+        release.apply(values)
+        return quota_percents(release.get("statefulsets", "kvstore", "apps"))
+
+    assert apply() == apply() == ["50"]
+    assert apply(compactionQuotaPercent=0) == apply() == []
+    release.uninstall()
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"metadata": {"name": "data-kvstore-0"}, "spec": spec}
+    release.api.create("/api/v1/namespaces/history/persistentvolumeclaims", claim)
+    assert apply() == []
+
+
 def test_alert_rules_are_the_shipped_ones() -> None:
     monitoring = {"alertRules": True, "podMonitor": True, "labels": {"release": "p"}}
     kinds = {each["kind"]: each for each in render({"monitoring": monitoring})}

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.server.config import build_config
+from kvstore.server.settings import read_settings
 from tests.support.builds import ROOT
 from tests.support.tools import require
 
@@ -78,7 +80,7 @@ class Host:
 
     def __init__(self, root: Path, *, policy: int | None = None, running: bool = True) -> None:
         self._root = root
-        for name in ("bin", "usr/sbin", "run/systemd/system"):
+        for name in ("bin", "usr/sbin", "run/systemd/system", "etc/default"):
             (root / name).mkdir(parents=True)
         (root / "bin/deb-systemd-invoke").symlink_to(require("deb-systemd-invoke"))
         record = f'echo "${{0##*/}} $*" >>{root}/calls'
@@ -97,7 +99,7 @@ class Host:
     def run(self, script: str, *arguments: str, code: int = 0) -> set[str]:
         """Returns the words of the commands that the script ran."""
         text = (ROOT / "packaging/debian" / script).read_text()
-        for path in ("/run/systemd", "/var/lib"):
+        for path in ("/run/systemd", "/var/lib", "/etc/default"):
             text = text.replace(path, f"{self._root}{path}")
         calls = self._root / "calls"
         calls.write_text("")
@@ -126,3 +128,29 @@ def test_scripts_never_start_a_stopped_member(tmp_path: Path) -> None:
 def test_purge_keeps_the_data_of_a_running_member(tmp_path: Path) -> None:
     assert not {"rm", "userdel"} & Host(tmp_path / "a").run("postrm", "purge", code=1)
     assert {"rm", "userdel"} <= Host(tmp_path / "b", running=False).run("postrm", "purge")
+
+
+@pytest.mark.parametrize(
+    ("previous", "has_data", "percent"), [("", False, 50), ("1.0.0", False, 0), ("", True, 0)]
+)
+def test_only_a_new_installation_compacts_by_size(tmp_path, previous, has_data, percent) -> None:
+    host, file = Host(tmp_path), tmp_path / "etc/default/kvstore"
+    if has_data:
+        (tmp_path / "var/lib/kvstore/data").mkdir(parents=True)
+    host.run("postinst", "configure", previous)
+    lines = file.read_text().splitlines() if file.exists() else []
+    variables = dict(line.split("=") for line in lines if not line.startswith("#"))
+    settings = read_settings([f"--config-file={ROOT}/packaging/debian/kvstore.yaml"], variables)
+    assert build_config(settings).node.auto_compaction_quota_percent == percent
+    unit = (ROOT / "packaging/debian/kvstore.service").read_text()
+    assert "\nEnvironmentFile=-/etc/default/kvstore\n" in unit
+
+
+def test_the_environment_file_is_never_overwritten_and_is_purged(tmp_path: Path) -> None:
+    host, file = Host(tmp_path, running=False), tmp_path / "etc/default/kvstore"
+    file.write_text("edited")
+    for previous in ("", "1.1.0"):
+        host.run("postinst", "configure", previous)
+    assert file.read_text() == "edited"
+    assert str(file) not in host.run("postrm", "remove")
+    assert str(file) in host.run("postrm", "purge")

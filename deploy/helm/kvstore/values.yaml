@@ -75,8 +75,11 @@ persistence:
   # Default: the cluster's default class.
   storageClass: ""
 
-# History to retain: --auto-compaction-retention. "0" disables automatic compaction.
+# History to retain: --auto-compaction-retention. "0" disables automatic compaction, also by size.
 compactionRetention: 1h
+# Compaction by size: --auto-compaction-quota-percent. 0 disables it. Default: 50 for a new cluster, and otherwise what
+# the members have, so that an upgrade never starts to discard history.
+compactionQuotaPercent: ""
 # Additional flags of `kvstore serve`, such as --quota-backend-bytes=4294967296.
 extraArgs: []
 extraEnv: []

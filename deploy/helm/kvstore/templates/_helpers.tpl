@@ -199,3 +199,33 @@ storageClassName: {{ quote . }}
 - {{ toJson . }}
 {{- end }}
 {{- end }}
+
+{{/* The chart's value for --auto-compaction-quota-percent, or nothing to omit the flag. */}}
+{{- define "kvstore.compactionPercent" -}}
+{{- $name := include "kvstore.name" . }}
+{{- $flag := "--auto-compaction-quota-percent=" }}
+{{- $percent := 0 }}
+{{- $members := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if regexMatch "^[0-9]" (toString .Values.compactionQuotaPercent) }}
+{{- $percent = .Values.compactionQuotaPercent }}
+{{- else if $members }}
+{{- range $members.spec.template.spec.containers }}
+{{- range .args }}
+{{- if hasPrefix $flag . }}
+{{- $percent = trimPrefix $flag . }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- else if and .Release.IsInstall (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name))) }}
+{{- $percent = 50 }}
+{{- end }}
+{{- /* The user's own setting takes precedence, and the flag requires a quota. */}}
+{{- $own := join " " .Values.extraArgs }}
+{{- range .Values.extraEnv }}
+{{- $own = printf "%s %s=%v" $own (toString .name | lower | replace "_" "-") .value }}
+{{- end }}
+{{- $isOff := regexMatch "^[0.smh]+$" (toString .Values.compactionRetention) }}
+{{- if and (int $percent) (not $isOff) (not (regexMatch "auto-compaction-quota-percent|quota-backend-bytes[= ]-" $own)) }}
+{{- int $percent }}
+{{- end }}
+{{- end }}

@@ -65,6 +65,9 @@ spec:
             - --listen-{{ $api }}={{ if (get $.Values $api).tls }}https://{{ end }}0.0.0.0:{{ $port }}
             {{- end }}
             - --auto-compaction-retention={{ if kindIs "string" .Values.compactionRetention }}{{ .Values.compactionRetention }}{{ else }}{{ int64 .Values.compactionRetention }}{{ end }}
+            {{- with include "kvstore.compactionPercent" . }}
+            - --auto-compaction-quota-percent={{ . }}
+            {{- end }}
             - --cert-file=/etc/kvstore/client/tls.crt
             - --key-file=/etc/kvstore/client/tls.key
             {{- if .Values.tls.client.requireCertificates }}

@@ -6,13 +6,13 @@ import asyncio
 from typing import Any
 
 import pytest
-from kvstore.server.logging import ConsoleFormatter, JsonFormatter
 
 from kvstore.base import slow_requests
 from kvstore.base.protobuf_wire import bytes_field
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import registry_pb2, rpc_pb2
+from kvstore.server.logging import ConsoleFormatter, JsonFormatter
 from tests.support.event_loops import on_loop
 
 PUT, TXN = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Txn"
