@@ -121,9 +121,8 @@ def declared(field: str) -> list[Any]:
 
 def without_secret_path(path: str) -> str:
     """Returns an HTTP path as it may be logged."""
-    for each in installed():
-        for pattern in each.secret_paths:
-            path = re.sub(f"(?s)({pattern}).+", r"\1…", path)
+    for pattern in (pattern for each in installed() for pattern in each.secret_paths):
+        path = re.sub(f"(?s)({pattern}).+", r"\1…", path)
     return path
 
 

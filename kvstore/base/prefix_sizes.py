@@ -19,6 +19,7 @@ class PrefixSizes:
 
     def __init__(self) -> None:
         self._totals: dict[bytes, list[int]] = {}
+        """The live bytes, keys and history bytes of each prefix."""
 
     def add(self, key: bytes, size_bytes: int, *, is_history: bool = False) -> None:
         totals = self._totals
@@ -27,11 +28,18 @@ class PrefixSizes:
         if match and prefix not in totals and len(totals) >= _PREFIXES_MAX:
             prefix = match[1] if match[1] in totals or len(totals) < 2 * _PREFIXES_MAX else b""
         total = totals.setdefault(prefix, [0, 0, 0])
-        total[0] += size_bytes
+        total[2 if is_history else 0] += size_bytes
         total[1] += not is_history
-        total[2] += size_bytes if is_history else 0
+
+    def total_bytes(self) -> tuple[int, int]:
+        """Returns the sizes of all live data and of all history."""
+        return sum(each[0] for each in self._totals.values()), sum(
+            each[2] for each in self._totals.values()
+        )
 
     def largest(self, count: int) -> list[tuple[bytes, int, int, int]]:
         """Returns (prefix, keys, live bytes, history bytes), the most bytes and then keys first."""
-        top = heapq.nlargest(count, self._totals.items(), key=lambda item: item[1])
-        return [(prefix, keys, size - history, history) for prefix, (size, keys, history) in top]
+        top = heapq.nlargest(
+            count, self._totals.items(), key=lambda item: (item[1][0] + item[1][2], item[1][1])
+        )
+        return [(prefix, keys, size, history) for prefix, (size, keys, history) in top]

@@ -92,17 +92,15 @@ class ClientActivity(_message.Message):
     def __init__(self, host: _Optional[str] = ..., connections: _Optional[int] = ..., requests: _Optional[int] = ..., frames_sent: _Optional[int] = ...) -> None: ...
 
 class PrefixSize(_message.Message):
-    __slots__ = ("prefix", "keys", "size_bytes", "history_bytes", "writers", "writer_count")
+    __slots__ = ("prefix", "keys", "size_bytes", "history_bytes", "writers")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     HISTORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     WRITERS_FIELD_NUMBER: _ClassVar[int]
-    WRITER_COUNT_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     keys: int
     size_bytes: int
     history_bytes: int
     writers: _containers.RepeatedScalarFieldContainer[str]
-    writer_count: int
-    def __init__(self, prefix: _Optional[bytes] = ..., keys: _Optional[int] = ..., size_bytes: _Optional[int] = ..., history_bytes: _Optional[int] = ..., writers: _Optional[_Iterable[str]] = ..., writer_count: _Optional[int] = ...) -> None: ...
+    def __init__(self, prefix: _Optional[bytes] = ..., keys: _Optional[int] = ..., size_bytes: _Optional[int] = ..., history_bytes: _Optional[int] = ..., writers: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -439,7 +439,6 @@ def test_etcd(tmp_path: Path) -> None:
             "size_bytes": None,
             "history_bytes": None,
             "writers": [],
-            "writer_count": 0,
         }
     ]
     for check in ("clocks", "quota", "fragmentation", "compaction"):

@@ -19,24 +19,20 @@ def prefixes(cluster: ClusterObservation) -> Findings:
     if cluster.prefixes_error:
         yield Finding("unknown", "", cluster.prefixes_error)
     if space := cluster.space:
-        message = (
-            f"live data: {size(space.live_bytes)}; history: {size(space.history_bytes)}; "
-            f"service history: {size(space.service_history_bytes)}"
+        yield Finding(
+            "info",
+            "",
+            f"live data: {size(space['live_bytes'])}; history: {size(space['history_bytes'])}"
+            f"{'' if space['history_complete'] else ' or more (raise --scan-timeout)'}; "
+            f"service history: {size(space['service_history_bytes'])}",
         )
-        if not space.history_complete:
-            message += " (only the newest history was scanned; raise --scan-timeout)"
-        yield Finding("info", "", message)
-    for each in (cluster.prefixes or [])[:_LISTED]:
-        amount = f"{each.keys:,} {'key' if each.keys == 1 else 'keys'}"
-        if each.size_bytes is not None:
-            amount = f"{size(each.size_bytes)} in {amount}"
-        if each.history_bytes:
-            amount += f", and {size(each.history_bytes)} of history"
-        if each.writers:
-            others = each.writer_count - len(each.writers)
-            amount += f"; writable by {', '.join(each.writers)}"
-            amount += f" and {others:,} more" if others else ""
-        yield Finding("info", "", f"{each.prefix or '(other keys)'}: {amount}")
+    for prefix, keys, size_bytes, history_bytes, writers in (cluster.prefixes or [])[:_LISTED]:
+        amount = f"{keys:,} {'key' if keys == 1 else 'keys'}"
+        if size_bytes is not None:
+            amount = f"{size(size_bytes)} in {amount}"
+        amount += f", and {size(history_bytes)} of history" if history_bytes else ""
+        amount += f"; writable by {', '.join(writers)}" if writers else ""
+        yield Finding("info", "", f"{prefix or '(other keys)'}: {amount}")
 
 
 def clients(cluster: ClusterObservation) -> Findings:

@@ -71,16 +71,6 @@ class PrefixSize(NamedTuple):
     history_bytes: int | None = None
     writers: tuple[str, ...] = ()
     """The first of the users, other than administrators, that may write such keys."""
-    writer_count: int = 0
-
-
-class Space(NamedTuple):
-    """What one member's store holds."""
-
-    live_bytes: int
-    history_bytes: int
-    history_complete: bool
-    service_history_bytes: int
 
 
 @dataclass
@@ -146,7 +136,8 @@ class ClusterObservation:
     has_member_list: bool = False
     """If false, `members` holds the given endpoints."""
     prefixes: list[PrefixSize] | None = None
-    space: Space | None = None
+    space: dict[str, int] | None = None
+    """The fields of the diagnostics RPC's `Space`."""
     prefixes_error: str = ""
     """Why `prefixes` is missing or covers only some keys."""
 

@@ -32,7 +32,6 @@ from kvstore.extensions.doctor.observations import (
     MemberObservation,
     MetricSamples,
     PrefixSize,
-    Space,
 )
 from kvstore.pb import diagnostics_pb2, rpc_pb2
 from kvstore.pb.names import alarm_name
@@ -237,7 +236,9 @@ class Probe:
                 found.name, found.revision, found.error, found.complete
             )
 
-    def scan_prefixes(self, seconds: float) -> tuple[list[PrefixSize] | None, Space | None, str]:
+    def scan_prefixes(
+        self, seconds: float
+    ) -> tuple[list[PrefixSize] | None, dict[str, int] | None, str]:
         """Returns the largest prefixes, the totals, and why they are missing or incomplete."""
         space = None
         try:
@@ -246,7 +247,10 @@ class Probe:
                 report = self._call(request, seconds)
                 complete = report.scan_complete
                 if complete and report.HasField("space"):
-                    space = Space(*(getattr(report.space, name) for name in Space._fields))
+                    space = {
+                        name: getattr(report.space, name)
+                        for name in diagnostics_pb2.Space.DESCRIPTOR.fields_by_name
+                    }
                 prefixes = [
                     PrefixSize(
                         _text(each.prefix),
@@ -254,7 +258,6 @@ class Probe:
                         each.size_bytes,
                         each.history_bytes if space else None,
                         tuple(each.writers),
-                        each.writer_count,
                     )
                     for each in report.prefixes
                 ]

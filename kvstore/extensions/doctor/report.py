@@ -59,7 +59,7 @@ def as_json(cluster: ClusterObservation, results: Results) -> str:
         },
         "members": [_member(each) for each in cluster.members],
         "prefixes": None if prefixes is None else [each._asdict() for each in prefixes],
-        "space": cluster.space and cluster.space._asdict(),
+        "space": cluster.space,
     }
     return json.dumps(document, indent=2)
 

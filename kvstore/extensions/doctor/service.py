@@ -7,7 +7,6 @@ import platform
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 from kvstore.base.audit_events import AuditRules, service_rules
@@ -29,8 +28,6 @@ from kvstore.store.node.users import AuthMethod, Principal
 AUDIT_RULES: Final = AuditRules(service_rules("kvstore.diagnostics.v1.Diagnostics", "Report"))
 _DURATION_MAX_MS: Final = 60_000
 _LISTED: Final = 10
-_ScanStep = Callable[[Any, Any], Any]
-"""Takes a position and a view. Its job returns keys with sizes, and the next position."""
 
 
 class DiagnosticsService(GrpcService):
@@ -110,44 +107,48 @@ class DiagnosticsService(GrpcService):
 
     async def _scan_prefixes(self, seconds: float, response: pb.ReportResponse) -> None:
         sizes, space = PrefixSizes(), response.space
-
-        async def scan(step: _ScanStep, position: bytes | None, *, is_history: bool) -> None:
-            # Each step uses a new view, so the scan pins no pages and survives a compaction.
-            while True:
-                job = partial(step, position)
-                found, position = await self._node.read_async(job, linearizable=False)
-                for key, size_bytes in found:
-                    sizes.add(key, size_bytes, is_history=is_history)
-                total = sum(size_bytes for _, size_bytes in found)
-                space.history_bytes += total if is_history else 0
-                space.live_bytes += 0 if is_history else total
-                if position is None:
-                    return
-                await asyncio.sleep(0)
-
+        with self._node.machine.peek() as view:
+            space.service_history_bytes = view.journal_bytes
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await scan(lambda at, view: view.key_sizes(at), b"", is_history=False)
+                await self._scan(sizes, is_history=False)
                 response.scan_complete = True
-                with self._node.machine.peek() as view:
-                    space.service_history_bytes = view.journal_bytes
-                await scan(lambda at, view: view.history_sizes(at), None, is_history=True)
+                await self._scan(sizes, is_history=True)
                 space.history_complete = True
+        space.live_bytes, space.history_bytes = sizes.total_bytes()
         for prefix, keys, live, history in sizes.largest(_LISTED):
             response.prefixes.add(prefix=prefix, keys=keys, size_bytes=live, history_bytes=history)
-        await self._add_writers(response)
-
-    async def _add_writers(self, response: pb.ReportResponse) -> None:
-        """Keys do not record who wrote them, so this names the users that may."""
+        # Keys do not record who wrote them, so name the users that may.
         auth = self._node.users.state
         for name in sorted(auth.users) if auth.enabled else ():
             permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, name))
             for each in response.prefixes:
-                span = each.prefix, each.prefix[:-1] + b"0"  # "0" follows "/"
-                if permissions and each.prefix and permissions.writable.within(*span):
-                    each.writer_count += 1
-                    each.writers.extend([name] if each.writer_count <= _LISTED else [])
+                # A prefix ends with "/", which "0" follows.
+                if (
+                    permissions
+                    and each.prefix
+                    and len(each.writers) < _LISTED
+                    and permissions.writable.within(each.prefix, each.prefix[:-1] + b"0")
+                ):
+                    each.writers.append(name)
             await asyncio.sleep(0)
+
+    async def _scan(self, sizes: PrefixSizes, *, is_history: bool) -> None:
+        position: bytes | None = b""
+        # Each step uses a new view, so the scan pins no pages and survives a compaction.
+        while position is not None:
+            found, position = await self._key_sizes(position, is_history)
+            for key, size_bytes in found:
+                sizes.add(key, size_bytes, is_history=is_history)
+            await asyncio.sleep(0)
+
+    async def _key_sizes(
+        self, position: bytes, is_history: bool
+    ) -> tuple[list[tuple[bytes, int]], bytes | None]:
+        return await self._node.read_async(
+            lambda view: view.history_sizes(position) if is_history else view.key_sizes(position),
+            linearizable=False,
+        )
 
 
 # ---- component ----------------------------------------------------------------------------------

@@ -23,9 +23,6 @@ _BY_SIZE: Final = "Start every member with --auto-compaction-quota-percent=50"
 _RECLAIM: Final = (
     f"{_BY_SIZE}, or run `kvstore compaction` and `kvstore defrag`, or raise --quota-backend-bytes."
 )
-_REPLACE: Final = (
-    "Find the corrupt member with `kvstore endpoint hashkv --cluster`, and replace it."
-)
 _DELETE: Final = "Delete keys (see the `prefixes` check), or raise --quota-backend-bytes."
 
 
@@ -72,7 +69,8 @@ def quota(cluster: ClusterObservation) -> Findings:
         "NOSPACE": f"{_DELETE} The alarm then clears itself, unless an operator raised it."
         if all(map(_history_percent, cluster.responding))
         else f"{_RECLAIM} Then run `kvstore alarm disarm`.",
-        "CORRUPT": _REPLACE,
+        "CORRUPT": "Find the corrupt member with `kvstore endpoint hashkv --cluster`, "
+        "and replace it.",
     }
     for alarm in sorted({alarm for alarms in known for alarm in alarms}):
         message = f"the {alarm} alarm is active, so writes are rejected"
@@ -85,8 +83,9 @@ def quota(cluster: ClusterObservation) -> Findings:
         if used is None or member.quota_bytes is None:
             yield not_checked(member, "the quota", "metrics")
         elif (share := used / member.quota_bytes) >= 1 - margin * (1 - _QUOTA_WARNING):
-            is_critical = share >= 1 - margin * (1 - _QUOTA_CRITICAL)
-            severity: Severity = "critical" if is_critical else "warning"
+            severity: Severity = (
+                "critical" if share >= 1 - margin * (1 - _QUOTA_CRITICAL) else "warning"
+            )
             message = f"the database uses {share:.0%} of its quota of {size(member.quota_bytes)}"
             yield Finding(severity, member.name, message, _DELETE if percent else _RECLAIM)
 

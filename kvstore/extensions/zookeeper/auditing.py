@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from kvstore.base.audit_events import CHANGE, DENIED, FAILED, OK, UNKNOWN, Actor, AuditSink, Fields
-from kvstore.base.slow_requests import Target
 from kvstore.extensions.zookeeper.audit_rules import acl_entries, without_secrets
 from kvstore.extensions.zookeeper.messages import Multi, Request, Write
 from kvstore.store.statemachine.znodes.types import (
@@ -64,12 +63,13 @@ def record(
     log.record(CHANGE, actor, _name(subject), _RESULTS.get(code, FAILED), fields)
 
 
-def summary(request: Request) -> tuple[str, Iterator[Target]]:
+def summary(request: Any) -> tuple[str, Iterator[dict[str, str]]]:
     """Returns the operation and the paths of a slow request."""
-    subject = request.operation if isinstance(request, Write) else request
+    subject = getattr(request, "operation", request)
     parts: Any = getattr(request, "operations", None) or getattr(request, "reads", (subject,))
-    paths = ({"path": without_secrets(each.path)} for each in parts if hasattr(each, "path"))
-    return _name(subject), paths
+    return _name(subject), (
+        {"path": without_secrets(each.path)} for each in parts if hasattr(each, "path")
+    )
 
 
 def _details(operation: Operation, code: int) -> Fields:

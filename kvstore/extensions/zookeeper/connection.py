@@ -331,8 +331,9 @@ class Connection(asyncio.Protocol):
 
     def log_slow(self, request: Request, took_s: float, size: int, sent: int | None) -> None:
         """Adds a request to the log of slow requests."""
-        log, actor = self._listener.policy.slow_requests, self._access.actor
-        log.record(took_s, actor, *auditing.summary(request), size, sent)
+        self._listener.policy.slow_requests.record(
+            took_s, *self._access.actor[:3], *auditing.summary(request), size, sent
+        )
 
     def _drop(self, reason: str, message: str = "") -> None:
         if not self._closed:

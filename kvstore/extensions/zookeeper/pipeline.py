@@ -89,7 +89,6 @@ class Pipeline(ABC):
         self._tree = tree
         self._queue: deque[tuple[int, Any, int, float]] = deque()
         """The xid, request, size and arrival time of each request without a response."""
-        self._slow_s = client.slow_s
         self.queued_bytes = 0
         self._busy = True
         """Whether a step, or the handshake, is in progress."""
@@ -248,8 +247,7 @@ class Pipeline(ABC):
         """Removes the oldest request, logs it if it was slow, and sends its response."""
         _, request, size, received_at = self._queue.popleft()
         self.queued_bytes -= size
-        took_s: float = monotonic() - received_at
-        if took_s > self._slow_s:
+        if (took_s := monotonic() - received_at) > self.client.slow_s:
             self.client.log_slow(request, took_s, size, None if response is None else len(response))
         if response is not None:
             self.client.send(response)

@@ -30,7 +30,7 @@ from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.frontends.grpc.service import message_types
-from kvstore.frontends.grpc.slow_calls import HEAD_BYTES, record_slow_call
+from kvstore.frontends.grpc.slow_calls import record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
 
 _LOG = logging.getLogger(__name__)
@@ -161,7 +161,7 @@ class InProcessCalls:
         async with self._tracked(method, caller):
             self._received(method, payload)
             for retries_left in reversed(range(_LEADER_CHANGES_MAX + 1)):
-                call, start, response = _call(payload, caller), monotonic(), None
+                call, start, response = _call(payload, caller), monotonic(), b""
                 try:
                     response = await call.result(method.handler)
                     break
@@ -170,12 +170,20 @@ class InProcessCalls:
                         raise
                     detach(error)
                 finally:
-                    took_s = monotonic() - start
-                    if self._api and took_s > self._table.slow_requests.threshold_s:
-                        sizes = len(payload), None if response is None else len(response)
-                        head = payload[:HEAD_BYTES]
-                        record_slow_call(self._table, self._api, method, call, took_s, head, *sizes)
-            assert response is not None  # the last attempt raises
+                    if (
+                        self._api
+                        and (took_s := monotonic() - start) > self._table.slow_requests.threshold_s
+                    ):
+                        record_slow_call(
+                            self._table,
+                            self._api,
+                            method,
+                            call,
+                            took_s,
+                            payload,
+                            len(payload),
+                            response or None,
+                        )
             self._sent(method, response)
         return response
 

@@ -19,7 +19,6 @@ from aiohttp.typedefs import Handler
 
 from kvstore.base.extension import without_secret_path
 from kvstore.base.slow_requests import SlowRequestLog
-from kvstore.frontends.grpc.authentication import actor_of
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.http.bodies import discard_body
 from kvstore.frontends.http.fast_path import Exchange, FastPath
@@ -46,8 +45,6 @@ _LOG = logging.getLogger(__name__)
 
 PIPELINED_MAX: Final = 16
 """Responses written per event loop iteration, so that one client cannot block the others."""
-_LOGGED_PARAMETERS: Final = ("prefix", "recurse", "keys")
-"""These select a range of keys. Other query parameters can contain tokens and values."""
 _NO_HEADERS: Final = RequestHead(b"")
 _BAD_REQUEST: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\n"
@@ -82,7 +79,6 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, site: Site) -> None:
         self._site = site
         self._fast = site.fast
-        self._slow_s: float = site.slow_requests.threshold_s
         self._hooks = list(site.app.on_response_prepare)
         self._loop = asyncio.get_running_loop()
         self._line, self._head = b"", _NO_HEADERS
@@ -300,18 +296,25 @@ class HttpConnection(asyncio.Protocol):
         self._serve_input()
 
     def _log_if_slow(self, request: Request, started_at: float, response: Any) -> None:
-        took_s: float = monotonic() - started_at
-        if took_s > self._slow_s and request.is_timed:
-            request.is_timed = False
-            actor = actor_of(self._fast.port, self._peer, PRINCIPAL.get())
+        if (
+            took_s := monotonic() - started_at
+        ) > self._site.slow_requests.threshold_s and request.is_timed:
+            request.is_timed, principal = False, PRINCIPAL.get()
+            # These select a range of keys. Other parameters can contain tokens and values.
             target = {
-                name: request.query[name] for name in _LOGGED_PARAMETERS if name in request.query
+                name: value
+                for name, value in request.query.items()
+                if name in ("prefix", "recurse", "keys")
             }
-            target["path"] = without_secret_path(request.path)
-            is_unknown = response is None or request.is_responding
-            sent = None if is_unknown else len(getattr(response, "body", None) or b"")
             self._site.slow_requests.record(
-                took_s, actor, request.method, [target], request.content_length, sent
+                took_s,
+                self._fast.port,
+                self._peer,
+                principal.user if principal else "",
+                request.method,
+                [{"path": without_secret_path(request.path), **target}],
+                request.content_length,
+                len(response.body or b"") if hasattr(response, "body") else None,
             )
 
     def _continue(self, request: Request) -> None:

@@ -152,22 +152,17 @@ def key_sizes(
     return sizes, resume
 
 
-def history_sizes(
-    txn: ReadTxn, stop: bytes | None
-) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
-    """Like `key_sizes`, for superseded versions and deletions, newest first. The first `stop` is
-    None."""
-    yield from ()
+def history_sizes(txn: ReadTxn, stop: bytes) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
+    """Like `key_sizes`, for superseded versions and deletions, newest first."""
     sizes: list[tuple[bytes, int]] = []
-    spent = 0
-    for count, (at, kv) in enumerate(txn.scan(REVISIONS, b"", stop, reverse=True), 1):
+    for count, (at, kv) in enumerate(txn.scan(REVISIONS, b"", stop or None, reverse=True), 1):
         key = KeyValue.FromString(kv).key
-        live = newest(txn, key)
-        if live is None or live.at != at:
+        if (live := newest(txn, key)) is None or live.at != at:
             sizes.append((key, len(kv)))
-        spent += len(kv)
-        if count == SLICE_VALUES // 8 or spent >= SLICE_BYTES:
+        if count == SLICE_VALUES // 8:
             return sizes, at
+        if len(kv) >= SLICE_BYTES // SLICE_VALUES:
+            yield
     return sizes, None
 
 

@@ -218,9 +218,7 @@ class StateView:
         """Measures the next few keys; see `key_listing`."""
         return key_sizes(self._txn, self.revision, position)
 
-    def history_sizes(
-        self, stop: bytes | None
-    ) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
+    def history_sizes(self, stop: bytes) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
         """Measures the next few old versions; see `key_listing`."""
         return history_sizes(self._txn, stop)
 

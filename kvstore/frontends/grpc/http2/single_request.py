@@ -54,13 +54,12 @@ _TWO_MESSAGES: Final = EtcdError(Code.INTERNAL, "grpc: more than one message in 
 class CallContext:
     """State shared by all calls of a server."""
 
-    __slots__ = ("deadlines", "max_message_bytes", "slow_s", "table")
+    __slots__ = ("deadlines", "max_message_bytes", "table")
 
     def __init__(self, table: MethodTable, max_message_bytes: int, deadlines: Deadlines) -> None:
         self.table = table
         self.max_message_bytes = max_message_bytes
         self.deadlines = deadlines
-        self.slow_s: float = table.slow_requests.threshold_s
 
     def buffer_data(self, source: object, inbox: Inbox, payload: bytes, size: int) -> bool:
         """Buffers DATA like `Inbox.feed`, but accepts large messages only from authenticated
@@ -132,9 +131,10 @@ class _SingleRequest(Call, ABC):
         self._head = b""  # it may contain a password
         if method.durations is not None:
             method.durations.add(took_s)
-        if took_s > self._context.slow_s and size >= 0:
-            sent = None if response is None else len(response)
-            record_slow_call(self._context.table, "grpc", method, self, took_s, head, size, sent)
+        if took_s > self._context.table.slow_requests.threshold_s and size >= 0:
+            record_slow_call(
+                self._context.table, "grpc", method, self, took_s, head, size, response
+            )
 
     @abstractmethod
     def expire(self) -> None: ...

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.authorization import RULES
@@ -33,13 +33,6 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-
-_WAITING: Final = (
-    "/v3lockpb.Lock/Lock",
-    "/v3electionpb.Election/Campaign",
-    "/kvstore.registry.v1.Registry/Deregister",
-    "/kvstore.registry.v1.Registry/Drain",
-)
 
 
 class Parts:
@@ -92,7 +85,12 @@ def build_api(
     token signing key is unusable.
     """
     table = MethodTable(RULES)
-    table.waiting.update(_WAITING)
+    table.waiting |= {
+        "/v3lockpb.Lock/Lock",
+        "/v3electionpb.Election/Campaign",
+        "/kvstore.registry.v1.Registry/Deregister",
+        "/kvstore.registry.v1.Registry/Drain",
+    }
     config = logins or LoginConfig()
     interceptors = Interceptors(node, config)
     health = HealthService(node, interceptors)

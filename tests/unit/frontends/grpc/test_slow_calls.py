@@ -91,6 +91,6 @@ def test_each_api_has_its_own_rate_limit(caplog, monkeypatch) -> None:
     log = slow_requests.SlowRequestLog()
     for now, api in [*[(1, "busy")] * 25, (10, "quiet"), (11, "busy"), (11, "busy")]:
         monkeypatch.setattr(slow_requests, "monotonic", lambda now=now: now)
-        log.record(1.0, (api, "", "", ""), "", [], 0, 0)
+        log.record(1.0, api, "", "", "", [], 0, 0)
     expected = [*[("busy", 0)] * 10, ("quiet", 0), ("busy", 15), ("busy", 0)]
     assert [(each.api, each.omitted) for each in caplog.records] == expected
