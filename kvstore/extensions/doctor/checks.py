@@ -15,13 +15,23 @@ _LISTED: Final = 5
 
 
 def prefixes(cluster: ClusterObservation) -> Findings:
-    """Lists the largest prefixes."""
+    """Lists what takes the space: live data and history, by prefix, and who may write there."""
     if cluster.prefixes_error:
         yield Finding("unknown", "", cluster.prefixes_error)
-    for prefix, keys, size_bytes in (cluster.prefixes or [])[:_LISTED]:
+    if space := cluster.space:
+        yield Finding(
+            "info",
+            "",
+            f"live data: {size(space['live_bytes'])}; history: {size(space['history_bytes'])}"
+            f"{'' if space['history_complete'] else ' or more (raise --scan-timeout)'}; "
+            f"service history: {size(space['service_history_bytes'])}",
+        )
+    for prefix, keys, size_bytes, history_bytes, writers in (cluster.prefixes or [])[:_LISTED]:
         amount = f"{keys:,} {'key' if keys == 1 else 'keys'}"
         if size_bytes is not None:
             amount = f"{size(size_bytes)} in {amount}"
+        amount += f", and {size(history_bytes)} of history" if history_bytes else ""
+        amount += f"; writable by {', '.join(writers)}" if writers else ""
         yield Finding("info", "", f"{prefix or '(other keys)'}: {amount}")
 
 

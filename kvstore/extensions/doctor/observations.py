@@ -62,11 +62,15 @@ class ClientActivity(NamedTuple):
 
 
 class PrefixSize(NamedTuple):
-    """The current keys with a prefix. The empty prefix stands for keys that have none."""
+    """The keys with a prefix. The empty prefix stands for keys that have none."""
 
     prefix: str
     keys: int
     size_bytes: int | None
+    """Of the current keys and values."""
+    history_bytes: int | None = None
+    writers: tuple[str, ...] = ()
+    """The first of the users, other than administrators, that may write such keys."""
 
 
 @dataclass
@@ -132,6 +136,8 @@ class ClusterObservation:
     has_member_list: bool = False
     """If false, `members` holds the given endpoints."""
     prefixes: list[PrefixSize] | None = None
+    space: dict[str, int] | None = None
+    """The fields of the diagnostics RPC's `Space`."""
     prefixes_error: str = ""
     """Why `prefixes` is missing or covers only some keys."""
 

@@ -23,6 +23,7 @@ from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS
+from kvstore.store.node.users import AuthMethod, Principal
 
 AUDIT_RULES: Final = AuditRules(service_rules("kvstore.diagnostics.v1.Diagnostics", "Report"))
 _DURATION_MAX_MS: Final = 60_000
@@ -105,23 +106,48 @@ class DiagnosticsService(GrpcService):
         return {key: each for read in self._table.traffic for key, each in read().items()}
 
     async def _scan_prefixes(self, seconds: float, response: pb.ReportResponse) -> None:
-        sizes = PrefixSizes()
-        position: bytes | None = b""
+        sizes, space = PrefixSizes(), response.space
+        with self._node.machine.peek() as view:
+            space.service_history_bytes = view.journal_bytes
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                # Each step uses a new view, so the scan pins no pages and survives a compaction.
-                while position is not None:
-                    found, position = await self._key_sizes(position)
-                    for key, size_bytes in found:
-                        sizes.add(key, size_bytes)
-                    await asyncio.sleep(0)
-        response.scan_complete = position is None
-        for prefix, keys, size_bytes in sizes.largest(_LISTED):
-            response.prefixes.add(prefix=prefix, keys=keys, size_bytes=size_bytes)
+                await self._scan(sizes, is_history=False)
+                response.scan_complete = True
+                await self._scan(sizes, is_history=True)
+                space.history_complete = True
+        space.live_bytes, space.history_bytes = sizes.total_bytes()
+        for prefix, keys, live, history in sizes.largest(_LISTED):
+            response.prefixes.add(prefix=prefix, keys=keys, size_bytes=live, history_bytes=history)
+        # Keys do not record who wrote them, so name the users that may.
+        auth = self._node.users.state
+        for name in sorted(auth.users) if auth.enabled else ():
+            permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, name))
+            for each in response.prefixes:
+                # A prefix ends with "/", which "0" follows.
+                if (
+                    permissions
+                    and each.prefix
+                    and len(each.writers) < _LISTED
+                    and permissions.writable.within(each.prefix, each.prefix[:-1] + b"0")
+                ):
+                    each.writers.append(name)
+            await asyncio.sleep(0)
 
-    async def _key_sizes(self, position: bytes) -> tuple[list[tuple[bytes, int]], bytes | None]:
+    async def _scan(self, sizes: PrefixSizes, *, is_history: bool) -> None:
+        position: bytes | None = b""
+        # Each step uses a new view, so the scan pins no pages and survives a compaction.
+        while position is not None:
+            found, position = await self._key_sizes(position, is_history)
+            for key, size_bytes in found:
+                sizes.add(key, size_bytes, is_history=is_history)
+            await asyncio.sleep(0)
+
+    async def _key_sizes(
+        self, position: bytes, is_history: bool
+    ) -> tuple[list[tuple[bytes, int]], bytes | None]:
         return await self._node.read_async(
-            lambda view: view.key_sizes(position), linearizable=False
+            lambda view: view.history_sizes(position) if is_history else view.key_sizes(position),
+            linearizable=False,
         )
 
 
@@ -166,5 +192,6 @@ def configure(settings: Settings, _notes: list[str]) -> Component:
         service = api.parts.add(DiagnosticsService(context.node, api.interceptors, api.table))
         service.flags = redacted_flags(settings)
         service.register(api.table)
+        api.table.waiting.add(f"{service.path}Report")
 
     return component

@@ -1,9 +1,9 @@
-"""Describes ZooKeeper requests for the audit log: paths, but never data or credentials."""
+"""Describes ZooKeeper requests for the logs: paths, but never data or credentials."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 from kvstore.base.audit_events import CHANGE, DENIED, FAILED, OK, UNKNOWN, Actor, AuditSink, Fields
 from kvstore.extensions.zookeeper.audit_rules import acl_entries, without_secrets
@@ -61,6 +61,15 @@ def record(
     else:
         fields["revision"] = zxid
     log.record(CHANGE, actor, _name(subject), _RESULTS.get(code, FAILED), fields)
+
+
+def summary(request: Any) -> tuple[str, Iterator[dict[str, str]]]:
+    """Returns the operation and the paths of a slow request."""
+    subject = getattr(request, "operation", request)
+    parts: Any = getattr(request, "operations", None) or getattr(request, "reads", (subject,))
+    return _name(subject), (
+        {"path": without_secrets(each.path)} for each in parts if hasattr(each, "path")
+    )
 
 
 def _details(operation: Operation, code: int) -> Fields:

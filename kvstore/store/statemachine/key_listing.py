@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     FOLDER_COUNTED,
@@ -17,8 +18,9 @@ from kvstore.store.statemachine.limits import (
     SLICE_VALUES,
     SLICE_VERSIONS,
 )
-from kvstore.store.statemachine.mvcc import newest_any, stored, walk
+from kvstore.store.statemachine.mvcc import newest, newest_any, stored, walk
 from kvstore.store.statemachine.tables import (
+    REVISIONS,
     Version,
     floor_of,
     key_of,
@@ -148,6 +150,20 @@ def key_sizes(
             yield
             spent = 0
     return sizes, resume
+
+
+def history_sizes(txn: ReadTxn, stop: bytes) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
+    """Like `key_sizes`, for superseded versions and deletions, newest first."""
+    sizes: list[tuple[bytes, int]] = []
+    for count, (at, kv) in enumerate(txn.scan(REVISIONS, b"", stop or None, reverse=True), 1):
+        key = KeyValue.FromString(kv).key
+        if (live := newest(txn, key)) is None or live.at != at:
+            sizes.append((key, len(kv)))
+        if count == SLICE_VALUES // 8:
+            return sizes, at
+        if len(kv) >= SLICE_BYTES // SLICE_VALUES:
+            yield
+    return sizes, None
 
 
 def versions(

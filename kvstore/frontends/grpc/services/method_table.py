@@ -85,6 +85,12 @@ def build_api(
     token signing key is unusable.
     """
     table = MethodTable(RULES)
+    table.waiting |= {
+        "/v3lockpb.Lock/Lock",
+        "/v3electionpb.Election/Campaign",
+        "/kvstore.registry.v1.Registry/Deregister",
+        "/kvstore.registry.v1.Registry/Drain",
+    }
     config = logins or LoginConfig()
     interceptors = Interceptors(node, config)
     health = HealthService(node, interceptors)
