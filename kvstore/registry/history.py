@@ -210,7 +210,7 @@ class History:
                     Code.INVALID_ARGUMENT, f"invalid revision {at}: revisions start at 1"
                 )
             if at < view.compact_revision:
-                values = yield from _from_journal(view, service, at)
+                values = yield from _from_journal(view, self._index, service, at)
             else:
                 values = yield from _from_store(view, service, at)
             newest = next(view.journal(0, at + 1, newest_first=True), None)
@@ -293,7 +293,7 @@ def _from_store(
 
 
 def _from_journal(
-    view: StateView, service: ServiceName, revision: int
+    view: StateView, index: _JournalIndex, service: ServiceName, revision: int
 ) -> Job[dict[bytes, bytes | None]]:
     """Reconstructs a service's keys and values at a compacted revision. A value of None is unknown.
 
@@ -307,7 +307,8 @@ def _from_journal(
     seen: dict[bytes, None] = {}
     newest = next(view.journal(0, revision + 1, newest_first=True), None)
     time_ms = newest.time_ms if newest is not None else 0
-    for at, record in enumerate(view.journal_of(prefix, 0), 1):
+    yield from index.extend(view)
+    for at, record in enumerate(index.search(view, prefix, 0, view.revision + 1, False), 1):
         if at % HISTORY_SLICE_RECORDS == 0:
             yield
         if record is None or not record.key.startswith(prefix):

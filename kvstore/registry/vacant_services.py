@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from kvstore.errors import STOPPED, EtcdError
@@ -53,8 +54,8 @@ class VacantServices:
         self._catalog = catalog
         self._revisions: dict[ServiceName, int] = {}
         """The revision at which each service lost its last instance."""
-        self._earliest = 0
-        """No value in `_revisions` is lower."""
+        self._heap: list[tuple[int, ServiceName]] = []
+        """The items of `_revisions` by revision, and some outdated ones."""
         self._loaded: asyncio.Event | None = None
         self.listeners: list[Callable[[Collection[ServiceName]], None]] = []
         """Called with services that were found in the journal, or have expired from it."""
@@ -85,8 +86,7 @@ class VacantServices:
             return
         vacant = [name for name in page.deletions if name not in self._catalog.services]
         for name in vacant:
-            self._revisions[name] = max(page.deletions[name], self._revisions.get(name, 0))
-        self._earliest = 0
+            self._set(name, max(page.deletions[name], self._revisions.get(name, 0)))
         self._notify(vacant)
         if page.next_stop is not None:
             asyncio.get_running_loop().call_soon(self._read, page.next_stop)
@@ -99,9 +99,15 @@ class VacantServices:
             if delta.name.of in self._catalog.services:
                 self._revisions.pop(delta.name.of, None)
             else:
-                self._revisions[delta.name.of] = delta.revision
+                self._set(delta.name.of, delta.revision)
         if self._revisions:
             self._expire()
+
+    def _set(self, name: ServiceName, revision: int) -> None:
+        self._revisions[name] = revision
+        heappush(self._heap, (revision, name))
+        if len(self._heap) > 2 * len(self._revisions):
+            self._heap = sorted((at, each) for each, at in self._revisions.items())
 
     def _expire(self) -> None:
         """Drops the services whose records have left the journal."""
@@ -110,12 +116,12 @@ class VacantServices:
             oldest = view.journal_oldest()
         finally:
             view.close()
-        if oldest is None or oldest.revision <= self._earliest:
-            return
-        expired = [name for name, at in self._revisions.items() if at < oldest.revision]
-        for name in expired:
-            del self._revisions[name]
-        self._earliest = min(self._revisions.values(), default=0)
+        expired = []
+        while oldest is not None and self._heap and self._heap[0][0] < oldest.revision:
+            revision, name = heappop(self._heap)
+            if self._revisions.get(name) == revision:
+                del self._revisions[name]
+                expired.append(name)
         self._notify(expired)
 
     def _notify(self, names: Collection[ServiceName]) -> None:

@@ -96,8 +96,8 @@ class Publisher:
         self._dirty_paths: set[str] = set()
         self._dirty_directories: set[str] = set()
         """The directories that have changed or come into use, whose nodes must be checked."""
-        self._dotted_names: dict[str, ServiceName | None] = {}
-        """The names with a dot that `default` instances ask for, and their owners at that time."""
+        self._dotted_names: dict[ServiceName, dict[str, ServiceName | None]] = {}
+        """By live service, the names with a dot that it requests, and their owners at that time."""
         self._services: dict[ServiceName, _HealthyInstances] = {}
         self._paths: dict[InstanceName, str] = {}
         self._desired: dict[str, dict[InstanceName, Instance]] = {}
@@ -113,7 +113,8 @@ class Publisher:
     def check_names(self) -> None:
         """Schedules a reload if a namespace has taken or released the name of a directory."""
         owner_of = self._ownership.namespaced
-        if any(owner_of(name) != owner for name, owner in self._dotted_names.items()):
+        owners = (each for names in self._dotted_names.values() for each in names.items())
+        if any(owner_of(name) != owner for name, owner in owners):
             self.reload()
 
     def nodes_changed(self, events: Sequence[NodeEvent]) -> None:
@@ -193,6 +194,7 @@ class Publisher:
             self._dirty_names.update(each.name for each in healthy.by_id.values())
         if not healthy.by_id:
             del self._services[name.of]
+            self._dotted_names.pop(name.of, None)
         if (path := self._paths.pop(name, None)) is not None:
             self._dirty_paths.add(path)
             del self._desired[path][name]
@@ -203,7 +205,8 @@ class Publisher:
         if self._has_node(entry) or self._is_denied(name.of, healthy):
             return
         if name.namespace == DEFAULT_NAMESPACE and "." in (wanted := curator_names(instance)[0]):
-            self._dotted_names.setdefault(wanted, self._ownership.namespaced(wanted))
+            owners = self._dotted_names.setdefault(name.of, {})
+            owners.setdefault(wanted, self._ownership.namespaced(wanted))
         path = self._paths[name] = self._base + "/".join(self._ownership.names(instance))
         self._desired.setdefault(path, {})[name] = instance
         self._dirty_paths.add(path)

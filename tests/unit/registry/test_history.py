@@ -228,7 +228,9 @@ class CountingView:
 
     def __init__(self, view: StateView, visited: list[object]) -> None:
         self._view, self._visited = view, visited
-        self.revision, self.journal_oldest = view.revision, view.journal_oldest
+
+    def __getattr__(self, name):
+        return getattr(self._view, name)
 
     def journal(self, *args, **kwargs):
         return self._count(self._view.journal(*args, **kwargs))
@@ -286,3 +288,8 @@ async def test_an_indexed_query_skips_the_records_of_other_services(tmp_path):
             visited.clear()
             assert len(await history.since(PAYMENT)) == 1
             assert added < len(visited) < added + 20
+
+        await compact(node)
+        visited.clear()
+        assert len((await history.at(PAYMENT, revision=node.revision - 1)).instances) == 1
+        assert len(visited) < 25

@@ -45,3 +45,35 @@ async def test_a_running_and_a_restarted_member_agree(
         assert set(notified) == expected
         assert not running.names
         assert not restarted.names
+
+
+@on_loop
+async def test_expiring_a_service_does_not_visit_the_other_former_services(tmp_path):
+    class Unscannable(dict):
+        def _scan(self):
+            scans.append(len(self))
+            return super().items()
+
+        items = values = __iter__ = _scan
+
+    scans = []
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        node, vacant = registry.node, registry.catalog.vacant
+        node.machine.config = replace(node.machine.config, journal_max_records=20)
+        vacant._revisions = Unscannable()
+        await vacant.load()
+
+        async def come_and_go(service):
+            await register(node, instance := payment(1, service=service, ttl_s=600))
+            await deregister(node, instance.name)
+
+        for number in range(30):
+            await come_and_go(f"job-{number}")
+        assert {each.service for each in vacant.names} == {f"job-{n}" for n in range(20, 30)}
+        assert not scans
+
+        node.machine.config = replace(node.machine.config, journal_max_records=1000)
+        for _ in range(30):
+            await come_and_go("flapping")
+        assert len(vacant._heap) <= 2 * len(vacant.names) == 22

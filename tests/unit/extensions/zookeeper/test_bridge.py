@@ -7,10 +7,12 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.extensions.zookeeper.bridge import Bridge
+from kvstore.extensions.zookeeper.bridge_ownership import Ownership
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
@@ -248,3 +250,18 @@ async def test_bridge_has_only_the_permissions_of_the_tree_users(tmp_path: Path)
         await grant(b"/kvstore/services/default/payment/")
         await member.has_nodes("p1", "payment-1")
         await until_async(lambda: "p1" in member.ports())
+
+
+@on_loop
+async def test_names_of_former_services_are_not_checked(tmp_path):
+    async with members(tmp_path, "a") as (member,), member.bridge():
+        for number in range(3):
+            extra = {"zookeeper": {"name": f"job.{number}", "id": "i"}}
+            job = Instance("default", f"job-{number}", "i", "10.0.0.1", {"http": 80}, extra=extra)
+            await member.register(job)
+            await until_async(lambda number=number: member.data(f"/services/job.{number}/i"))
+            await member.service.deregister(job.name)
+        await member.settle()
+        with patch.object(Ownership, "namespaced", return_value=None) as namespaced:
+            await member.settle()
+        assert not [call for call in namespaced.call_args_list if call.args[0].startswith("job")]
