@@ -18,8 +18,8 @@ T = TypeVar("T")
 SECRET_PREFIX: Final = "kvstore-"
 """The start of every long-lived token."""
 _LETTERS: Final = 16
-_PER_USER_MAX: Final = 1_000
-"""The maximum number of tokens per user. Beyond it, the least recently used one is evicted."""
+_PER_USER_MAX: Final = 100_000
+"""The number of tokens, about 50 MB, at which a user cannot log in until some have expired."""
 
 
 def new_letters() -> str:
@@ -70,15 +70,15 @@ class Tokens(Generic[T]):
     def __len__(self) -> int:
         return len(self._by_digest)
 
+    def is_full(self, user: str) -> bool:
+        """Returns whether the user's next login must be rejected. No valid token is evicted."""
+        self.sweep()
+        return len(self._by_user.get(user, ())) >= _PER_USER_MAX
+
     def add(self, user: str, digest: bytes, index: int, holder: T) -> None:
         """Adds the token for a new login."""
-        now_s = self._clock()
-        if now_s - self._swept_s > self._ttl_s:
-            self._sweep(now_s)
-        user_tokens = self._by_user.setdefault(user, {})
-        if len(user_tokens) >= _PER_USER_MAX:
-            idle = min(user_tokens.values(), key=lambda record: record.used_s)
-            del user_tokens[idle.digest], self._by_digest[idle.digest]
+        self.sweep()
+        now_s, user_tokens = self._clock(), self._by_user.setdefault(user, {})
         self._by_digest[digest] = user_tokens[digest] = TokenRecord(digest, index, holder, now_s)
 
     def clear(self) -> None:
@@ -103,8 +103,10 @@ class Tokens(Generic[T]):
         record.used_s = now_s
         return True
 
-    def _sweep(self, now_s: float) -> None:
-        """Discards expired tokens."""
+    def sweep(self) -> None:
+        """Discards expired tokens, at most once per TTL."""
+        if (now_s := self._clock()) - self._swept_s <= self._ttl_s:
+            return
         self._swept_s = now_s
         for user, user_tokens in list(self._by_user.items()):
             for record in [

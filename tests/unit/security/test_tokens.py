@@ -34,16 +34,20 @@ def test_prefix_and_index_must_both_match() -> None:
         assert tokens.find(wrong) is None, wrong
 
 
-def test_per_user_limit_evicts_only_that_users_tokens() -> None:
+def test_per_user_limit_evicts_no_token(monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.security.tokens._PER_USER_MAX", 3)
     clock = Clock()
-    tokens: Tokens[int] = Tokens(1e9, clock)
-    tokens.add("bo", digest_of("bo"), 1, 0)
-    for number in range(1_001):
-        clock.now_s += 1
+    tokens: Tokens[int] = Tokens(10.0, clock)
+    for number in range(5):  # other members may accept logins at the same time
+        assert tokens.is_full("al") is (number >= 3)
         tokens.add("al", digest_of(f"al{number}"), 2, number)
-    assert tokens.find("al0.2") is None
-    assert tokens.find("al1.2") is not None
-    assert tokens.find("bo.1") is not None
+    assert all(tokens.find(f"al{number}.2") for number in range(5))
+    assert not tokens.is_full("bo")
+    clock.now_s += 6
+    assert tokens.find("al0.2")
+    clock.now_s += 6
+    assert not tokens.is_full("al")
+    assert len(tokens) == 1
 
 
 def test_only_simple_tokens_have_an_index() -> None:
