@@ -26,6 +26,8 @@ from kvstore.server.exits import usage_errors
 from kvstore.server.http import serving_api
 from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
 from kvstore.server.urls import check_advertised
+from kvstore.store.node.cleanup import cleaning_up, earliest_clock_ms
+from kvstore.store.node.node import Node
 
 _RESERVED_PREFIX: Final = "/kvstore/"
 """The key prefix reserved for the cluster's internal data."""
@@ -59,7 +61,8 @@ async def _running(
     if context.sockets["listen-consul"]:
         api = serving_api(context, "consul", "kvstore.extensions.consul.app")
         context.while_serving.append(api)
-    async with AsyncExitStack() as connections:
+    cleanup = partial(delete_expired_tokens, context.node, datacenter)
+    async with cleaning_up(context.node, cleanup), AsyncExitStack() as connections:
         if datacenters is not None:
             connections.push_async_callback(datacenters.close)
             # They close before the API does, which would otherwise wait for forwarded requests.
@@ -68,6 +71,15 @@ async def _running(
                 await datacenters.open()
             context.metrics.registry.register(context.api.parts.add(datacenters))
         yield
+
+
+async def delete_expired_tokens(node: Node, datacenter: str) -> None:
+    """Runs on every member with Consul flags, because the leader may have none."""
+    if node.users.state.enabled and any(node.users.state.acl.shards):
+        await load("kvstore.extensions.consul.acl.store")
+        from kvstore.extensions.consul.acl.store import AclStore
+
+        await AclStore(node, datacenter).delete_expired(await earliest_clock_ms(node))
 
 
 class ConsulService(GrpcService):

@@ -20,11 +20,13 @@ from kvstore.extensions.mesh.services.identity import IdentityConfig, IdentitySe
 from kvstore.extensions.mesh.services.identity_store import AuthorityStore
 from kvstore.extensions.mesh.services.mesh import MeshApi, MeshComponents
 from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
+from kvstore.extensions.mesh.services.retention import delete_old_records
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.service import RegistryService
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if
+from kvstore.store.node.cleanup import cleaning_up
 from kvstore.store.node.node import Node
 
 _MESH_DOMAIN: Final = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
@@ -83,6 +85,7 @@ async def _running(identities: IdentityConfig, context: ComponentContext) -> Asy
     context.metrics.registry.register(discovery)
     context.on_shutdown.append(discovery.close)
     try:
-        yield
+        async with cleaning_up(context.node, partial(delete_old_records, context.node)):
+            yield
     finally:
         await quotas.close()

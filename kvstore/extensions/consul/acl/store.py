@@ -39,7 +39,7 @@ from kvstore.model.names import ValidationError
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.node import Node
-from kvstore.store.node.users import AuthChange
+from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.acl import (
     ACL_CONFLICT,
     ANONYMOUS_ALIAS,
@@ -210,6 +210,18 @@ class AclStore:
             if record is None or await self._commit([(key, record.modified, None)]):
                 return
         raise ACL_CONFLICT
+
+    async def delete_expired(self, now_ms: int) -> None:
+        """Deletes the tokens that had expired at `now_ms`. Stops if one has changed meanwhile."""
+        PRINCIPAL.set(MEMBER)
+        expired: list[_Change] = [
+            (each.key, each.modified, None)
+            async for each in time_sliced(self._users.state.acl.records())
+            if 0 < each.expires_ms <= now_ms
+        ]
+        for start in range(0, len(expired), limits.ACL_SWEEP_RECORDS):
+            if not await self._commit(expired[start : start + limits.ACL_SWEEP_RECORDS]):
+                return
 
     async def serve_import(self, kind: str, id_: str, text: str) -> list[str]:
         """Performs an `ImportAclRequest`. Raises `ValidationError` or `EtcdError`."""

@@ -9,14 +9,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.errors import EtcdError, detach
-from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX, usage_key
-from kvstore.extensions.mesh.quotas.records import DAY_MS, USAGE_DAYS
+from kvstore.extensions.mesh.quotas.names import usage_key
+from kvstore.extensions.mesh.quotas.records import DAY_MS
 from kvstore.extensions.mesh.quotas.usage import HOUR_MS, add, day_of
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
-from kvstore.store.node.node import CommandKind
+from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.statemachine import (
     ABSENT,
-    MEMBER,
     BatchAction,
     BatchFailure,
     BatchItem,
@@ -62,8 +60,6 @@ class UsageRecorder:
         self._node = node
         self._authorizer = authorizer
         self._lock = asyncio.Lock()
-        self._swept = ""
-        """The day on which this member last deleted expired usage records."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:
@@ -104,8 +100,6 @@ class UsageRecorder:
             now_ms = self._node.wall_ms()
             for start in range(0, len(pending), USAGE_SLICE):
                 await self._write(pending[start : start + USAGE_SLICE], now_ms)
-            if pending and self._swept != day_of(now_ms):
-                await self._sweep(now_ms)
             self._drop_deleted_clients()
 
     async def _write(self, pending: Sequence[_PendingUsage], now_ms: int) -> None:
@@ -136,13 +130,6 @@ class UsageRecorder:
             pending = [each for each, failure in outcomes if failure == BatchFailure.CONFLICT]
             if not pending:
                 return
-
-    async def _sweep(self, now_ms: int) -> None:
-        """Deletes usage records older than the retention period."""
-        end = USAGE_PREFIX + day_of(now_ms - USAGE_DAYS * DAY_MS).encode()
-        request = DeleteRangeRequest(key=USAGE_PREFIX, range_end=end)
-        await self._node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
-        self._swept = day_of(now_ms)
 
     def _drop_deleted_clients(self) -> None:
         authorizer = self._authorizer

@@ -334,3 +334,19 @@ async def test_crashes_discard_the_store_only_if_it_can_be_rebuilt(
         node = await restart(nodes, node)
         assert await count(node) == WRITES
         assert repairs(node) == {repaired: 1}
+
+
+@on_loop
+async def test_corrupt_files_and_the_list_of_repairs_are_limited(tmp_path, monkeypatch):
+    monkeypatch.setattr(scrubbing, "SCRUB_INTERVAL_S", 1.0)
+    monkeypatch.setattr(scrubbing, "SCRUB_FILES_EVERY", 1)
+    monkeypatch.setattr("kvstore.store.node.data.directory.DAMAGED_BYTES_MAX", 250)
+    monkeypatch.setattr("kvstore.store.node.data.repair_history._RECENT_MAX", 2)
+    async with running(tmp_path, "a", **SLOW_TICKS) as nodes:
+        node = await nodes.leader()
+        directory = node.runtime.opened.files
+        for number in range(5):
+            (directory.snapshot_dir / f"{number}.snap.damaged").write_bytes(bytes(100))
+            directory.repairs.record("snapshot", number)
+        await until_async(lambda: len(files(node, "snap/*.damaged")) == 2)
+        assert [each.reason for each in directory.repairs.recent] == ["3", "4"]

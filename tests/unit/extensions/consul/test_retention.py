@@ -1,0 +1,47 @@
+"""Tests that what the Consul API stores on its own behalf is deleted without any request."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgpack
+
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.component import delete_expired_tokens
+from kvstore.extensions.consul.model.keys import ROOT
+from kvstore.store.node.users import MEMBER, AuthChange
+from tests.support.event_loops import on_loop
+from tests.unit.extensions.consul.api import json_of, serving
+from tests.unit.extensions.consul.test_acl import node_of, secured
+from tests.unit.extensions.consul.test_acl_faults import record
+from tests.unit.extensions.mesh.services.test_retention import keys
+
+
+@on_loop
+async def test_only_expired_tokens_are_deleted(tmp_path):
+    async with secured(tmp_path) as root:
+        node = node_of(root)
+        live = {"token/permanent": 0, "token/valid": node.wall_ms() + 3_600_000}
+        tokens = {**live, **{f"token/{n}": 1 for n in range(limits.ACL_SWEEP_RECORDS + 1)}}
+        changes = [(key, 0, record(key, expires_ms=at)) for key, at in tokens.items()]
+        await node.users.change(AuthChange.ACL, msgpack.packb(changes), MEMBER)
+        await asyncio.gather(*(delete_expired_tokens(node, "dc1") for _ in range(2)))
+        assert {each.key for each in node.users.state.acl.records()} == set(live)
+
+
+@on_loop
+async def test_events_sessions_and_failed_agents_leave_nothing(tmp_path, monkeypatch):
+    for name in ("EVENT_TTL_S", "FAILED_AGENT_S", "SESSION_TTL_MIN_S", "SWEEP_S"):
+        monkeypatch.setattr(limits, name, 2)
+    async with serving(tmp_path) as api:
+        node = node_of(api)
+        await api.put("event/fire/deploy")
+        fields = {"TTL": "2s", "Behavior": "delete"}
+        session = json_of(await api.request("PUT", "session/create", fields))["ID"]
+        await api.put(f"kv/lock?acquire={session}&flags=1", b"v")
+        await api.request("POST", "query", {"Session": session, "Service": {"Service": "web"}})
+        await api.put("catalog/register", {"Node": "n", "Address": "10.0.0.1", "AgentTTL": "2s"})
+        kinds = {key.removeprefix(ROOT).split(b"/")[0] for key in await keys(node, ROOT)}
+        assert kinds == {b"events", b"sessions", b"locks", b"notes", b"queries", b"catalog"}
+        await asyncio.sleep(10)
+        assert await keys(node, b"/") == set()
