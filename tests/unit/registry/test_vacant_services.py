@@ -49,19 +49,17 @@ async def test_a_running_and_a_restarted_member_agree(
 
 @on_loop
 async def test_expiring_a_service_does_not_visit_the_other_former_services(tmp_path):
-    class Unscannable(dict):
-        def _scan(self):
+    class CountingScans(dict):
+        def items(self):
             scans.append(len(self))
             return super().items()
-
-        items = values = __iter__ = _scan
 
     scans = []
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, vacant = registry.node, registry.catalog.vacant
         node.machine.config = replace(node.machine.config, journal_max_records=20)
-        vacant._revisions = Unscannable()
+        vacant._revisions = CountingScans()
         await vacant.load()
 
         async def come_and_go(service):
