@@ -47,6 +47,7 @@ from kvstore.server.shutdown import (
 from kvstore.server.startup import GrpcServer, start_grpc_server
 from kvstore.server.systemd import Supervisor
 from kvstore.server.watchdog import Watchdog
+from kvstore.store.node.cleanup import cleaning_up
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TLS_REQUIRED_FRAME, TcpNetwork
@@ -198,6 +199,9 @@ class _Server:
         for component in config.components:
             if running := component(context):
                 await self._components.enter_async_context(running)
+        await self._components.enter_async_context(
+            cleaning_up(node, api.authenticator.discard_expired_tokens)
+        )
         if audit_log := api.authenticator.audit_log:
             self._process.callback(audit_log.close)
         if config.extensive_metrics:

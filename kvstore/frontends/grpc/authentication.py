@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
 from kvstore.base.audit_events import Actor, AuditSink
-from kvstore.errors import INVALID_AUTH_TOKEN, Code, EtcdError, detach
+from kvstore.errors import INVALID_AUTH_TOKEN, TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import signed_tokens
 from kvstore.security.tokens import (
@@ -128,6 +128,15 @@ class Authenticator:
         else:
             self._stale_index = self.users.applied_index
             self._tokens.clear()
+
+    def admit_login(self, user: str) -> None:
+        """Raises TOO_MANY_REQUESTS if the user has the maximum number of valid tokens."""
+        if self._tokens.is_full(user):
+            raise TOO_MANY_REQUESTS
+
+    async def discard_expired_tokens(self) -> None:
+        """Frees the memory of expired login tokens."""
+        self._tokens.sweep()
 
     def _on_auth_change(self, auth: AuthState, logins: Sequence[Login]) -> None:
         for login in logins:

@@ -253,6 +253,7 @@ class PasswordLogin:
             if not await self.passwords.matches(name, password, stored_hash, source):
                 self._log_failure(source, name if user is not None else "")
                 raise AUTH_FAILED
+            self._authenticator.admit_login(name)
             if self._authenticator.signed is not None:
                 return self._authenticator.signed.sign(name, auth.revision)
             letters = new_letters()

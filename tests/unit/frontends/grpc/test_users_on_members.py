@@ -555,3 +555,21 @@ async def test_no_secret_is_on_disk_or_in_the_log(
     for secret in secrets:
         assert secret not in caplog.text
         assert not any(secret.encode() in content for content in files), secret
+
+
+@on_loop
+async def test_too_many_logins_are_rejected_until_tokens_expire(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.security.tokens._PER_USER_MAX", 2)
+    async with running(tmp_path, "a") as nodes:
+        frontend = Frontend(node := await nodes.leader())
+        await add(node, frontend, "root", "root")
+        await node.users.change(AuthChange.ENABLE, b"", None)
+        tokens = [await frontend.log_in("root") for _ in range(2)]
+        with pytest.raises(EtcdError, match="too many requests"):
+            await frontend.log_in("root")
+        for token in tokens:
+            await frontend.put(token)
+        frontend.authenticator._tokens._clock = lambda: node.clock() + 301
+        await frontend.authenticator.discard_expired_tokens()
+        assert not len(frontend.authenticator._tokens)
+        await frontend.put(await frontend.log_in("root"))
