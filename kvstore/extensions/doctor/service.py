@@ -107,8 +107,9 @@ class DiagnosticsService(GrpcService):
 
     async def _scan_prefixes(self, seconds: float, response: pb.ReportResponse) -> None:
         sizes, space = PrefixSizes(), response.space
-        with self._node.machine.peek() as view:
-            space.service_history_bytes = view.journal_bytes
+        space.service_history_bytes = await self._node.read_async(
+            lambda view: view.journal_bytes(), linearizable=False
+        )
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._scan(sizes, is_history=False)

@@ -178,9 +178,9 @@ class Applier:
 
     @property
     def _max_held_entries(self) -> int:
-        """Held entries are not in the store's size, which during a sweep must be current."""
+        """Held entries are not in the store's size, so they may take little of the quota."""
         quota_bytes = self.machine.config.quota_bytes
-        if self.machine.swept or quota_bytes <= 0:
+        if quota_bytes <= 0:
             return HELD_ENTRIES
         return min(HELD_ENTRIES, quota_bytes // _QUOTA_STEPS // HELD_ENTRY_BYTES)
 

@@ -123,11 +123,6 @@ def _journal_cut(size_bytes: int, view: StateView) -> Job[bytes]:
     return cut
 
 
-def _automatic_alarms(view: StateView) -> Job[list[int]]:
-    yield
-    return view.automatic_alarms()
-
-
 class _Member(ClusterMember, StateReader, Proposer, Protocol):
     """The part of `Node` that space management uses."""
 
@@ -227,7 +222,7 @@ class SpaceManager:
         self._warn(min_live_bytes)
         if not node.machine.alarms or max_live_bytes >= self._quota_bytes * _RESUME_SHARE:
             return
-        for member_id in await node.read_async(_automatic_alarms, linearizable=False):
+        for member_id in await node.read_async(StateView.automatic_alarms, linearizable=False):
             # A member that is down or removed cannot clear its alarm. It can raise it again.
             is_absent = node.is_leader and member_id not in node.connected_members
             if member_id == node.member_id or is_absent:

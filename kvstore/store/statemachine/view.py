@@ -178,8 +178,9 @@ class StateView:
         """Computes a CRC-32C of the applied state. It is equal at equal applied index and term."""
         return hash_state(self._txn, self.compact_revision)
 
-    def automatic_alarms(self) -> list[int]:
+    def automatic_alarms(self) -> Job[list[int]]:
         """Returns the members whose NOSPACE alarm may be cleared without an operator."""
+        yield
         return automatic_alarms(self._txn)
 
     def lease_keys(self, lease_id: int) -> Job[list[bytes]]:
@@ -285,9 +286,9 @@ class StateView:
         """Returns the record of one change, or None if it was pruned or never journaled."""
         return journal_at(self._txn, revision, sub)
 
-    @property
-    def journal_bytes(self) -> int:
-        """The space that the journal uses in this member's store."""
+    def journal_bytes(self) -> Job[int]:
+        """Returns the space that the journal uses in this member's store."""
+        yield
         return self._txn.size_bytes(JOURNAL)
 
     def journal_oldest(self) -> JournalRecord | None:
