@@ -17,6 +17,7 @@ from kvstore.extensions.consul.federation.datacenters import (
     DatacentersSettings,
 )
 from kvstore.extensions.consul.flags import ConsulSettings
+from kvstore.extensions.consul.orphans import delete_orphaned_notes
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import consul_pb2 as pb
@@ -61,7 +62,11 @@ async def _running(
     if context.sockets["listen-consul"]:
         api = serving_api(context, "consul", "kvstore.extensions.consul.app")
         context.while_serving.append(api)
-    cleanup = partial(delete_expired_tokens, context.node, datacenter)
+
+    async def cleanup() -> None:
+        await delete_expired_tokens(context.node, datacenter)
+        await delete_orphaned_notes(context.node, consul.kv_prefix)
+
     async with cleaning_up(context.node, cleanup), AsyncExitStack() as connections:
         if datacenters is not None:
             connections.push_async_callback(datacenters.close)

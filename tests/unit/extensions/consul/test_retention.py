@@ -8,13 +8,18 @@ import msgpack
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.component import delete_expired_tokens
-from kvstore.extensions.consul.model.keys import ROOT
+from kvstore.extensions.consul.model.keys import NOTES, ROOT
+from kvstore.extensions.consul.orphans import delete_orphaned_notes
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import node_of, secured
 from tests.unit.extensions.consul.test_acl_faults import record
 from tests.unit.extensions.mesh.services.test_retention import keys
+from tests.unit.store.node.nodes import put
+from tests.unit.store.node.test_space import compact
 
 
 @on_loop
@@ -45,3 +50,19 @@ async def test_events_sessions_and_failed_agents_leave_nothing(tmp_path, monkeyp
         assert kinds == {b"events", b"sessions", b"locks", b"notes", b"queries", b"catalog"}
         await asyncio.sleep(10)
         assert await keys(node, b"/") == set()
+
+
+@on_loop
+async def test_flags_of_keys_that_an_etcd_client_deleted_are_removed(tmp_path):
+    async with serving(tmp_path) as api:
+        node = node_of(api)
+        for name in ("deleted", "kept"):
+            await api.put(f"kv/{name}?flags=7", b"v")
+        request = DeleteRangeRequest(key=b"/consul/kv/deleted").SerializeToString()
+        await node.write_async(CommandKind.DELETE_RANGE, request)
+        await put(node, b"/other")
+        await compact(node)
+        await asyncio.sleep(1)
+        for prefix in (b"/wrong/", b"/consul/kv/"):
+            await delete_orphaned_notes(node, prefix)
+            assert await keys(node, NOTES) == {NOTES + b"kept"}
