@@ -286,7 +286,9 @@ async def write_revisions(endpoints: str) -> None:
 
 @pytest.mark.slow
 def test_storage_findings_and_busy_client(tmp_path: Path) -> None:
-    cluster = make_cluster(tmp_path, extra=["--quota-backend-bytes=30000000"])
+    cluster = make_cluster(
+        tmp_path, extra=["--quota-backend-bytes=30000000", "--auto-defrag=false"]
+    )
     with cluster, Client(cluster.endpoints) as client:
         stop = threading.Event()
 
