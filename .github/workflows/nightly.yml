@@ -17,7 +17,7 @@ jobs:
           - seeds
           - mutants determinism checkers properties logs crashes fuzz
           - nemesis faultpoints stores damage bounds servers policies growth
-          - soak
+          - soak space
           - compiled
     runs-on: ubuntu-24.04
     timeout-minutes: 240

@@ -114,5 +114,10 @@ STAGES = (
         ("tests/soak/test_soak.py", "-rP", "--show-capture=stdout"),
         {"requests": "requests", "restarts": "restarts"},
     ),
+    Stage(
+        "space",
+        ("tests/soak/test_space.py", "-rP", "--show-capture=stdout"),
+        {"MiB written": "mebibytes"},
+    ),
     Stage("fuzz", ("tests/fuzz", "-m", "nightly"), {"inputs": "inputs"}, 2),
 )

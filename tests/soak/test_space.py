@@ -1,0 +1,213 @@
+"""A cluster takes many times its quota through every API, without a rejection or an operator.
+
+The clients use the first two members. Leadership moves between all voters, and the third voter and
+a learner stay away in turn.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import statistics
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Client
+from tests.sim import counts
+from tests.soak.test_soak import make_leader
+from tests.soak.writers import Ports, Writers
+from tests.support import commits
+from tests.support import zookeeper_frames as frames
+from tests.support.ports import free_ports
+from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.servers import Cluster, Server, make_cluster
+from tests.support.time_limits import until
+
+pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(7200)]
+
+MIB = 1024**2
+SLOWDOWN_MAX = 1.5
+LEADER_TERM_S = 10
+
+
+def with_every_api(directory: Path, quota: int) -> tuple[Cluster, list[Ports]]:
+    flags = [f"--quota-backend-bytes={quota}", "--auto-compaction-quota-percent=50"]
+    cluster, members = make_cluster(directory, size=3, extra=flags), []
+    for server in cluster.servers[:2]:
+        members.append(ports := Ports(server.client_port, *free_ports(4)))
+        server.extra += (
+            f"--listen-client-http-urls=http://127.0.0.1:{ports.json}",
+            *(f"--listen-{api}=127.0.0.1:{getattr(ports, api)}" for api in Ports._fields[2:]),
+        )
+    return cluster, members
+
+
+def add_learner(cluster: Cluster, client: Client) -> Server:
+    client_port, peer_port, http_port = free_ports(3)
+    learner = dataclasses.replace(
+        cluster.servers[2],
+        name="learner",
+        client_port=client_port,
+        peer_port=peer_port,
+        http_port=http_port,
+        state="existing",
+        process=None,
+    )
+    learner.cluster += f",learner={learner.peer_url}"
+    time.sleep(6)  # for the connections to count as healthy
+    client.member_add([learner.peer_url], is_learner=True)
+    cluster.servers.append(learner)
+    return learner.start(wait=False)
+
+
+def statuses(cluster: Cluster) -> list:
+    found = []
+    for server in cluster.servers:
+        with Client(server.endpoint, timeout=120) as client:
+            found.append(client.status())
+    return found
+
+
+def catch_up(cluster: Cluster) -> None:
+    until(lambda: len({each.header.revision for each in statuses(cluster)}) == 1, "catch-up", 900)
+
+
+def cpu_s(server: Server) -> float:
+    """Excludes the subprocess that verifies the store, which starts only every few minutes."""
+    tasks = Path(f"/proc/{server.process.pid}/task").glob("*/schedstat")
+    return sum(int(path.read_text().split()[0]) for path in tasks) / 1e9
+
+
+def median_s(request: Callable[[], object]) -> float:
+    def timed() -> float:
+        began = time.perf_counter()
+        request()
+        return time.perf_counter() - began
+
+    return statistics.median(timed() for _ in range(500))
+
+
+def measure(cluster: Cluster, client: Client, ports: Ports) -> dict[str, float]:
+    """Measures the cluster without load, and with the same leader each time."""
+    catch_up(cluster)
+    make_leader(cluster.servers[0], client)
+    time.sleep(15)
+    samples = []
+    for _ in range(10):
+        samples.append(sum(map(cpu_s, cluster.servers)))
+        time.sleep(3)
+    with RawZooKeeper(ports.zookeeper) as session, Client(cluster.servers[0].endpoint) as client:
+        return {
+            "idle CPU": statistics.median(b - a for a, b in itertools.pairwise(samples)) / 3,
+            "put": median_s(lambda: client.put("probe", "x")),
+            "list of locks": median_s(lambda: client.range("locks/", prefix=True, keys_only=True)),
+            "ZooKeeper delete": median_s(lambda: session.call(frames.delete("/locks", 7))),
+        }
+
+
+def write(writers: Writers, cluster: Cluster, client: Client, is_done: Callable[[], bool]) -> None:
+    """Runs the writers and moves leadership until `is_done`."""
+    move_at = time.monotonic() + LEADER_TERM_S
+    voters = itertools.cycle(cluster.servers[1:3] + cluster.servers[:1])
+    with writers:
+        while not (writers.failures or is_done()):
+            time.sleep(0.2)
+            if time.monotonic() > move_at and (heir := next(voters)).running and heir.healthy():
+                make_leader(heir, client)
+                move_at = time.monotonic() + LEADER_TERM_S
+    assert not writers.failures
+
+
+def assert_no_trouble(cluster: Cluster, client: Client) -> None:
+    for server in cluster.servers:
+        assert server.running and "raising alarm" not in server.log(), server.name
+        assert "Traceback" not in server.log(), server.name
+    assert len({client.hash_kv(endpoint=each.endpoint).hash for each in cluster.servers[:3]}) == 1
+
+
+@pytest.mark.parametrize(
+    ("quota", "total", "absence"),
+    [
+        pytest.param(16 * MIB, 1600 * MIB, 80 * MIB, id="small quota"),
+        pytest.param(
+            2048 * MIB, 10240 * MIB, 4096 * MIB, id="default quota", marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_never_full_and_never_slower(tmp_path: Path, quota: int, total: int, absence: int) -> None:
+    cluster, members = with_every_api(tmp_path, quota)
+    writers = Writers(members, quota // 32)
+
+    def write_to(size: int) -> None:
+        write(writers, cluster, client, lambda: writers.written.total() >= min(size, total))
+
+    with cluster, Client(cluster.endpoints, timeout=120) as client:
+        learner = add_learner(cluster, client)
+        write(
+            writers,
+            cluster,
+            client,
+            lambda: "auto-compaction" in "".join(map(Server.log, cluster.servers)),
+        )
+        first = measure(cluster, client, members[0])
+        for number, absent in enumerate(itertools.cycle((cluster.servers[2], learner))):
+            if writers.written.total() >= total:
+                break
+            if number % 4 < 2:
+                assert absent.stop(60) == 0
+            else:
+                make_leader(cluster.servers[0], client)
+                absent.kill()
+            write_to(writers.written.total() + absence)
+            absent.start(wait=False)
+            write_to(writers.written.total() + absence // 4)
+            catch_up(cluster)
+        last = measure(cluster, client, members[0])
+        sizes = [
+            (each.db_size_bytes // MIB, each.db_in_use_bytes // MIB) for each in statuses(cluster)
+        ]
+        print(f"requests: {dict(writers.requests)}; MiB in the file and in use: {sizes}")
+        for name, value in first.items():
+            print(f"{name}: {value * 1000:.2f} ms, then {last[name] * 1000:.2f} ms")
+        assert_no_trouble(cluster, client)
+    counts.record("space", mebibytes=writers.written.total() // MIB)
+    assert not [name for name, value in first.items() if last[name] > SLOWDOWN_MAX * value]
+
+
+def test_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
+    """The service history is trimmed only once that member has been upgraded."""
+    quota = 16 * MIB
+    cluster, _ = with_every_api(tmp_path, quota)
+    old = cluster.servers[2]
+    old.variables = {"PYTHONPATH": str(commits.require("631d81da", tmp_path / "old"))}
+    old.extra = ("--auto-compaction-quota-percent=50",)  # Its quota counts the file.
+
+    def flap(count: int) -> None:
+        for number in range(count):
+            client.put("/kvstore/services/default/web/a", b"%d" % number + bytes(7_000))
+
+    def is_enabled() -> bool:
+        return any("enabled space-management" in each.log() for each in cluster.servers)
+
+    with cluster, Client(cluster.endpoints, timeout=60) as client:
+        for leader in (old, cluster.servers[0]):
+            make_leader(leader, client)
+            flap(400)
+            time.sleep(2)
+        catch_up(cluster)
+        assert_no_trouble(cluster, client)
+        assert not is_enabled()
+        assert old.stop() == 0
+        old.variables = {}
+        old.start()
+        until(is_enabled, "the feature", 30)
+        flap(3 * quota // 7_000)
+        catch_up(cluster)
+        assert_no_trouble(cluster, client)
+        assert old.stop() == 0
+        old.variables = {"PYTHONPATH": str(tmp_path / "old")}
+        assert old.start(wait=False).wait(30) == 3
+        assert "requires kvstore 1.1.0" in old.log()
