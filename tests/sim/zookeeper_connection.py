@@ -99,6 +99,7 @@ class _Client:
     address = "127.0.0.1"
     certificate_name = principal = audit = None
     may_read = may_write = True
+    slow_s = float("inf")
 
     def __init__(self, connection: Connection) -> None:
         self.send = self.close = connection.to_client
