@@ -81,7 +81,7 @@ def test_waiting_by_design_is_not_slow(member: Member, root: Credential) -> None
     get(HTTP, "/api/v1/events")
     get("listen-consul", "/v1/kv/blocking?index=999&wait=1ms")
     get("listen-consul", f"/v1/acl/info/{PASSWORD}")
-    get("listen-consul", f"/v1/kv/last?recurse&token={PASSWORD}")
+    get("listen-consul", f"/v1/kv/last?recurse=;token={PASSWORD}&token={PASSWORD}")
     lines = logged(member, "consul", "last")
     assert [each["targets"] for each in lines[-2:]] == [
         [{"path": "/v1/acl/info/…"}],

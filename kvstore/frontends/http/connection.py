@@ -302,7 +302,7 @@ class HttpConnection(asyncio.Protocol):
             request.is_timed, principal = False, PRINCIPAL.get()
             # These select a range of keys. Other parameters can contain tokens and values.
             target = {
-                name: value
+                name: value.partition(";")[0]  # some clients separate parameters that way
                 for name, value in request.query.items()
                 if name in ("prefix", "recurse", "keys")
             }
