@@ -56,6 +56,9 @@ class SimHost:
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Any:
         return self._engine.open(path, tables, quota_bytes=quota_bytes)
 
+    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
+        """Does nothing, because simulated stores have no pages."""
+
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         self._engine.verify(path)
 

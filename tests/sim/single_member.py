@@ -98,6 +98,9 @@ class SoloHost:
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Store:
         return SimStoreEngine(self._session).open(path, tables, quota_bytes)
 
+    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
+        """Does nothing, because simulated stores have no pages."""
+
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         SimStoreEngine(self._session).verify(path)
 

@@ -266,7 +266,7 @@ class MemoryStore:
     @property
     def engine(self) -> EngineInfo:
         """The storage engine's name and version."""
-        return EngineInfo("memory", "1", 0)
+        return EngineInfo("memory", "1", 4096)
 
     def read(self) -> MemoryReadTxn:
         self._check_open()

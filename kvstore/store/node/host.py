@@ -22,6 +22,7 @@ from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.page_cache import cache_id
+from kvstore.store.storage.repacking import repack
 from kvstore.store.storage.store import Store, TableSpec
 from kvstore.store.storage.verification import verify_content
 
@@ -57,6 +58,9 @@ class Host(Protocol):
 
         A running member passes `stop`, which cancels the check with CopyCanceledError.
         """
+
+    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
+        """Fills the pages of a closed, verified store. Raises StorageError."""
 
     def worker(self, name: str) -> Worker:
         """Starts a thread for blocking work, which reports its results to the calling event
@@ -102,6 +106,9 @@ class OsHost:
 
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         verify_content(path, TABLES, stop)
+
+    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
+        repack(path, stop)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

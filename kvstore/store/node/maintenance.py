@@ -19,6 +19,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.node.auto_defrag import AutoDefrag
 from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.data.log_repair import how_to_salvage
+from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
 from kvstore.store.node.features import FeatureNegotiator
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.join_check import JoinChecker
@@ -176,6 +177,8 @@ class BackgroundTasks:
             self._node, self.quota, self.features, self._compact, self._is_store_usable
         )
         self._spawn(space.run, "space")
+        measure = partial(measure_sparse_bytes, self._runtime.core)
+        self._spawn(partial(space.watch_sparse_pages, measure), "sparse pages")
         self._spawn(space.trim_journal, "service history")
         self._spawn(self._index_deleted_keys, "index of deleted keys")
         if config.auto_defrag:

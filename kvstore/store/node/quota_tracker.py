@@ -22,6 +22,7 @@ from kvstore.store.node.member import MemberCore
 from kvstore.store.node.proposals import UNLIMITED_WINDOW_BYTES
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, reserve_bytes
 
+_MEASUREMENT_S: Final = 1.0
 _MIN_SPACE_DIVISOR: Final = 8
 """The remaining space counts as at least this fraction of the reserve. A compacted store reuses its
 pages, and can stay just below its quota for long."""
@@ -44,16 +45,27 @@ class QuotaTracker:
         restart nor clearing the alarm may extend the reserve."""
         self._reserved_bytes = 0
         """The cost of this member's health updates in flight."""
-        self.live_bytes = 0
-        """With compaction by size, the last lower bound on what it cannot free (see `space`)."""
+        self._live = (0, 0, 0.0)
+        """With compaction by size: a lower bound on what it cannot free, and the compact revision
+        and the time until which that holds (see `space`)."""
+
+    def measured(self, live_bytes: int) -> None:
+        """Records a new lower bound on the live data, and raises the alarm if that is too much."""
+        core = self._core
+        self._live = live_bytes, core.machine.compact_revision, core.clock() + _MEASUREMENT_S
+        if self.is_full(0):
+            self._raise_alarm(NOSPACE)
 
     def is_full(self, cost_bytes: int) -> bool:
         """Returns whether a write of this cost must be rejected."""
         machine = self._core.machine
-        if not machine.over_quota(cost_bytes):
-            return False
-        quota_bytes = machine.config.quota_bytes or DEFAULT_QUOTA_BYTES
-        return not machine.config.quota_counts_use or self.live_bytes + cost_bytes >= quota_bytes
+        is_over = machine.over_quota(cost_bytes)
+        if not (is_over and machine.config.quota_counts_use):
+            return is_over
+        live_bytes, compacted, until = self._live
+        if compacted != machine.compact_revision or self._core.clock() > until:
+            live_bytes = 0
+        return live_bytes + cost_bytes >= (machine.config.quota_bytes or DEFAULT_QUOTA_BYTES)
 
     @property
     def _has_alarm(self) -> bool:

@@ -58,8 +58,8 @@ class SizeCompaction:
         self._share = percent / 100
         self._spans: deque[tuple[int, int]] = deque()
         """Ascending revisions, each with the bytes superseded since the previous one."""
-        self._tombstone_bytes = 0
-        """The size of the deletions at `measured_revision`. Only a later compaction frees it."""
+        self._retained_bytes = 0
+        """The history within `measured_revision`, which only a later compaction frees."""
         self.measured_revision = 0
 
     def may_be_due(self, used_bytes: int) -> bool:
@@ -71,17 +71,24 @@ class SizeCompaction:
         span_bytes = self._quota_bytes // HISTORY_SPANS
         start = max(self.measured_revision + 1, view.compact_revision)
         last = size = work = 0
+        written: dict[bytes, int] = {}  # a revision can change a key several times
         for count, change in enumerate(view.changes(start, view.revision + 1), 1):
             if change.revision > last:
                 if last and (work > span_bytes or count > HISTORY_READ_CHANGES):
                     break
-                size, self._tombstone_bytes = size + self._tombstone_bytes, 0
+                size, self._retained_bytes = size + self._retained_bytes, 0
+                written.clear()
             last = change.revision
-            old = None if change.created else view.previous(change.key, last - 1)
-            freed = len(old) + len(change.key) + VERSION_OVERHEAD_BYTES if old else 0
+            record_bytes = len(change.key) + VERSION_OVERHEAD_BYTES
+            if change.key in written:
+                self._retained_bytes += written.pop(change.key) + record_bytes
+            elif not change.created and (old := view.previous(change.key, last - 1)):
+                size, work = size + len(old) + record_bytes, work + len(old)
             if change.kind == DELETE:
-                self._tombstone_bytes += 2 * len(change.key) + VERSION_OVERHEAD_BYTES
-            size, work = size + freed, work + max(freed, len(change.kv))
+                self._retained_bytes += len(change.key) + record_bytes
+            else:
+                written[change.key] = len(change.kv)
+            work += len(change.kv)
             if count % HISTORY_SLICE_CHANGES == 0:
                 yield
         else:
@@ -96,11 +103,11 @@ class SizeCompaction:
         """Returns the measured size of what compactions can free."""
         while self._spans and self._spans[0][0] <= compact_revision:
             self._spans.popleft()
-        return sum(size for _, size in self._spans) + self._tombstone_bytes
+        return sum(size for _, size in self._spans) + self._retained_bytes
 
     def target(self, used_bytes: int, compact_revision: int) -> int:
         """Returns 0 within the limit, or else the revision that frees a quarter of it."""
-        history = self.history_bytes(compact_revision) - self._tombstone_bytes
+        history = self.history_bytes(compact_revision) - self._retained_bytes
         limit = (history + max(self._quota_bytes - used_bytes, 0)) * self._share
         if history > limit:
             for revision, size in self._spans:
@@ -165,6 +172,22 @@ class SpaceManager:
             elif self._is_usable() and self._by_size:
                 await self._compact_by_size()
 
+    async def watch_sparse_pages(self, measure: Callable[[], Awaitable[None]]) -> None:
+        """Measures a nearly full store whenever a sixteenth of its versions has changed."""
+        puts = versions = 0
+        while True:
+            await asyncio.sleep(self._interval_s)
+            machine = self._node.machine
+            if not (self._is_usable() and machine.swept):
+                continue
+            if machine.occupied_bytes + (machine.sparse_bytes or 0) < self._quota_bytes * 3 // 4:
+                machine.sparse_bytes = None
+                continue
+            changes = abs(machine.puts - puts) + abs(machine.versions - versions)
+            if machine.sparse_bytes is None or changes > versions // 16:
+                puts, versions = machine.puts, machine.versions
+                await measure()
+
     async def trim_journal(self) -> None:
         """Keeps the journal within its limit while this member is the leader."""
         node, limit = self._node, self._journal_limit_bytes
@@ -205,22 +228,24 @@ class SpaceManager:
             return
         history = policy.history_bytes(compacted)
         if not policy.may_be_due(used):
-            await self._measured(0, kept)
+            self._quota.measured(0)
+            await self._clear_alarms(kept)
         elif policy.measured_revision >= revision:
-            await self._measured(kept - _HISTORY_MARGIN * history, kept - history)
+            is_known = machine.sparse_bytes is not None or not is_over
+            if kept - history > self._quota_bytes // 2:
+                await self._enable_feature()
+                self._warn(kept - 2 * history)
+            self._quota.measured(kept - _HISTORY_MARGIN * history if is_known else 0)
+            await self._clear_alarms(kept - history)
         if target := policy.target(used, compacted):
             await self._compact(target)
             if node.machine.compact_revision < target:
                 await asyncio.sleep(1.0)
 
-    async def _measured(self, min_live_bytes: int, max_live_bytes: int) -> None:
-        """Acts on the bounds of the data that no compaction can free."""
+    async def _clear_alarms(self, live_bytes: int) -> None:
+        """Clears automatic alarms if the data that no compaction can free leaves room."""
         node = self._node
-        if min_live_bytes > self._quota_bytes // 2:
-            await self._enable_feature()
-        self._quota.live_bytes = min_live_bytes
-        self._warn(min_live_bytes)
-        if not node.machine.alarms or max_live_bytes >= self._quota_bytes * _RESUME_SHARE:
+        if not node.machine.alarms or live_bytes >= self._quota_bytes * _RESUME_SHARE:
             return
         for member_id in await node.read_async(StateView.automatic_alarms, linearizable=False):
             # A member that is down or removed cannot clear its alarm. It can raise it again.

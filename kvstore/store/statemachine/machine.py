@@ -15,6 +15,7 @@ Raft, pending client requests, lease deadlines and watchers are handled elsewher
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping
+from contextlib import closing
 from types import MappingProxyType
 from typing import ClassVar
 
@@ -28,7 +29,12 @@ from kvstore.store.statemachine.dead_ranges import DeadRanges
 from kvstore.store.statemachine.hashing import HistoryHash, next_hash
 from kvstore.store.statemachine.key_sweep import KeySweep, is_key_sweep_cheaper, was_interrupted
 from kvstore.store.statemachine.leases import load_leases
-from kvstore.store.statemachine.limits import SWEEP_HASHED_BYTES, SWEEP_HASHED_RECORDS
+from kvstore.store.statemachine.limits import (
+    SLICE_BYTES,
+    SLICE_RECORDS,
+    SWEEP_HASHED_BYTES,
+    SWEEP_HASHED_RECORDS,
+)
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.statemachine.meta import (
     NEVER_COMPACTED,
@@ -41,10 +47,10 @@ from kvstore.store.statemachine.meta import (
     save_sweep,
 )
 from kvstore.store.statemachine.overwritten import Overwritten
-from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, EMPTY_STORE_BYTES
+from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, EMPTY_STORE_BYTES, packed_bytes
 from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache
-from kvstore.store.statemachine.tables import JOURNAL, TABLES, Version
+from kvstore.store.statemachine.tables import JOURNAL, REVISIONS, TABLES, Version
 from kvstore.store.statemachine.view import StateView
 from kvstore.store.statemachine.write_txn import Lease, PendingState
 from kvstore.store.storage.errors import StorageError
@@ -96,7 +102,9 @@ class StateMachine:
         self._swept_for: int | None = None
         """The last compaction that is known to be swept. It is cached, because every turn asks."""
         self._swept_bytes = 0
-        """The bytes in use when the last sweep ended."""
+        """`occupied_bytes` when the last sweep ended."""
+        self.sparse_bytes: int | None = None
+        """The space in partly filled pages, if it has been measured."""
         self._overwritten = Overwritten(self._state.revision)
         self._hashing: HistoryHash | None = None
         """The hash being computed before the next sweep (see `hashing`)."""
@@ -185,19 +193,40 @@ class StateMachine:
 
     @property
     def used_bytes(self) -> int:
-        """What the quota counts: the size of the file as in etcd, or of its pages in use."""
-        store = self._store
-        size = store.size_in_use_bytes() if self.config.quota_counts_use else store.size_bytes()
-        return max(size - EMPTY_STORE_BYTES, 0)
+        """What the quota counts: the size of the file as in etcd, or `occupied_bytes`."""
+        if self.config.quota_counts_use:
+            return self.occupied_bytes
+        return max(self._store.size_bytes() - EMPTY_STORE_BYTES, 0)
+
+    @property
+    def occupied_bytes(self) -> int:
+        """The size of the pages in use, without what a defragmentation is known to free."""
+        unused = EMPTY_STORE_BYTES + (self.sparse_bytes or 0)
+        return max(self._store.size_in_use_bytes() - unused, 0)
+
+    def measure_revisions(self, size_bytes: int, position: bytes) -> tuple[int, bytes | None]:
+        """Adds the packed size of the next revisions to `size_bytes`. Returns the sum, and where to
+        continue. At the end, it sets `sparse_bytes`, which a concurrent sweep can only lower."""
+        with closing(self._store.read()) as txn:
+            limit, page_bytes = size_bytes + SLICE_BYTES, self._store.engine.page_bytes
+            for count, (key, kv) in enumerate(txn.scan(REVISIONS, position)):
+                if count == SLICE_RECORDS or size_bytes > limit:
+                    return size_bytes, key
+                size_bytes += packed_bytes(len(key) + len(kv), page_bytes)
+            self.sparse_bytes = max(txn.size_bytes(REVISIONS) - size_bytes, 0)
+        return size_bytes, None
+
+    @property
+    def versions(self) -> int:
+        """The number of stored versions, without held batches."""
+        with closing(self._store.read()) as txn:
+            return txn.count(REVISIONS)
 
     @property
     def journal_bytes(self) -> int:
         """The space that the journal uses, without held batches."""
-        txn = self._store.read()
-        try:
+        with closing(self._store.read()) as txn:
             return txn.size_bytes(JOURNAL)
-        finally:
-            txn.close()
 
     def is_sweep_behind(self, eighths: int) -> bool:
         """Returns whether an unfinished sweep leaves less than `eighths` of the quota unused.
@@ -209,7 +238,7 @@ class StateMachine:
         if self.swept or quota < 0:
             return False
         margin = min(quota, 2 * (quota - self._swept_bytes)) * eighths // 8
-        return self._store.size_in_use_bytes() - EMPTY_STORE_BYTES > quota - max(margin, 0)
+        return self.occupied_bytes > quota - max(margin, 0)
 
     def view(self) -> StateView:
         """Pins the current state for reading. Close the view promptly."""
@@ -412,7 +441,7 @@ class StateMachine:
             progress = self._remove(work, progress, key_sweep, max_revisions)
         self._sweep = progress
         if self.swept:
-            self._swept_bytes = self._store.size_in_use_bytes()
+            self._swept_bytes = self.occupied_bytes
         return self.swept
 
     def _retarget_sweep(self) -> bool:

@@ -14,6 +14,7 @@ EMPTY_STORE_BYTES: Final = 64 * 1024
 PUT_OVERHEAD_BYTES: Final = 256
 VERSION_OVERHEAD_BYTES: Final = 72
 """The size of a stored version, apart from its KeyValue and the key in the index."""
+_RECORD_OVERHEAD_BYTES: Final = 16
 LEASE_GRANT_COST_BYTES: Final = 64
 RESERVE_BYTES_MIN: Final = 16 * 1024**2
 
@@ -26,6 +27,13 @@ def reserve_bytes(quota_bytes: int) -> int:
 def journal_limit_bytes(quota_bytes: int, compacts_by_size: bool) -> int:
     """Returns the journal's share of a quota. Without compaction by size, history has priority."""
     return quota_bytes // (8 if compacts_by_size else 2)
+
+
+def packed_bytes(record_bytes: int, page_bytes: int) -> int:
+    """Returns the space that a record takes in full pages of such records, rounded up."""
+    size = record_bytes + _RECORD_OVERHEAD_BYTES
+    per_page = (page_bytes - 2 * _RECORD_OVERHEAD_BYTES) // size
+    return -(-page_bytes // per_page) if per_page > 1 else size + -size % page_bytes + 64
 
 
 def put_cost(request: PutRequest) -> int:

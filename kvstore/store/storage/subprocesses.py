@@ -5,12 +5,16 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import kvstore
+from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
 
 _NICE: Final = 5
+_POLL_S: Final = 0.05
 
 
 def start_module(name: str, *arguments: str) -> subprocess.Popen[bytes]:
@@ -21,6 +25,29 @@ def start_module(name: str, *arguments: str) -> subprocess.Popen[bytes]:
     pipe = subprocess.PIPE
     command = [sys.executable, "-P", "-m", name, *arguments]
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=env)
+
+
+def run_module(
+    name: str, path: Path, action: str, stop: Callable[[], bool], *arguments: str
+) -> bytes:
+    """Runs a module on a store, and returns its output. Raises StoreFailedError, or
+    CopyCanceledError once `stop` returns True."""
+    try:
+        process = start_module(name, str(path), *arguments)
+    except OSError as error:
+        raise StoreFailedError(path, action, str(error)) from error
+    with process:
+        while not stop():
+            with suppress(subprocess.TimeoutExpired):
+                output, errors = process.communicate(timeout=_POLL_S)
+                break
+        else:
+            process.kill()
+            raise CopyCanceledError(path)
+    if process.returncode:
+        reason = errors.decode(errors="replace").strip() or f"exit code {process.returncode}"
+        raise StoreFailedError(path, action, reason.splitlines()[-1])
+    return output
 
 
 def lower_priority() -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import mmap
 import os
-import subprocess
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
@@ -22,21 +21,18 @@ from zlib import crc32
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
-    CopyCanceledError,
     DiskError,
     StoreCorruptError,
-    StoreFailedError,
 )
 from kvstore.store.storage.layout import STORE_NAME
 from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier, Read
 from kvstore.store.storage.store import TableSpec, database_names
-from kvstore.store.storage.subprocesses import lower_priority, start_module
+from kvstore.store.storage.subprocesses import lower_priority, run_module
 
 _IN_THREAD_BYTES: Final = 4 * 1024**2
 _READ_PAGES: Final = 30
 _SUMS_SUFFIX: Final = ".sum"
 """A CRC for each page. A wrong or outdated one only makes a check slower."""
-_POLL_S: Final = 0.05
 
 
 @contextmanager
@@ -61,7 +57,7 @@ def verify_content(
     if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
         problem = _first_problem(path, databases)
     else:
-        problem = _in_subprocess(path, databases, stop)
+        problem = json.loads(run_module(__name__, path, "verifying", stop, *databases))
     if problem:
         raise StoreCorruptError(path, *problem)
 
@@ -101,26 +97,6 @@ def _read_pages(path: Path) -> tuple[array[int], bytes]:
             sums.extend([crc32(data[at : at + size]) for at in starts])
             headers += b"".join([data[at : at + HEADER_BYTES_MAX] for at in starts])
     return sums, bytes(headers)
-
-
-def _in_subprocess(path: Path, databases: list[str], stop: Callable[[], bool]) -> list[str]:
-    try:
-        process = start_module(__name__, str(path), *databases)
-    except OSError as error:
-        raise StoreFailedError(path, "verifying", str(error)) from error
-    with process:
-        while not stop():
-            with suppress(subprocess.TimeoutExpired):
-                output, errors = process.communicate(timeout=_POLL_S)
-                break
-        else:
-            process.kill()
-            raise CopyCanceledError(path)
-    if process.returncode:
-        reason = errors.decode(errors="replace").strip() or f"exit code {process.returncode}"
-        raise StoreFailedError(path, "verifying", reason.splitlines()[-1])
-    problem: list[str] = json.loads(output)
-    return problem
 
 
 if __name__ == "__main__":

@@ -147,6 +147,7 @@ class MemberFiles:
         shutil.rmtree(self._layout.member / _SCRATCH, ignore_errors=True)
         self.drop_next_store()
         self._disk.unlink(self._lock_of(self._next_store))
+        self._disk.unlink(self._next_store.with_suffix(".tmp"))  # see `repacking`
 
     # ---- the WAL ---------------------------------------------------------------------------
 
@@ -413,10 +414,13 @@ class MemberFiles:
         """Removes the file that was prepared for `take_next_store`."""
         self._disk.unlink(self._next_store)
 
-    def copy_store(self, stop: Callable[[], bool] = lambda: False) -> None:
+    def copy_store(self, stop: Callable[[], bool] = lambda: False, repack: bool = False) -> None:
         """Makes a compact copy of the store for `take_next_store`, as of the last commit."""
         self.drop_next_store()
         self.store.copy_to(self._next_store, stop=stop)
+        if repack:
+            self._host.verify_content(self._next_store, stop)
+            self._host.repack(self._next_store, stop)
 
     def update_copy(self, entries: list[Entry]) -> None:
         """Applies those of the entries to the copy that it lacks, and syncs it."""

@@ -17,6 +17,7 @@ from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
+from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
 from kvstore.store.node.limits import DEFRAG_REPLAY_BYTES, DEFRAG_REPLAY_ENTRIES
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import StorageError
@@ -181,11 +182,13 @@ class StoreSwaps:
         """Copies the store while applies continue, then pauses them and updates the copy."""
         runtime = self._runtime
         files, applier = runtime.opened.files, runtime.core.applier
+        await measure_sparse_bytes(runtime.core)
+        repack = (applier.machine.sparse_bytes or 0) > files.store_sizes().in_use_bytes // 8
         applier.flush()
         entries: list[Entry] = []
         applier.recorded, applier.recorded_bytes = entries, 0
         copy = asyncio.ensure_future(
-            runtime.copies.run(lambda: files.copy_store(lambda: self._closed))
+            runtime.copies.run(lambda: files.copy_store(lambda: self._closed, repack))
         )
         while not (await asyncio.wait((copy,), timeout=_REPLAY_CHECK_S))[0]:
             if len(entries) > DEFRAG_REPLAY_ENTRIES or applier.recorded_bytes > DEFRAG_REPLAY_BYTES:

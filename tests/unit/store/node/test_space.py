@@ -30,13 +30,13 @@ async def write(node: Node, key: bytes, size: int = SIZE) -> None:
     await put(node, key, bytes(size))
 
 
-async def fill(node: Node, size: int = SIZE) -> None:
+async def fill(node: Node, size: int = SIZE, cost: int = SIZE) -> None:
     """Adds keys until the member rejects one."""
     for number in range(2 * QUOTA // size):
-        if node.over_quota(size):
+        if node.over_quota(cost) or node.alarms():
             break
         await put(node, b"live/%d" % number, bytes(size))
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05 if cost else 0.5)
     await until_async(node.alarms)
 
 
@@ -91,6 +91,58 @@ async def test_a_returning_member_stays_within_its_quota(tmp_path: Path, setting
         await until_async(lambda: late.revision == leader.revision)
         await asyncio.sleep(1)
         assert not leader.alarms() and late.status().db_size < QUOTA * 1.05
+
+
+@pytest.mark.parametrize("second", ["request_put", "request_delete_range"])
+@on_loop
+async def test_versions_within_one_revision_are_history(tmp_path: Path, second: str) -> None:
+    async with running(tmp_path, "a", **BY_SIZE) as nodes:
+        node = nodes.by_name["a"]
+        first = {"request_put": {"key": b"k", "value": bytes(4 * SIZE)}}
+        request = rpc_pb2.TxnRequest(success=[first, {second: {"key": b"k"}}])
+        for _ in range(QUOTA // SIZE // 2):
+            assert not node.over_quota(4 * SIZE)
+            await node.write_async(CommandKind.TXN, request.SerializeToString())
+            await asyncio.sleep(0.15)
+        assert not node.alarms() and node.machine.used_bytes < QUOTA * 0.7
+
+
+@pytest.mark.integration
+@on_loop
+async def test_an_old_measurement_raises_no_alarm(tmp_path: Path) -> None:
+    """A member that catches up passes through a state in which it was full."""
+    async with running(tmp_path, "a", "b", "c", **BY_SIZE) as nodes:
+        await nodes.have_lead(leader := nodes.by_name["a"])
+        late = nodes.by_name["c"]
+        await fill(leader, 10 * SIZE, 0)
+        await until_async(lambda: (late.member_id, rpc_pb2.NOSPACE) in late.alarms())
+        late.runtime.background = lambda: False  # no sweep
+        await delete_all(leader)
+        await asyncio.sleep(1)
+        request = rpc_pb2.AlarmRequest(action="DEACTIVATE", memberID=late.member_id, alarm=1)
+        await leader.write_async(CommandKind.ALARM, request.SerializeToString())
+        for _ in range(10):
+            await write(leader, b"k", 10)
+            await asyncio.sleep(0.3)
+        assert late.machine.over_quota(0) and not late.over_quota(10)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("auto_defrag", [True, False])
+@on_loop
+async def test_partly_filled_pages_reject_no_write(tmp_path: Path, auto_defrag: bool) -> None:
+    """Each lasting version is between two that a compaction removes."""
+    async with running(tmp_path, "a", auto_defrag=auto_defrag, **BY_SIZE) as nodes:
+        node = nodes.by_name["a"]
+        for batch in range(40):
+            keys = [key for n in range(50) for key in (b"%d/%d" % (batch, n), b"hot", b"hotter")]
+            await asyncio.gather(*(write(node, key, 400) for key in keys))
+            await asyncio.sleep(0.3)
+        await asyncio.sleep(6)
+        assert not node.alarms()
+        assert (node.status().db_in_use < QUOTA) == auto_defrag
+        assert (await get(node, b"0", range_end=b":")).count == 2_000
+        node.runtime.opened.files.verify_store()
 
 
 @on_loop
