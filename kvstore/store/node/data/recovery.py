@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles, SnapshotFile
 from kvstore.store.node.data.log_repair import repair_log
+from kvstore.store.node.data.repair_history import LOG
 from kvstore.store.node.errors import DataDirUnusableError
 from kvstore.store.node.limits import APPLY_BATCH_BYTES, CRASHES_BEFORE_REBUILD
 from kvstore.store.node.member_checks import conf_change
@@ -132,6 +133,7 @@ def _open(
         if machine is None:
             machine = _rebuild(files, snapshots, recovered)
             disk_point("recovery.rebuilt", files.log_dir)
+        _cover_lost_segments(files, wal, recovered.unloaded.floor[0])
         _apply_forced_changes(machine, wal, recovered)
     except Exception:
         wal.close()
@@ -148,6 +150,18 @@ def _open(
         wal.repair_term if recovered.last[1] < wal.repair_term else 0,
     )
     return wal, start, machine
+
+
+def _cover_lost_segments(files: MemberFiles, wal: Wal, floor: int) -> None:
+    """Takes a snapshot if only the store has the entries before the log's first segment."""
+    newest = max((each.index for each in files.snapshots()), default=floor)
+    if newest < floor:
+        problem = f"no snapshot or segment has the entries {newest + 1} to {floor}"
+        _LOG.error("%s; saving a snapshot of the store", problem)
+        with suppress(StorageError):  # The running member tries again, and reports the error.
+            files.require_snapshot_space()
+            files.write_snapshot(wal.identity.cluster_id, awaited=True)
+            files.repairs.record(LOG, problem)
 
 
 def _apply_forced_changes(machine: StateMachine, wal: Wal, recovered: RecoveredLog) -> None:

@@ -334,6 +334,20 @@ async def test_failed_snapshots_after_a_repair_add_no_segments(tmp_path: Path) -
 
 
 @on_loop
+async def test_a_start_covers_lost_segments_that_the_store_has_applied(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await node.runtime.loop.disk.run(node.runtime.opened.wal.start_segment)
+        await node.stop()
+        files(node, "wal/*.wal")[0].unlink()
+        node = await restart(nodes, node)
+        assert repairs(node) == {"log": 1}
+        await lose_power(node)
+        assert await count(await restart(nodes, node)) == WRITES
+
+
+@on_loop
 async def test_salvage_rejects_the_log_of_another_cluster(tmp_path: Path) -> None:
     for name in "ab":
         async with running(tmp_path, name):
