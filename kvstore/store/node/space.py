@@ -119,7 +119,7 @@ class SizeCompaction:
 
 def _journal_cut(size_bytes: int, view: StateView) -> Job[bytes]:
     """Returns the position of the oldest journal records that have about this size."""
-    cut = b""
+    cut = revision_key(0, 0)
     for count, record in enumerate(view.journal(0), 1):
         cut = revision_key(record.revision, record.sub)
         size_bytes -= len(record.key) + len(record.value) + VERSION_OVERHEAD_BYTES

@@ -193,6 +193,8 @@ def _alarm(pending: PendingState, payload: bytes) -> bytes:
 def _trim_journal(pending: PendingState, payload: bytes) -> bytes:
     if pending.permissions is not None:
         pending.permissions.require_admin()
+    if len(payload) != 16:
+        raise DecodeError(f"invalid journal position {payload[:32].hex()} (hex)")
     pending.journal.trim(payload)
     return b""
 

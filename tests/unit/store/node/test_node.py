@@ -602,7 +602,7 @@ async def test_compaction_sweeps_in_the_background_and_defragmentation_frees_spa
 
 
 @on_loop
-async def test_stop_waits_for_a_running_defragmentation_and_rejects_the_next(
+async def test_stop_cancels_a_running_defragmentation_and_rejects_the_next(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a") as nodes:
@@ -611,9 +611,9 @@ async def test_stop_waits_for_a_running_defragmentation_and_rejects_the_next(
         files = node.runtime.opened.files
         copy_store = files.copy_store
 
-        def copy_during_shutdown() -> None:
+        def copy_during_shutdown(*arguments) -> None:
             time_limits.until(lambda: node.runtime.swaps._closed, "shutdown reaches the store")
-            copy_store()
+            copy_store(*arguments)
 
         files.copy_store = copy_during_shutdown
         asyncio.get_running_loop().count_real_time()
@@ -621,7 +621,7 @@ async def test_stop_waits_for_a_running_defragmentation_and_rejects_the_next(
         await asyncio.sleep(0.1)
         await node.stop()
         first, second = await asyncio.gather(*both, return_exceptions=True)
-        assert first is None
+        assert isinstance(first, EtcdError) and "cancel" in first.message
         assert second == errors.STOPPED
         (node,) = await nodes.start_all("a")
         assert (await get(node, b"k")).kvs[0].value == b"1"

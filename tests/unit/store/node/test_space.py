@@ -88,9 +88,11 @@ async def test_a_returning_member_stays_within_its_quota(tmp_path: Path, setting
                 await compact(leader)
         slow_sweep = {"compaction_sleep_ms": 5_000.0, "auto_defrag": False}
         late = await nodes.start("c", nodes.urls("a", "b", "c"), **slow_sweep)
+        sizes = []
+        late.runtime.core.applier.observers.append(lambda _: sizes.append(late.machine.used_bytes))
         await until_async(lambda: late.revision == leader.revision)
         await asyncio.sleep(1)
-        assert not leader.alarms() and late.status().db_size < QUOTA * 1.05
+        assert not leader.alarms() and max(sizes) < QUOTA
 
 
 @pytest.mark.parametrize("second", ["request_put", "request_delete_range"])

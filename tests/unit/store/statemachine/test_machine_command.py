@@ -63,6 +63,7 @@ def test_command_kind_numbers_are_stable() -> None:
         ("LOGIN", 22),
         ("BATCH", 40),
         ("RESERVE_BATCH", 41),
+        ("TRIM_JOURNAL", 42),
         ("ZNODES", 60),
     ]
 
