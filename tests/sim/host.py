@@ -56,6 +56,10 @@ class SimHost:
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Any:
         return self._engine.open(path, tables, quota_bytes=quota_bytes)
 
+    def verify_for_start(self, path: Path) -> bool:
+        self.verify_content(path, None)
+        return True
+
     def repack(self, path: Path, stop: Callable[[], bool]) -> None:
         """Does nothing, because simulated stores have no pages."""
 

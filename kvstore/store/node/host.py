@@ -24,7 +24,7 @@ from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.repacking import repack
 from kvstore.store.storage.store import Store, TableSpec
-from kvstore.store.storage.verification import verify_content
+from kvstore.store.storage.verification import verify_content, verify_for_start
 
 
 class Lock(Protocol):
@@ -58,6 +58,9 @@ class Host(Protocol):
 
         A running member passes `stop`, which cancels the check with CopyCanceledError.
         """
+
+    def verify_for_start(self, path: Path) -> bool:
+        """Like `verify_content`, but returns False if it has left records to a later check."""
 
     def repack(self, path: Path, stop: Callable[[], bool]) -> None:
         """Fills the pages of a closed, verified store. Raises StorageError."""
@@ -106,6 +109,9 @@ class OsHost:
 
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         verify_content(path, TABLES, stop)
+
+    def verify_for_start(self, path: Path) -> bool:
+        return verify_for_start(path, TABLES)
 
     def repack(self, path: Path, stop: Callable[[], bool]) -> None:
         repack(path, stop)

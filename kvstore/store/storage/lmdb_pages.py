@@ -303,7 +303,15 @@ class PageVerifier:
     def _count(self, leaves: list[int]) -> None:
         """Accounts for leaves, and counts their records from the ends of their offsets."""
         header, ends = self._header_bytes, memoryview(self._headers).cast("H")
+        numbers = memoryview(self._headers).cast("Q")
         for each in leaves:
+            at = each * HEADER_BYTES_MAX
+            if (
+                self._seen[each]
+                or numbers[at // 8] != each
+                or ends[(at + header - 6) // 2] != _LEAF
+            ):
+                raise _CorruptPageError(f"page {each} is not a leaf, or is referenced twice")
             self._seen[each] = 1
         total = sum([ends[(each * HEADER_BYTES_MAX + header - 4) // 2] for each in leaves])
         self._found[0] += (total - len(leaves) * header * (header == _HEADER_BYTES[1])) // 2
@@ -374,6 +382,24 @@ class PageVerifier:
         if self._name != _FREE_LIST:
             return keys
         return [_NUMBER.unpack(key)[0].to_bytes(8) for key in keys]
+
+
+def plausibility_check(first_page: bytes) -> Callable[[memoryview], bool]:
+    """Returns a quick test of a file's pages. It rejects a leaf that has lost a record's offset."""
+    is_old = first_page[16:24] == struct.pack("=II", _MAGIC, 1)
+    first = _HEADER_BYTES[1 if is_old else 3] // 2
+    base = 0 if is_old else first
+
+    def is_plausible(page: memoryview) -> bool:
+        if len(page) != mmap.PAGESIZE:
+            return False
+        words = page.cast("H")
+        if words[first - 3] != _LEAF:
+            return True  # `_count` rejects it as a leaf
+        offsets = words[first : base + words[first - 2] // 2].tolist()
+        return min(offsets, default=-1) == words[first - 1] and len(set(offsets)) == len(offsets)
+
+    return is_plausible
 
 
 def _ends(offsets: list[int]) -> list[int]:

@@ -25,12 +25,19 @@ from kvstore.store.storage.errors import (
     StoreCorruptError,
 )
 from kvstore.store.storage.layout import STORE_NAME
-from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier, Read
+from kvstore.store.storage.lmdb_pages import (
+    HEADER_BYTES_MAX,
+    PageVerifier,
+    Read,
+    plausibility_check,
+)
 from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.subprocesses import lower_priority, run_module
 
 _IN_THREAD_BYTES: Final = 4 * 1024**2
 _READ_PAGES: Final = 30
+_START_PAGES: Final = 1_000
+"""The number of changed pages that a start verifies completely, in up to half a second."""
 _SUMS_SUFFIX: Final = ".sum"
 """A CRC for each page. A wrong or outdated one only makes a check slower."""
 
@@ -62,41 +69,78 @@ def verify_content(
         raise StoreCorruptError(path, *problem)
 
 
+def verify_for_start(path: Path, tables: Sequence[TableSpec]) -> bool:
+    """Like `verify_content`, but in bounded time. Returns False if a complete check must follow.
+
+    If many pages have changed, it verifies only what a read would not notice: that no page or
+    record is missing. Every read verifies its records and their neighbors.
+    """
+    if path.stat().st_size > _IN_THREAD_BYTES:
+        with suppress(OSError, DiskError), open_image(path) as read:
+            sums, headers, usable = _read_pages(path, _stored_sums(path), _START_PAGES)
+            verifier = PageVerifier(read, database_names(tables), unchanged=usable, headers=headers)
+            if sums == _stored_sums(path) or not verifier.run():
+                return sums is not None
+    verify_content(path, tables)
+    return True
+
+
 def _first_problem(path: Path, databases: list[str]) -> list[str]:
     """Of a member's large store, this parses only the pages that have changed since it passed."""
-    sums_path, headers = path.with_suffix(_SUMS_SUFFIX), b""
-    sums, before = array("I"), array("I")
+    sums, headers, unchanged = None, b"", b""
     if path.name == STORE_NAME and path.stat().st_size > _IN_THREAD_BYTES:
-        with suppress(OSError, DiskError, ValueError):
+        with suppress(OSError, DiskError):
             # This reads the file sequentially, which is much faster on a cold disk than key order.
-            sums, headers = _read_pages(path)
-            before.frombytes(sums_path.read_bytes())
-    if before and before == sums:
+            sums, headers, unchanged = _read_pages(path, _stored_sums(path))
+    if sums == _stored_sums(path):
         return []
     with open_image(path) as read:
-        unchanged = bytes(map(eq, before, sums))
+        unchanged = unchanged if 1 in unchanged else b""
         problems = PageVerifier(read, databases, unchanged=unchanged, headers=headers).run()
         if problems and unchanged:  # only a complete verification condemns a store
             problems = PageVerifier(read, databases).run()
     if sums and not problems:
         with suppress(OSError):
-            sums_path.write_bytes(sums)
+            path.with_suffix(_SUMS_SUFFIX).write_bytes(sums)
     return list(problems[0]) if problems else []
 
 
-def _read_pages(path: Path) -> tuple[array[int], bytes]:
-    """Returns the pages' checksums and headers.
+def _stored_sums(path: Path) -> array[int]:
+    sums = array("I")
+    with suppress(OSError, ValueError):
+        sums.frombytes(path.with_suffix(_SUMS_SUFFIX).read_bytes())
+    return sums
 
-    Each record ends with its CRC-32C, so that of a page would not tell two records apart.
+
+def _read_pages(
+    path: Path, before: array[int], max_changed: int = sys.maxsize
+) -> tuple[array[int] | None, bytes, bytes]:
+    """Returns the pages' checksums, their headers, and a 1 for each that has not changed.
+
+    Beyond `max_changed` changes it returns no checksums, and a 1 for every plausible page. Each
+    record ends with its CRC-32C, so that of a page would not tell two records apart.
     """
     sums, headers, size = array("I"), bytearray(), mmap.PAGESIZE
+    unchanged, plausible, changed = bytearray(), bytearray(), 0
     with closing(OsDisk().open(path)) as file:
+        is_plausible = plausibility_check(file.read_at(0, size))
         for offset in range(0, file.size(), _READ_PAGES * size):
             data = memoryview(file.read_at(offset, _READ_PAGES * size))
-            starts = range(0, len(data), size)
-            sums.extend([crc32(data[at : at + size]) for at in starts])
-            headers += b"".join([data[at : at + HEADER_BYTES_MAX] for at in starts])
-    return sums, bytes(headers)
+            pages = [data[at : at + size] for at in range(0, len(data), size)]
+            headers += b"".join([page[:HEADER_BYTES_MAX] for page in pages])
+            same = b""
+            if changed <= max_changed:
+                known, found = before[len(sums) : len(sums) + len(pages)], list(map(crc32, pages))
+                same = bytes(map(eq, known, found))
+                sums.extend(found)
+            same = same.ljust(len(pages), b"\0")
+            unchanged += same
+            changed += same.count(0)
+            if max_changed < sys.maxsize:
+                plausible += bytes(map(is_plausible, pages)) if 0 in same else same
+    if changed > max_changed:
+        return None, bytes(headers), bytes(plausible)
+    return sums, bytes(headers), bytes(unchanged)
 
 
 if __name__ == "__main__":

@@ -81,6 +81,8 @@ class MemberFiles:
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
         self._sizes_frozen = False
+        self.is_verified = True
+        """False if the start has verified only the structure of the store."""
         self.repairs = RepairHistory(disk, layout.repairs, host.wall_s)
         ticks = max(2, config.election_ms // config.heartbeat_ms)
         self.machine_config = StateMachineConfig(
@@ -309,12 +311,15 @@ class MemberFiles:
         survived."""
         return self._disk.exists(self._layout.store) and self._mark().read().is_trusted
 
-    def verify_store(self, stop: Callable[[], bool] | None = None) -> None:
+    def verify_store(self, stop: Callable[[], bool] | None = None, *, quick: bool = False) -> None:
         """Raises StoreCorruptError unless the store file is intact. See `Host.verify_content`."""
         # The transaction keeps an open store from reusing the pages that are being read.
         txn = None if self._store is None else self._store.read()
         try:
-            self._host.verify_content(self._layout.store, stop)
+            if quick:
+                self.is_verified = self._host.verify_for_start(self._layout.store)
+            else:
+                self._host.verify_content(self._layout.store, stop)
         except FileNotFoundError:
             raise StoreCorruptError(self._layout.store, "its directory", "it is missing") from None
         finally:

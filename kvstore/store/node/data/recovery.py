@@ -79,7 +79,7 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState
     """Opens and repairs the WAL and the store. Raises DataDirUnusableError or StorageError."""
     # The data directory of a WAL in --wal-dir may be a wrong mount.
     may_repair = files.state_file() is not None
-    machine = _trusted_machine(files)
+    machine = _trusted_machine(files, quick=not (config.force_new_cluster or files.crashes()))
     try:
         return _open(files, config, machine)
     except (WalCorruptError, WalMissingError, DiskError, _NoStateError) as error:
@@ -176,14 +176,14 @@ def _apply_forced_changes(machine: StateMachine, wal: Wal, recovered: RecoveredL
                 apply_log(machine, wal.reader, index)
 
 
-def _trusted_machine(files: MemberFiles) -> StateMachine | None:
+def _trusted_machine(files: MemberFiles, *, quick: bool = False) -> StateMachine | None:
     """Returns a state machine on the existing store, or None if the store cannot be trusted."""
     if not files.store_trusted():
         _LOG.warning("the store was not closed cleanly and may be incomplete")
         return None
     try:
         _distrust_after_crashes(files)
-        files.verify_store()
+        files.verify_store(quick=quick)
         machine = StateMachine(files.open_store(), files.machine_config)
     except (DiskError, StoreFullError, IncompatibleStoreError):
         # These errors do not indicate corruption, and a rebuilt store would hit them too.

@@ -93,7 +93,8 @@ class Scrubber:
         runtime = self._runtime
         for number in count(1):
             in_use_bytes = self._files.store_sizes().in_use_bytes
-            await asyncio.sleep(SCRUB_INTERVAL_S + in_use_bytes / SCRUB_BYTES_PER_S)
+            if number > 1 or self._files.is_verified:
+                await asyncio.sleep(SCRUB_INTERVAL_S + in_use_bytes / SCRUB_BYTES_PER_S)
             try:
                 await self._verify_store()
                 if number % SCRUB_FILES_EVERY == 0:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import errno
+import faulthandler
+import os
 import random
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import lmdb
 import pytest
 
-from kvstore.store.storage.errors import DiskError, StoreCorruptError
+from kvstore.store.storage import verification
+from kvstore.store.storage.errors import DiskError, StorageError, StoreCorruptError
 from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec, database_names
-from kvstore.store.storage.verification import verify_content
+from kvstore.store.storage.verification import verify_content, verify_for_start
+from tests.support.sizes import nightly
 
 PAGE = 4096
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True), TableSpec("unused"))
@@ -186,3 +190,51 @@ def test_a_verified_table_list_can_be_opened(tmp_path: Path, engine: int) -> Non
                 with closing(store.read()) as txn:
                     assert list(txn.scan("plain")) == [(b"key", b"value")], at
                 store.copy_to(tmp_path / f"copy-{at}")
+
+
+def read_every_key(path: Path, keys: list[bytes]) -> int:
+    """Runs in a child process. Returns 1 if a result is wrong."""
+    with suppress(StorageError), closing(LmdbStore(path, TABLES)) as store:
+        txn = store.read()
+        for key in keys:
+            with suppress(StorageError):
+                if txn.seek("plain", key) != (key, key * 2) or txn.get("plain", key) != key * 2:
+                    return 1
+        return [key for key, _ in txn.scan("plain")] != keys
+    return 0
+
+
+@pytest.mark.integration
+@ENGINES
+@pytest.mark.parametrize("times", [40, nightly(4000)])
+def test_what_a_quick_start_misses_is_never_returned(
+    tmp_path: Path, engine: int, times: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One bit can turn an offset into its neighbor's."""
+    monkeypatch.setattr(verification, "_IN_THREAD_BYTES", 0)
+    monkeypatch.setattr(verification, "_START_PAGES", 0)
+    rng, path, keys = random.Random(5), tmp_path / "copy", [b"%06d" % n for n in range(1_200)]
+    with closing(create(tmp_path / "store", engine)) as store:
+        with closing(store.write()) as txn:
+            txn.put_many("plain", [(key, key * 2) for key in keys])
+            txn.commit()
+        store.copy_to(path)
+    intact, missed = path.read_bytes(), 0
+    assert not verify_for_start(path, TABLES)
+    for _ in range(times):
+        content, at = bytearray(intact), rng.randrange(2, len(intact) // PAGE) * PAGE
+        if rng.random() < 0.15:
+            content[at : at + PAGE] = intact[rng.randrange(len(intact) // PAGE) * PAGE :][:PAGE]
+        else:
+            content[at + rng.randrange(rng.choice((24, 200, PAGE)))] ^= 1 << rng.randrange(8)
+        path.write_bytes(content)
+        with suppress(StoreCorruptError):
+            missed += not verify_for_start(path, TABLES)
+            if not (child := os.fork()):
+                faulthandler.disable()  # LMDB may crash, which is no wrong result.
+                try:
+                    os._exit(read_every_key(path, keys))
+                finally:
+                    os._exit(1)
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) <= 0, at
+    assert 0 < missed < times
