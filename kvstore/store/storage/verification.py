@@ -23,6 +23,7 @@ from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     DiskError,
     StoreCorruptError,
+    StoreFailedError,
 )
 from kvstore.store.storage.layout import STORE_NAME
 from kvstore.store.storage.lmdb_pages import (
@@ -35,6 +36,9 @@ from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.subprocesses import lower_priority, run_module
 
 _IN_THREAD_BYTES: Final = 4 * 1024**2
+_START_IN_THREAD_BYTES: Final = 64 * 1024**2
+"""Above this size, a subprocess is faster at a start, because the member is importing modules."""
+_START, _ALL = "start", "all"
 _READ_PAGES: Final = 30
 _START_PAGES: Final = 1_000
 """The number of changed pages that a start verifies completely, in up to half a second."""
@@ -64,7 +68,7 @@ def verify_content(
     if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
         problem = _first_problem(path, databases)
     else:
-        problem = json.loads(run_module(__name__, path, "verifying", stop, *databases))
+        problem = json.loads(run_module(__name__, path, "verifying", stop, _ALL, *databases))
     if problem:
         raise StoreCorruptError(path, *problem)
 
@@ -75,14 +79,27 @@ def verify_for_start(path: Path, tables: Sequence[TableSpec]) -> bool:
     If many pages have changed, it verifies only what a read would not notice: that no page or
     record is missing. Every read verifies its records and their neighbors.
     """
-    if path.stat().st_size > _IN_THREAD_BYTES:
-        with suppress(OSError, DiskError), open_image(path) as read:
-            sums, headers, usable = _read_pages(path, _stored_sums(path), _START_PAGES)
-            verifier = PageVerifier(read, database_names(tables), unchanged=usable, headers=headers)
-            if sums == _stored_sums(path) or not verifier.run():
-                return sums is not None
-    verify_content(path, tables)
-    return True
+    size, databases = path.stat().st_size, database_names(tables)
+    is_complete: bool | None = None
+    with suppress(OSError, DiskError, StoreFailedError):
+        if size > _START_IN_THREAD_BYTES:
+            is_complete = json.loads(
+                run_module(__name__, path, "verifying", lambda: False, _START, *databases)
+            )
+        elif size > _IN_THREAD_BYTES:
+            is_complete = _check_for_start(path, databases)
+    if is_complete is None:
+        verify_content(path, tables)
+    return is_complete is not False
+
+
+def _check_for_start(path: Path, databases: list[str]) -> bool | None:
+    """Returns None if it finds a problem, and otherwise whether it has verified everything."""
+    before = _stored_sums(path)
+    sums, headers, usable = _read_pages(path, before, _START_PAGES)
+    with open_image(path) as read:
+        verifier = PageVerifier(read, databases, unchanged=usable, headers=headers)
+        return None if sums != before and verifier.run() else sums is not None
 
 
 def _first_problem(path: Path, databases: list[str]) -> list[str]:
@@ -146,6 +163,7 @@ def _read_pages(
 if __name__ == "__main__":
     lower_priority()
     try:
-        json.dump(_first_problem(Path(sys.argv[1]), sys.argv[2:]), sys.stdout)
+        check = _check_for_start if sys.argv[2] == _START else _first_problem
+        json.dump(check(Path(sys.argv[1]), sys.argv[3:]), sys.stdout)
     except KeyboardInterrupt:
         os._exit(1)
