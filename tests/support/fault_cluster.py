@@ -59,7 +59,8 @@ def mounted(directory: Path, *, mib: int) -> Iterator[None]:
     try:
         yield
     finally:
-        subprocess.run(["umount", str(directory)], check=True)
+        # The subprocesses of a killed member take a moment to notice.
+        until(lambda: not subprocess.run(["umount", str(directory)]).returncode, "the unmount", 2)
 
 
 def fill_disk(directory: Path, leave_bytes: int = 0) -> Path:

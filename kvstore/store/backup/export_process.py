@@ -21,7 +21,7 @@ from kvstore.store.backup.buckets import NUMBER
 from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreFailedError
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, COPY_PIPE_BYTES
 from kvstore.store.storage.lmdb_store import read_all
-from kvstore.store.storage.subprocesses import lower_priority, start_module
+from kvstore.store.storage.subprocesses import enter_background, start_module
 
 _WRITE_BYTES: Final = 256 * 1024
 
@@ -106,7 +106,7 @@ def _main(path: Path) -> int:
     from kvstore.store.storage.lmdb_store import LmdbStore
     from kvstore.store.storage.verification import verify_content
 
-    lower_priority()
+    enter_background()
     time_marks = sys.stdin.buffer.read()
     try:
         with (

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.store.storage.lmdb_engine import open_file, table_name
-from kvstore.store.storage.subprocesses import lower_priority, run_module
+from kvstore.store.storage.subprocesses import enter_background, run_module
 
 _TXN_RECORDS: Final = 100_000
 _DATABASES_MAX: Final = 64
@@ -60,5 +60,5 @@ def _rewrite(path: Path, target: Path) -> None:
 
 
 if __name__ == "__main__":
-    lower_priority()
+    enter_background()
     _rewrite(Path(sys.argv[1]), Path(sys.argv[2]))

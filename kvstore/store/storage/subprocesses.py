@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -50,6 +52,14 @@ def run_module(
     return output
 
 
-def lower_priority() -> None:
-    """Lowers the priority of the subprocess in favor of client requests."""
+def enter_background() -> None:
+    """Lowers the priority of the subprocess, and ends it if the member is killed."""
     os.nice(_NICE)
+    parent = os.getppid()
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(_POLL_S)
+        os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()

@@ -33,7 +33,7 @@ from kvstore.store.storage.lmdb_pages import (
     plausibility_check,
 )
 from kvstore.store.storage.store import TableSpec, database_names
-from kvstore.store.storage.subprocesses import lower_priority, run_module
+from kvstore.store.storage.subprocesses import enter_background, run_module
 
 _IN_THREAD_BYTES: Final = 4 * 1024**2
 _START_IN_THREAD_BYTES: Final = 64 * 1024**2
@@ -161,7 +161,7 @@ def _read_pages(
 
 
 if __name__ == "__main__":
-    lower_priority()
+    enter_background()
     try:
         check = _check_for_start if sys.argv[2] == _START else _first_problem
         json.dump(check(Path(sys.argv[1]), sys.argv[3:]), sys.stdout)

@@ -6,6 +6,8 @@ import errno
 import faulthandler
 import os
 import random
+import subprocess
+import sys
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -18,6 +20,7 @@ from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.verification import verify_content, verify_for_start
+from tests.support.builds import environment
 from tests.support.sizes import nightly
 
 PAGE = 4096
@@ -238,3 +241,11 @@ def test_what_a_quick_start_misses_is_never_returned(
                     os._exit(1)
             assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) <= 0, at
     assert 0 < missed < times
+
+
+def test_a_subprocess_ends_with_its_member() -> None:
+    """The subprocess kills its parent, a shell. The output closes once both have ended."""
+    code = "from kvstore.store.storage.subprocesses import *; enter_background(); "
+    code += "print('started'); os.kill(os.getppid(), 9); time.sleep(40); print('survived')"
+    command = ["sh", "-c", '"$@"; true', "sh", sys.executable, "-uc", code]
+    assert subprocess.run(command, env=environment(), capture_output=True).stdout == b"started\n"
