@@ -172,6 +172,8 @@ class MemberFiles:
         # The store marker is created before the first store and outlives the last one.
         remains = [self._layout.store, self._layout.store_mark]
         remains += snapshot.snapshots(self._disk, self.snapshot_dir)
+        if self._config.wal_dir is None:  # Otherwise it says nothing about this directory.
+            remains.append(self.log_dir / WITNESS_NAME)
         return next(filter(self._disk.exists, remains), None)
 
     def begin_bootstrap(self, votes_from_term: int = 0) -> None:

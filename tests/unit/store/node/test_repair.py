@@ -67,6 +67,12 @@ def delete_snapshots(node: Node) -> None:
         path.unlink()
 
 
+def delete_all_but_the_witness(node: Node) -> None:
+    for pattern in ("wal/*.wal", "snap/*", "db/*"):
+        for path in files(node, pattern):
+            path.unlink()
+
+
 LOG_LOSSES = [truncate_log, erase_end_of_log, delete_log, flip_log]
 
 
@@ -96,7 +102,7 @@ def others(nodes: Nodes, leader: Node) -> list[Node]:
     return [node for node in nodes.by_name.values() if node is not leader]
 
 
-@pytest.mark.parametrize("corrupt", [*LOG_LOSSES, delete_snapshots])
+@pytest.mark.parametrize("corrupt", [*LOG_LOSSES, delete_snapshots, delete_all_but_the_witness])
 @on_loop
 async def test_member_waits_for_the_only_other_copy(tmp_path: Path, corrupt) -> None:
     async with running(tmp_path, *NAMES) as nodes:
