@@ -121,7 +121,7 @@ def write(writers: Writers, cluster: Cluster, client: Client, is_done: Callable[
     assert not writers.failures
 
 
-def assert_no_trouble(cluster: Cluster, client: Client) -> None:
+def assert_healthy(cluster: Cluster, client: Client) -> None:
     for server in cluster.servers:
         assert server.running and "raising alarm" not in server.log(), server.name
         assert "Traceback" not in server.log(), server.name
@@ -172,7 +172,7 @@ def test_never_full_and_never_slower(tmp_path: Path, quota: int, total: int, abs
         print(f"requests: {dict(writers.requests)}; MiB in the file and in use: {sizes}")
         for name, value in first.items():
             print(f"{name}: {value * 1000:.2f} ms, then {last[name] * 1000:.2f} ms")
-        assert_no_trouble(cluster, client)
+        assert_healthy(cluster, client)
     counts.record("space", mebibytes=writers.written.total() // MIB)
     assert not [name for name, value in first.items() if last[name] > SLOWDOWN_MAX * value]
 
@@ -198,7 +198,7 @@ def test_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
             flap(400)
             time.sleep(2)
         catch_up(cluster)
-        assert_no_trouble(cluster, client)
+        assert_healthy(cluster, client)
         assert not is_enabled()
         assert old.stop() == 0
         old.variables = {}
@@ -206,7 +206,7 @@ def test_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
         until(is_enabled, "the feature", 30)
         flap(3 * quota // 7_000)
         catch_up(cluster)
-        assert_no_trouble(cluster, client)
+        assert_healthy(cluster, client)
         assert old.stop() == 0
         old.variables = {"PYTHONPATH": str(tmp_path / "old")}
         assert old.start(wait=False).wait(30) == 3

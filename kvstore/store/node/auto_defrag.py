@@ -1,8 +1,8 @@
 """Defragments a member's store when free pages take much of its file.
 
 A member announces its intent, and then asks all others whether they can spare it. Of two members
-that do so at once, at least one sees the other's intent. No leader is involved, so a leader change
-cannot start a second defragmentation.
+that do so concurrently, at least one sees the other's intent. No leader is involved, so a leader
+change cannot start a second defragmentation.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _METHOD: Final = "can_spare"
 
 
 class AutoDefrag:
-    """Defragments this member, and answers the others when they want to."""
+    """Defragments this member, and responds when the others intend to."""
 
     def __init__(self, runtime: MemberRuntime) -> None:
         self._runtime = runtime

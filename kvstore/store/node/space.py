@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Protocol
@@ -18,25 +17,23 @@ from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from kvstore.store.node.features import FeatureNegotiator
 from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
 from kvstore.store.node.limits import (
-    HISTORY_READ_CHANGES,
     HISTORY_SLICE_CHANGES,
-    HISTORY_SPANS,
     JOURNAL_TRIM_RECORDS,
     SIZE_COMPACTION_CHECK_S,
     SPACE_CHECK_S,
     SPACE_WARNING_INTERVAL_S,
 )
 from kvstore.store.node.quota_tracker import QuotaTracker
+from kvstore.store.node.size_compaction import SizeCompaction
 from kvstore.store.statemachine import MEMBER, Job, StateView
 from kvstore.store.statemachine.alarms import automatic
 from kvstore.store.statemachine.command import CommandKind
-from kvstore.store.statemachine.features import SPACE_MANAGEMENT
+from kvstore.store.statemachine.features import KNOWN, SPACE_MANAGEMENT
 from kvstore.store.statemachine.quota import (
     DEFAULT_QUOTA_BYTES,
     VERSION_OVERHEAD_BYTES,
-    journal_limit_bytes,
+    records_limit_bytes,
 )
-from kvstore.store.statemachine.results import DELETE
 from kvstore.store.statemachine.tables import revision_key
 
 _LOG = logging.getLogger(__name__)
@@ -45,76 +42,6 @@ _HISTORY_MARGIN: Final = 4
 _RESUME_SHARE: Final = 0.95
 _WARNING_SHARE: Final = 0.7
 """The shares of the quota below which the alarm is cleared, and above which the member warns."""
-
-
-class SizeCompaction:
-    """Limits the history to a percentage of the part of the quota that live data does not use.
-
-    The history is measured in the store, each revision once, so a restart loses nothing.
-    """
-
-    def __init__(self, quota_bytes: int, percent: int) -> None:
-        self._quota_bytes = quota_bytes
-        self._share = percent / 100
-        self._spans: deque[tuple[int, int]] = deque()
-        """Ascending revisions, each with the bytes superseded since the previous one."""
-        self._retained_bytes = 0
-        """The history within `measured_revision`, which only a later compaction frees."""
-        self.measured_revision = 0
-
-    def may_be_due(self, used_bytes: int) -> bool:
-        """Returns whether the store would exceed the limit if it held nothing but history."""
-        return used_bytes > self._quota_bytes * self._share
-
-    def measure(self, view: StateView) -> Job[None]:
-        """Measures some more revisions: few, because a view prevents the reuse of pages."""
-        span_bytes = self._quota_bytes // HISTORY_SPANS
-        start = max(self.measured_revision + 1, view.compact_revision)
-        last = size = work = 0
-        written: dict[bytes, int] = {}  # a revision can change a key several times
-        for count, change in enumerate(view.changes(start, view.revision + 1), 1):
-            if change.revision > last:
-                if last and (work > span_bytes or count > HISTORY_READ_CHANGES):
-                    break
-                size, self._retained_bytes = size + self._retained_bytes, 0
-                written.clear()
-            last = change.revision
-            record_bytes = len(change.key) + VERSION_OVERHEAD_BYTES
-            if change.key in written:
-                self._retained_bytes += written.pop(change.key) + record_bytes
-            elif not change.created and (old := view.previous(change.key, last - 1)):
-                size, work = size + len(old) + record_bytes, work + len(old)
-            if change.kind == DELETE:
-                self._retained_bytes += len(change.key) + record_bytes
-            else:
-                written[change.key] = len(change.kv)
-            work += len(change.kv)
-            if count % HISTORY_SLICE_CHANGES == 0:
-                yield
-        else:
-            last = view.revision
-        self.measured_revision = last
-        if size:
-            if self._spans and self._spans[-1][1] + size < span_bytes:
-                size += self._spans.pop()[1]
-            self._spans.append((last, size))
-
-    def history_bytes(self, compact_revision: int) -> int:
-        """Returns the measured size of what compactions can free."""
-        while self._spans and self._spans[0][0] <= compact_revision:
-            self._spans.popleft()
-        return sum(size for _, size in self._spans) + self._retained_bytes
-
-    def target(self, used_bytes: int, compact_revision: int) -> int:
-        """Returns 0 within the limit, or else the revision that frees a quarter of it."""
-        history = self.history_bytes(compact_revision) - self._retained_bytes
-        limit = (history + max(self._quota_bytes - used_bytes, 0)) * self._share
-        if history > limit:
-            for revision, size in self._spans:
-                history -= size
-                if history <= limit * 3 / 4:
-                    return revision
-        return 0
 
 
 def _journal_cut(size_bytes: int, view: StateView) -> Job[bytes]:
@@ -157,10 +84,10 @@ class SpaceManager:
         self._quota_bytes = config.quota_bytes if config.quota_bytes > 0 else DEFAULT_QUOTA_BYTES
         self._by_size = config.auto_compaction_quota_percent > 0
         self._policy = SizeCompaction(self._quota_bytes, config.auto_compaction_quota_percent)
-        self._journal_limit_bytes = journal_limit_bytes(self._quota_bytes, self._by_size)
+        self._journal_limit_bytes = records_limit_bytes(self._quota_bytes, self._by_size)
         self._is_new_cluster = config.initial_cluster_state == "new" and node.start_revision == 1
         self._is_new_cluster &= not node.machine.cluster_version
-        self._demand_at = self._warn_at = 0.0
+        self._demand_at = self._warn_at = self._warn_journal_at = 0.0
         self._interval_s = SIZE_COMPACTION_CHECK_S if self._by_size else SPACE_CHECK_S
 
     async def run(self) -> None:
@@ -197,10 +124,24 @@ class SpaceManager:
                 continue
             if node.machine.journal_bytes > limit // 4 or (self._by_size and self._is_new_cluster):
                 await self._enable_feature()
+                self._warn_if_journal_is_unlimited()
             while self._is_usable() and (excess := self._journal_excess_bytes()):
                 cut = partial(_journal_cut, excess + limit // 8)
                 payload = await node.read_async(cut, linearizable=False)
                 await node.write_async(CommandKind.TRIM_JOURNAL, payload, MEMBER)
+
+    def _warn_if_journal_is_unlimited(self) -> None:
+        node, limit = self._node, self._journal_limit_bytes
+        if SPACE_MANAGEMENT in node.machine.features or node.clock() < self._warn_journal_at:
+            return
+        if node.machine.journal_bytes > limit:
+            self._warn_journal_at = node.clock() + SPACE_WARNING_INTERVAL_S
+            _LOG.warning(
+                "the service history exceeds its limit of %d KiB, but cannot be trimmed yet; "
+                "start every member with kvstore %s or later, or remove those that are down",
+                limit >> 10,
+                KNOWN[SPACE_MANAGEMENT],
+            )
 
     def _journal_excess_bytes(self) -> int:
         machine = self._node.machine
@@ -243,7 +184,7 @@ class SpaceManager:
                 await asyncio.sleep(1.0)
 
     async def _clear_alarms(self, live_bytes: int) -> None:
-        """Clears automatic alarms if the data that no compaction can free leaves room."""
+        """Clears automatic alarms if the data that no compaction can free leaves enough space."""
         node = self._node
         if not node.machine.alarms or live_bytes >= self._quota_bytes * _RESUME_SHARE:
             return

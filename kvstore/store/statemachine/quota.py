@@ -24,8 +24,11 @@ def reserve_bytes(quota_bytes: int) -> int:
     return max((quota_bytes or DEFAULT_QUOTA_BYTES) // 10, RESERVE_BYTES_MIN)
 
 
-def journal_limit_bytes(quota_bytes: int, compacts_by_size: bool) -> int:
-    """Returns the journal's share of a quota. Without compaction by size, history has priority."""
+def records_limit_bytes(quota_bytes: int, compacts_by_size: bool) -> int:
+    """Returns the share of a quota for one kind of internal records, such as the journal.
+
+    It is larger without compaction by size, whose users expect history to be kept.
+    """
     return quota_bytes // (8 if compacts_by_size else 2)
 
 

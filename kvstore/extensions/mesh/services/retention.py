@@ -16,7 +16,11 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
 from kvstore.store.node.cleanup import earliest_clock_ms
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import MEMBER, BatchAction, BatchItem, CommandKind
-from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, VERSION_OVERHEAD_BYTES
+from kvstore.store.statemachine.quota import (
+    DEFAULT_QUOTA_BYTES,
+    VERSION_OVERHEAD_BYTES,
+    records_limit_bytes,
+)
 
 _LOG = logging.getLogger(__name__)
 
@@ -50,10 +54,9 @@ async def _pages(node: Node, prefix: bytes) -> AsyncIterator[Sequence[Any]]:
 async def _delete_usage(node: Node, now_ms: int) -> None:
     """Deletes the days that are too old or exceed the size limit, but never the current day."""
     config, today = node.config, _day_prefix(now_ms)
-    limit_bytes = (
-        float("inf") if config.quota_bytes < 0 else config.quota_bytes or DEFAULT_QUOTA_BYTES
+    limit_bytes = records_limit_bytes(
+        config.quota_bytes or DEFAULT_QUOTA_BYTES, config.auto_compaction_quota_percent > 0
     )
-    limit_bytes /= 8 if config.auto_compaction_quota_percent else 2
     sizes: Counter[bytes] = Counter()
     async for page in _pages(node, USAGE_PREFIX):
         for kv in page:
@@ -62,7 +65,7 @@ async def _delete_usage(node: Node, now_ms: int) -> None:
     total = 0
     for day in sorted(sizes, reverse=True):
         total += sizes[day]
-        if total > limit_bytes and expired <= day < today:
+        if total > limit_bytes >= 0 and expired <= day < today:
             _LOG.warning(
                 "the gateway's usage counters exceed %d bytes, so those up to %a are deleted; "
                 "raise --quota-backend-bytes to retain them longer",

@@ -150,6 +150,7 @@ class StoreSwaps:
     async def _defragment(self) -> None:
         runtime = self._runtime
         files = runtime.opened.files
+        await measure_sparse_bytes(runtime.core, lambda: self._closed)
         async with self._lock:
             if self._closed:
                 raise STOPPED
@@ -182,7 +183,6 @@ class StoreSwaps:
         """Copies the store while applies continue, then pauses them and updates the copy."""
         runtime = self._runtime
         files, applier = runtime.opened.files, runtime.core.applier
-        await measure_sparse_bytes(runtime.core)
         repack = (applier.machine.sparse_bytes or 0) > files.store_sizes().in_use_bytes // 8
         applier.flush()
         entries: list[Entry] = []

@@ -133,7 +133,7 @@ async def test_an_old_measurement_raises_no_alarm(tmp_path: Path) -> None:
 @pytest.mark.parametrize("auto_defrag", [True, False])
 @on_loop
 async def test_partly_filled_pages_reject_no_write(tmp_path: Path, auto_defrag: bool) -> None:
-    """Each lasting version is between two that a compaction removes."""
+    """Each live version is between two that a compaction removes."""
     async with running(tmp_path, "a", auto_defrag=auto_defrag, **BY_SIZE) as nodes:
         node = nodes.by_name["a"]
         for batch in range(40):
@@ -227,6 +227,33 @@ async def test_the_service_history_has_a_limit_in_bytes(
             revisions = [record.revision for record in view.journal(0)]
         assert revisions == list(range(revisions[0], node.revision + 1))
         await hashes_agree(nodes)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_down_from_the_start", [False, True])
+@on_loop
+async def test_the_service_history_while_a_member_is_down(
+    tmp_path: Path, is_down_from_the_start: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Trimming needs a feature, and enabling it needs every member."""
+
+    async def flap(size_bytes: int) -> None:
+        for number in range(size_bytes // 8_000):
+            await write(node, JOURNAL_PREFIX + b"web", 8_000)
+            await asyncio.sleep(0.1)
+            if number % 20 == 0:
+                await compact(node)
+        await asyncio.sleep(2)
+
+    async with running(tmp_path, "a", "b", "c", **MANUAL) as nodes:
+        await nodes.have_lead(node := nodes.by_name["a"])
+        await flap(0 if is_down_from_the_start else QUOTA // 6)
+        await nodes.by_name["c"].stop()
+        await flap(QUOTA * 6 // 10)
+        assert caplog.text.count("cannot be trimmed yet") == is_down_from_the_start
+        assert (node.machine.journal_bytes > QUOTA // 2) == is_down_from_the_start
+        await nodes.start("c", nodes.urls("a", "b", "c"), **MANUAL)
+        await until_async(lambda: node.machine.journal_bytes <= QUOTA // 2)
 
 
 @on_loop
