@@ -16,6 +16,7 @@ import mmap
 import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache
 from itertools import islice
 from operator import add, lt, or_
 from typing import Final, NamedTuple
@@ -29,12 +30,13 @@ from kvstore.store.storage.long_keys import ID_BYTES, NODES
 
 Read = Callable[[int, int], bytes]
 """Returns the bytes at an offset, up to a length."""
+Leaf = tuple[int, bytes, bytes]
+"""The number of records in a leaf, and the lowest and the highest of the keys that were read."""
 
 _extend: Final = google_crc32c.extend
 _MAGIC: Final = 0xBEEFC0DE
 _HEADER_BYTES: Final = {1: 16, 3: 24}
 """The size of a page header in each file format: LMDB 0.9 and 1.0."""
-HEADER_BYTES_MAX: Final = max(_HEADER_BYTES.values())
 _META: Final = struct.Struct("=II16x48s48sQQ")
 _DATABASE: Final = struct.Struct("=IHHQQQQQ")
 _BOUNDS: Final = struct.Struct("=HHH")
@@ -89,16 +91,16 @@ class PageVerifier:
         *,
         max_problems: int = 1,
         unchanged: bytes = b"",
-        headers: bytes = b"",
+        leaves: Sequence[Leaf | None] = (),
     ) -> None:
         """A store has exactly the `databases`, if any are given, or none at all.
 
         `unchanged` has a 1 for each page that is the same as when the store was known to be
-        intact. The records of such leaves are only counted, from `headers`: the first
-        HEADER_BYTES_MAX bytes of each page."""
+        intact. `leaves` has the summaries of such pages (`leaf_summarizer`). Their records are only
+        counted, if their keys are within the parent's bounds."""
         self._databases = set(databases)
         self._read = read
-        self._unchanged, self._headers = unchanged, headers
+        self._unchanged, self._leaves = unchanged, leaves
         self._skipped_overflow_pages = 0
         self._max_problems = max_problems
         self.problems: list[Problem] = []
@@ -184,6 +186,7 @@ class PageVerifier:
         self._seen = bytearray(last + 1)
         is_usable = self._unchanged and page_bytes == mmap.PAGESIZE
         self._unchanged = self._unchanged.ljust(last + 1, b"\0") if is_usable else b""
+        self._leaves = self._leaves[: last + 1] if is_usable else ()
         self._claim(0, 2)
         return free_list, main
 
@@ -236,11 +239,7 @@ class PageVerifier:
             _require(min(offsets) == upper and len(set(offsets)) == len(offsets), "invalid nodes")
             self._found[kind] += 1
             if depth > 1:
-                self._branch(number, page, offsets, depth, low, high)
-            elif low and self._may_skip(number):  # a table's first leaf proves its name
-                self._found[0] += len(offsets)
-                ends = [(at + _NODE.size, _NODE.unpack_from(page, at)[2]) for at in _ends(offsets)]
-                _require_order([page[at : at + size] for at, size in ends], low, high)
+                self._branch(page, offsets, depth, low, high)
             else:
                 self._leaf(page, offsets, low, high)
         except (_CorruptPageError, struct.error, UnicodeDecodeError, DiskError) as error:
@@ -259,63 +258,28 @@ class PageVerifier:
             _require(written_in <= self._transaction, "invalid transaction")
         return page
 
-    def _may_skip(self, number: int) -> bool:
-        return self._unchanged[number : number + 1] == b"\1" and self._name not in (
-            _MAIN,
-            _FREE_LIST,
-        )
-
     def _branch(
-        self,
-        number: int,
-        page: bytes,
-        offsets: list[int],
-        depth: int,
-        low: bytes,
-        high: bytes | None,
+        self, page: bytes, offsets: list[int], depth: int, low: bytes, high: bytes | None
     ) -> None:
-        nodes = [_NODE.unpack_from(page, at) for at in offsets]
-        children = [node[0] | node[1] << 32 for node in nodes]
-
-        def bound(at: int) -> bytes:
-            """Returns the lowest key of a child. LMDB ignores the first one."""
-            start = offsets[at] + _NODE.size
-            return self._sortable([page[start : start + nodes[at][2]]])[0] if at else low
-
-        visited: Sequence[int] = range(len(nodes))
-        if depth == 2 and self._may_skip(number):
-            # Only the outer leaves have bounds that may have changed.
-            inner = [
-                at
-                for at, child in enumerate(children[1:-1], 1)
-                if child < len(self._seen) and self._unchanged[child] and not self._seen[child]
-            ]
-            self._count([children[at] for at in inner])
-            visited = sorted({*visited}.difference(inner))
-        else:
-            _require_filled(page, offsets, [node[2] for node in nodes])
-            _require_order(list(map(bound, visited)), low, high)
-        for at in visited:
-            self._page(
-                children[at], depth - 1, bound(at), bound(at + 1) if at + 1 < len(nodes) else high
-            )
-
-    def _count(self, leaves: list[int]) -> None:
-        """Accounts for leaves, and counts their records from the ends of their offsets."""
-        header, ends = self._header_bytes, memoryview(self._headers).cast("H")
-        numbers = memoryview(self._headers).cast("Q")
-        for each in leaves:
-            at = each * HEADER_BYTES_MAX
-            if (
-                self._seen[each]
-                or numbers[at // 8] != each
-                or ends[(at + header - 6) // 2] != _LEAF
-            ):
-                raise _CorruptPageError(f"page {each} is not a leaf, or is referenced twice")
-            self._seen[each] = 1
-        total = sum([ends[(each * HEADER_BYTES_MAX + header - 4) // 2] for each in leaves])
-        self._found[0] += (total - len(leaves) * header * (header == _HEADER_BYTES[1])) // 2
-        self._found[_LEAF] += len(leaves)
+        unpack, body = _NODE.unpack_from, page[_NODE.size :]
+        numbers, upper_bits, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
+        _require_filled(page, offsets, key_sizes)
+        keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
+        keys = [low, *self._sortable(keys[1:])]  # LMDB ignores the first one
+        _require_order(keys, low, high)
+        leaves = self._leaves if depth == 2 and self._name not in (_MAIN, _FREE_LIST) else ()
+        seen, sizes = self._seen, []
+        for child, bits, start, end in zip(
+            numbers, upper_bits, keys, [*keys[1:], high], strict=True
+        ):
+            # A table's first and last leaf are always parsed, which proves its name.
+            leaf = leaves[child] if start and not bits and child < len(leaves) else None
+            if leaf and end and start <= leaf[1] and leaf[2] < end and not seen[child]:
+                seen[child] = 1
+                sizes.append(leaf[0])
+            else:
+                self._page(child | bits << 32, depth - 1, start, end)
+        self._found.update({0: sum(sizes), _LEAF: len(sizes)})
 
     def _leaf(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> None:
         unpack = _NODE.unpack_from
@@ -384,29 +348,40 @@ class PageVerifier:
         return [_NUMBER.unpack(key)[0].to_bytes(8) for key in keys]
 
 
-def plausibility_check(first_page: bytes) -> Callable[[memoryview], bool]:
-    """Returns a quick test of a file's pages. It rejects a leaf that has lost a record's offset."""
+def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, bool], Leaf | None]:
+    """Returns a function that summarizes a page of this file, unless it is not a plausible leaf.
+
+    A lost or torn write leaves the records of other keys, with valid checksums. The keys at both
+    ends of the page reveal that. Only `every_key` also reveals an old sector between them.
+    """
     is_old = first_page[16:24] == struct.pack("=II", _MAGIC, 1)
-    first = _HEADER_BYTES[1 if is_old else 3] // 2
-    base = 0 if is_old else first
+    header = _HEADER_BYTES[1 if is_old else 3]
+    base = 0 if is_old else header
+    unpack, unpack_node = struct.Struct(f"=Q{header - 14}xHHH").unpack_from, _NODE.unpack_from
 
-    def is_plausible(page: memoryview) -> bool:
-        if len(page) != mmap.PAGESIZE:
-            return False
-        words = page.cast("H")
-        if words[first - 3] != _LEAF:
-            return True  # `_count` rejects it as a leaf
-        offsets = words[first : base + words[first - 2] // 2].tolist()
-        return min(offsets, default=-1) == words[first - 1] and len(set(offsets)) == len(offsets)
+    @lru_cache  # Leaves whose records have one size often have the same offsets.
+    def nodes(listed: bytes, upper: int, every_key: bool) -> list[int]:
+        """Returns the nodes to read, or none if a record has lost its offset."""
+        offsets = sorted(memoryview(listed).cast("H").tolist())
+        is_valid = offsets[:1] == [upper] and len(set(offsets)) == len(offsets)
+        if not is_valid or base + offsets[-1] + _NODE.size > mmap.PAGESIZE:
+            return []
+        return [base + at for at in offsets] if every_key else [base + upper, base + offsets[-1]]
 
-    return is_plausible
+    def summarize(page: bytes, number: int, every_key: bool) -> Leaf | None:
+        found, flags, lower, upper = unpack(page)
+        if found != number or flags != _LEAF or lower % 2:
+            return None
+        listed = page[header : base + lower]
+        offsets = nodes(listed, upper, every_key)
+        keys = [page[at + 8 : at + 8 + unpack_node(page, at)[2]] for at in offsets]
+        keys.sort()
+        return (len(listed) // 2, keys[0], keys[-1]) if keys else None
+
+    return summarize
 
 
-def _ends(offsets: list[int]) -> list[int]:
-    return offsets[:: max(1, len(offsets) - 1)]
-
-
-def _require_filled(page: bytes, offsets: list[int], lengths: list[int]) -> None:
+def _require_filled(page: bytes, offsets: list[int], lengths: Sequence[int]) -> None:
     """Verifies that the nodes, each padded to an even size, fill the rest of the page."""
     total = _NODE.size * len(offsets) + sum(lengths) + sum([each & 1 for each in lengths])
     _require(min(offsets) + total == len(page), "a node is missing or has an invalid size")

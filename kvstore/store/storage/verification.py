@@ -1,7 +1,7 @@
 """Verifies the content of a store file or of the image in a snapshot (see `lmdb_pages`).
 
 A running member verifies large files in a subprocess, because a thread would compete with the event
-loop for the GIL. The subprocess prints the first problem as JSON.
+loop for the GIL. The subprocess prints its result as a last line of JSON.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from itertools import count
 from operator import eq
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
 from kvstore.store.storage import snapshot
@@ -26,12 +27,7 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
 )
 from kvstore.store.storage.layout import STORE_NAME
-from kvstore.store.storage.lmdb_pages import (
-    HEADER_BYTES_MAX,
-    PageVerifier,
-    Read,
-    plausibility_check,
-)
+from kvstore.store.storage.lmdb_pages import Leaf, PageVerifier, Read, leaf_summarizer
 from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.subprocesses import enter_background, run_module
 
@@ -42,6 +38,8 @@ _START, _ALL = "start", "all"
 _READ_PAGES: Final = 30
 _START_PAGES: Final = 1_000
 """The number of changed pages that a start verifies completely, in up to half a second."""
+_EVERY_KEY_BYTES: Final = 128 * 1024**2
+"""Up to this size, a start has the time to read every key of the changed pages."""
 _SUMS_SUFFIX: Final = ".sum"
 """A CRC for each page. A wrong or outdated one only makes a check slower."""
 
@@ -68,7 +66,7 @@ def verify_content(
     if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
         problem = _first_problem(path, databases)
     else:
-        problem = json.loads(run_module(__name__, path, "verifying", stop, _ALL, *databases))
+        problem = _in_subprocess(_ALL, path, databases, stop)
     if problem:
         raise StoreCorruptError(path, *problem)
 
@@ -77,15 +75,13 @@ def verify_for_start(path: Path, tables: Sequence[TableSpec]) -> bool:
     """Like `verify_content`, but in bounded time. Returns False if a complete check must follow.
 
     If many pages have changed, it verifies only what a read would not notice: that no page or
-    record is missing. Every read verifies its records and their neighbors.
+    record is missing or out of place. Every read verifies its records and their neighbors.
     """
     size, databases = path.stat().st_size, database_names(tables)
     is_complete: bool | None = None
     with suppress(OSError, DiskError, StoreFailedError):
         if size > _START_IN_THREAD_BYTES:
-            is_complete = json.loads(
-                run_module(__name__, path, "verifying", lambda: False, _START, *databases)
-            )
+            is_complete = _in_subprocess(_START, path, databases, lambda: False)
         elif size > _IN_THREAD_BYTES:
             is_complete = _check_for_start(path, databases)
     if is_complete is None:
@@ -93,27 +89,34 @@ def verify_for_start(path: Path, tables: Sequence[TableSpec]) -> bool:
     return is_complete is not False
 
 
+def _in_subprocess(check: str, path: Path, databases: list[str], stop: Callable[[], bool]) -> Any:
+    """Returns the result of a check. A hook such as `sitecustomize` may print other lines first."""
+    output = run_module(__name__, path, "verifying", stop, check, *databases)
+    return json.loads(output.rpartition(b"\n")[2])
+
+
 def _check_for_start(path: Path, databases: list[str]) -> bool | None:
     """Returns None if it finds a problem, and otherwise whether it has verified everything."""
     before = _stored_sums(path)
-    sums, headers, usable = _read_pages(path, before, _START_PAGES)
+    sums, leaves, unchanged = _read_pages(path, before, _START_PAGES)
     with open_image(path) as read:
-        verifier = PageVerifier(read, databases, unchanged=usable, headers=headers)
+        verifier = PageVerifier(read, databases, unchanged=unchanged, leaves=leaves)
         return None if sums != before and verifier.run() else sums is not None
 
 
 def _first_problem(path: Path, databases: list[str]) -> list[str]:
     """Of a member's large store, this parses only the pages that have changed since it passed."""
-    sums, headers, unchanged = None, b"", b""
+    before, sums, unchanged = _stored_sums(path), None, b""
+    leaves: Sequence[Leaf | None] = ()
     if path.name == STORE_NAME and path.stat().st_size > _IN_THREAD_BYTES:
         with suppress(OSError, DiskError):
             # This reads the file sequentially, which is much faster on a cold disk than key order.
-            sums, headers, unchanged = _read_pages(path, _stored_sums(path))
-    if sums == _stored_sums(path):
+            sums, leaves, unchanged = _read_pages(path, before)
+    if sums == before:
         return []
     with open_image(path) as read:
         unchanged = unchanged if 1 in unchanged else b""
-        problems = PageVerifier(read, databases, unchanged=unchanged, headers=headers).run()
+        problems = PageVerifier(read, databases, unchanged=unchanged, leaves=leaves).run()
         if problems and unchanged:  # only a complete verification condemns a store
             problems = PageVerifier(read, databases).run()
     if sums and not problems:
@@ -131,20 +134,21 @@ def _stored_sums(path: Path) -> array[int]:
 
 def _read_pages(
     path: Path, before: array[int], max_changed: int = sys.maxsize
-) -> tuple[array[int] | None, bytes, bytes]:
-    """Returns the pages' checksums, their headers, and a 1 for each that has not changed.
+) -> tuple[array[int] | None, list[Leaf | None], bytes]:
+    """Returns each page's checksum and, if it is unchanged, its summary as a leaf and a 1.
 
-    Beyond `max_changed` changes it returns no checksums, and a 1 for every plausible page. Each
+    Beyond `max_changed` changes it returns no checksums, and treats all pages as unchanged. Each
     record ends with its CRC-32C, so that of a page would not tell two records apart.
     """
-    sums, headers, size = array("I"), bytearray(), mmap.PAGESIZE
-    unchanged, plausible, changed = bytearray(), bytearray(), 0
+    sums, unchanged, changed, size = array("I"), bytearray(), 0, mmap.PAGESIZE
+    leaves: list[Leaf | None] = []
     with closing(OsDisk().open(path)) as file:
-        is_plausible = plausibility_check(file.read_at(0, size))
+        summarize = leaf_summarizer(file.read_at(0, size))
+        is_small = file.size() <= _EVERY_KEY_BYTES
         for offset in range(0, file.size(), _READ_PAGES * size):
-            data = memoryview(file.read_at(offset, _READ_PAGES * size))
-            pages = [data[at : at + size] for at in range(0, len(data), size)]
-            headers += b"".join([page[:HEADER_BYTES_MAX] for page in pages])
+            data = file.read_at(offset, _READ_PAGES * size)
+            # A truncated page is omitted.
+            pages = [data[at : at + size] for at in range(0, len(data) - size + 1, size)]
             same = b""
             if changed <= max_changed:
                 known, found = before[len(sums) : len(sums) + len(pages)], list(map(crc32, pages))
@@ -153,17 +157,23 @@ def _read_pages(
             same = same.ljust(len(pages), b"\0")
             unchanged += same
             changed += same.count(0)
-            if max_changed < sys.maxsize:
-                plausible += bytes(map(is_plausible, pages)) if 0 in same else same
+            leaves += [
+                summarize(page, number, is_small and not is_same)
+                if is_same or max_changed < sys.maxsize
+                else None
+                for number, page, is_same in zip(count(len(leaves)), pages, same)
+            ]
     if changed > max_changed:
-        return None, bytes(headers), bytes(plausible)
-    return sums, bytes(headers), bytes(unchanged)
+        return None, leaves, b"\1" * len(leaves)
+    leaves = [leaf if is_same else None for leaf, is_same in zip(leaves, unchanged, strict=True)]
+    return sums, leaves, bytes(unchanged)
 
 
 if __name__ == "__main__":
     enter_background()
     try:
         check = _check_for_start if sys.argv[2] == _START else _first_problem
-        json.dump(check(Path(sys.argv[1]), sys.argv[3:]), sys.stdout)
+        os.write(1, b"\n" + json.dumps(check(Path(sys.argv[1]), sys.argv[3:])).encode())
+        os._exit(0)  # Exit handlers and buffers could print more.
     except KeyboardInterrupt:
         os._exit(1)

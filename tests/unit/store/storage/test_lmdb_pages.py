@@ -6,17 +6,23 @@ import errno
 import faulthandler
 import os
 import random
+import struct
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 
 import lmdb
 import pytest
 
 from kvstore.store.storage import verification
-from kvstore.store.storage.errors import DiskError, StorageError, StoreCorruptError
-from kvstore.store.storage.lmdb_pages import HEADER_BYTES_MAX, PageVerifier
+from kvstore.store.storage.errors import (
+    DiskError,
+    StorageError,
+    StoreCorruptError,
+    StoreFailedError,
+)
+from kvstore.store.storage.lmdb_pages import PageVerifier, leaf_summarizer
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.verification import verify_content, verify_for_start
@@ -54,12 +60,13 @@ def verify(content: bytes, **options):
     return verifier.run(), verifier.records.get("plain")
 
 
-def same_pages(before: bytes, after: bytes) -> dict[str, bytes]:
-    starts = range(0, min(len(before), len(after)), PAGE)
-    return {
-        "unchanged": bytes(before[at : at + PAGE] == after[at : at + PAGE] for at in starts),
-        "headers": b"".join(after[at : at + HEADER_BYTES_MAX] for at in starts),
-    }
+def same_pages(before: bytes, after: bytes):
+    summarize, unchanged, leaves = leaf_summarizer(after[:PAGE]), [], []
+    for number in range(min(len(before), len(after)) // PAGE):
+        old, new = (each[number * PAGE : (number + 1) * PAGE] for each in (before, after))
+        unchanged.append(old == new)
+        leaves.append(summarize(bytes(new), number, False) if old == new else None)
+    return {"unchanged": bytes(unchanged), "leaves": leaves}
 
 
 @ENGINES
@@ -241,6 +248,92 @@ def test_what_a_quick_start_misses_is_never_returned(
                     os._exit(1)
             assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) <= 0, at
     assert 0 < missed < times
+
+
+def filled(directory: Path, engine: int) -> Path:
+    """Returns a store of about 40 leaves, whose records have one size."""
+    with closing(create(directory / "source", engine)) as store:
+        with closing(store.write()) as txn:
+            txn.put_many("plain", [(b"%06d" % n, bytes(240)) for n in range(600)])
+            txn.commit()
+        store.copy_to(directory / "store.mdb")
+    return directory / "store.mdb"
+
+
+@pytest.mark.patches
+@ENGINES
+@pytest.mark.parametrize(
+    ("start", "end", "is_large"),
+    [(0, PAGE, True), (3072, PAGE, True), (0, 3072, True), (1024, 2048, False)],
+    ids=["lost write", "old end", "old start", "old sectors"],
+)
+def test_a_quick_start_finds_records_of_an_earlier_use_of_a_page(
+    tmp_path: Path, engine: int, start: int, end: int, is_large: bool, monkeypatch
+) -> None:
+    """Their checksums are valid, so a read would report the lost keys as absent."""
+    monkeypatch.setattr(verification, "_IN_THREAD_BYTES", 0)
+    monkeypatch.setattr(verification, "_START_PAGES", 0)
+    if is_large:
+        monkeypatch.setattr(verification, "_EVERY_KEY_BYTES", 0)
+    path = filled(tmp_path, engine)
+    assert not verify_for_start(path, TABLES)
+    intact = path.read_bytes()
+    at, *others = (intact.index(key) // PAGE * PAGE for key in (b"000300", b"000100", b"000500"))
+    for other in others:
+        old = struct.pack("=Q", at // PAGE) + intact[other + 8 : other + PAGE]
+        path.write_bytes(intact[: at + start] + old[start:end] + intact[at + end :])
+        with pytest.raises(StoreCorruptError):
+            verify_for_start(path, TABLES)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("rest", [0, 3, 21, 512])
+def test_a_start_finds_a_truncation_inside_a_page(tmp_path: Path, rest: int, monkeypatch) -> None:
+    monkeypatch.setattr(verification, "_IN_THREAD_BYTES", 0)
+    monkeypatch.setattr(verification, "_START_PAGES", 0)
+    path = filled(tmp_path, 0)
+    verify_content(path, TABLES)
+    intact = path.read_bytes()
+    path.write_bytes(intact + bytes(rest))  # as after preallocation on a full disk
+    verify_for_start(path, TABLES)
+    for cut in (intact[: 20 * PAGE + rest], intact[: len(intact) - PAGE + rest]):
+        path.write_bytes(cut)
+        with pytest.raises(StoreCorruptError):
+            verify_for_start(path, TABLES)
+
+
+@pytest.mark.integration
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("hook", "fails"),
+    [
+        ("", False),
+        ("import atexit; print(1, end='', flush=True); print(2); atexit.register(print, 3)", False),
+        ("import os; os._exit(3)", True),
+        ("import os; os.kill(os.getpid(), 9)", True),
+    ],
+    ids=["quiet", "noisy", "failing", "killed"],
+)
+def test_a_start_verifies_a_large_store_in_a_subprocess(
+    tmp_path: Path, hook: str, fails: bool, monkeypatch
+) -> None:
+    """If the subprocess fails, the member verifies everything itself."""
+    (tmp_path / "sitecustomize.py").write_text(hook)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(verification, "_START_IN_THREAD_BYTES", 0)
+    path = tmp_path / "store.mdb"
+    with closing(create(path, 0)) as store, closing(store.write()) as txn:
+        txn.put_many("plain", [(b"%08d" % key, bytes(900)) for key in range(5_000)])
+        txn.commit()
+    assert verify_for_start(path, TABLES) == fails
+    with pytest.raises(StoreFailedError) if fails else nullcontext():
+        path.with_suffix(".sum").unlink(missing_ok=True)
+        verify_content(path, TABLES, lambda: False)
+    if not fails:
+        assert verify_for_start(path, TABLES)
+    path.write_bytes(path.read_bytes().replace(b"00002345", b"00004321"))
+    with pytest.raises(StoreCorruptError):
+        verify_for_start(path, TABLES)
 
 
 def test_a_subprocess_ends_with_its_member() -> None:
