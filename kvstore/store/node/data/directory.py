@@ -82,7 +82,7 @@ class MemberFiles:
         self._sizes = StoreSizes(0, 0)
         self._sizes_frozen = False
         self.is_verified = True
-        """False if the start has verified only the structure of the store."""
+        """False while only the structure of the store has been verified since the start."""
         self.repairs = RepairHistory(disk, layout.repairs, host.wall_s)
         ticks = max(2, config.election_ms // config.heartbeat_ms)
         self.machine_config = StateMachineConfig(

@@ -89,12 +89,13 @@ class Scrubber:
             self._runtime.loop.fail(error)
 
     async def run(self) -> None:
-        """Verifies the files until it is canceled."""
+        """Verifies the files until it is canceled, or finds the store corrupt."""
         runtime = self._runtime
         for number in count(1):
             in_use_bytes = self._files.store_sizes().in_use_bytes
-            if number > 1 or self._files.is_verified:
-                await asyncio.sleep(SCRUB_INTERVAL_S + in_use_bytes / SCRUB_BYTES_PER_S)
+            delay_s = SCRUB_INTERVAL_S + in_use_bytes / SCRUB_BYTES_PER_S
+            # The check that completes a start's is retried soon if it fails or is canceled.
+            await asyncio.sleep(delay_s if self._files.is_verified else min(number - 1, delay_s))
             try:
                 await self._verify_store()
                 if number % SCRUB_FILES_EVERY == 0:
@@ -103,9 +104,10 @@ class Scrubber:
                     if not runtime.repairing:
                         await runtime.copies.run(self._files.trim_damaged)
             except CopyCanceledError:
-                continue  # A verified snapshot is replacing the store.
+                continue  # The store is being replaced.
             except StoreCorruptError as error:
                 runtime.loop.fail(error)
+                return
             except StorageError as error:
                 _LOG.error("cannot verify the files of this member: %s", error)
 
@@ -124,8 +126,10 @@ class Scrubber:
         try:
             await runtime.copies.run(partial(files.verify_store, stop))
         except CopyCanceledError:
-            if not runtime.snapshots.is_held():
-                await runtime.snapshots.make()
+            if runtime.snapshots.is_held():
+                raise
+            await runtime.snapshots.make()
+        files.is_verified = True
 
     async def _verify_log(self) -> None:
         runtime = self._runtime

@@ -12,13 +12,21 @@ import pytest
 
 from kvstore.errors import EtcdError
 from kvstore.store.node.data import scrubbing
+from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.restore import read_prefix
 from kvstore.store.node.data.salvage import salvage
+from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError, StopKind
+from kvstore.store.node.host import OsHost
 from kvstore.store.node.limits import HEALTHY_CONNECTION_S, SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
 from kvstore.store.node.node import Node
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import StorageError, WalMissingError
+from kvstore.store.storage.errors import (
+    CopyCanceledError,
+    StorageError,
+    StoreFailedError,
+    WalMissingError,
+)
 from kvstore.store.storage.wal_remains import readable_headers
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
@@ -250,6 +258,48 @@ async def test_background_check_finds_a_corrupt_store(tmp_path: Path) -> None:
         node = await restart(nodes, node)
         assert await count(node) == WRITES
         assert repairs(node) == {"store": 1}
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_corrupt", [True, False])
+@pytest.mark.parametrize("obstacle", [None, "failure", "replacement", "growth"])
+@on_loop
+async def test_background_check_completes_a_quick_start(
+    tmp_path: Path, is_corrupt: bool, obstacle: str | None, monkeypatch
+) -> None:
+    """It runs at once and until it has a result, and then only at its interval."""
+    checks, verify = [], MemberFiles.verify_store
+
+    def verify_store(self: MemberFiles, stop=None, *, quick: bool = False) -> None:
+        if stop is not None:
+            checks.append(stop)
+            if obstacle and len(checks) == 1:
+                path = tmp_path / "store"
+                if obstacle == "failure":
+                    raise StoreFailedError(path, "verifying", "exit code -9")
+                raise CopyCanceledError(path)
+        verify(self, stop, quick=quick)
+
+    async with running(tmp_path, "a", **SLOW_TICKS) as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await node.stop()
+        if is_corrupt:
+            flip(files(node, "db/store.mdb")[0], b"value-17")
+        with monkeypatch.context() as patch:
+            patch.setattr(OsHost, "verify_for_start", lambda *_: False)
+            patch.setattr(MemberFiles, "verify_store", verify_store)
+            if obstacle == "replacement":
+                patch.setattr(Snapshots, "is_held", lambda _: len(checks) == 1)
+            node = await restart(nodes, node)
+            await asyncio.sleep(SCRUB_INTERVAL_S / 2)
+        # If the file grows, the member verifies a snapshot instead.
+        assert len(checks) == (2 if obstacle in ("failure", "replacement") else 1)
+        assert node.stopped == is_corrupt
+        await node.stop()
+        node = await restart(nodes, node)
+        assert await count(node) == WRITES
+        assert repairs(node) == ({"store": 1} if is_corrupt else {})
 
 
 @pytest.mark.parametrize(
