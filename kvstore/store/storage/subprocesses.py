@@ -52,9 +52,9 @@ def run_module(
     return output
 
 
-def enter_background() -> None:
-    """Lowers the priority of the subprocess, and ends it if the member is killed."""
-    os.nice(_NICE)
+def enter_background(*, is_awaited: bool = False) -> None:
+    """Ends the subprocess if the member is killed, and lowers its priority unless `is_awaited`."""
+    os.nice(0 if is_awaited else _NICE)
     parent = os.getppid()
 
     def watch() -> None:

@@ -170,7 +170,7 @@ def _read_pages(
 
 
 if __name__ == "__main__":
-    enter_background()
+    enter_background(is_awaited=sys.argv[2] == _START)
     try:
         check = _check_for_start if sys.argv[2] == _START else _first_problem
         os.write(1, b"\n" + json.dumps(check(Path(sys.argv[1]), sys.argv[3:])).encode())
