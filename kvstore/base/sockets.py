@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import socket
-from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
+
+from kvstore.base.name_lookups import resolve_async
 
 _UNSUPPORTED_ADDRESS: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
@@ -16,20 +16,18 @@ _UNSUPPORTED_ADDRESS: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 async def bind_name(host: str, port: int) -> list[socket.socket]:
     """Binds a socket to every address of a host name. Raises OSError.
 
-    Addresses that this host does not support are skipped, unless no other address remains.
+    Addresses that this host does not support are skipped, unless no other address remains. Port 0
+    is replaced with one free port for all addresses.
     """
-    hosts: Iterable[str] = loopback_hosts()
-    if host != "localhost":
-        addresses = await asyncio.get_running_loop().getaddrinfo(
-            host, port, type=socket.SOCK_STREAM
-        )
-        hosts = dict.fromkeys(str(address[0]) for *_, address in addresses)
+    hosts = loopback_hosts() if host == "localhost" else await resolve_async(host)
     bound: list[socket.socket] = []
     unsupported: OSError | None = None
     with ExitStack() as stack:
-        for each in hosts:
+        # IPv4 is first, so that an assigned port is free in the family that most clients use.
+        for each in sorted(hosts, key=lambda address: ":" in address):
             try:
                 bound.append(stack.enter_context(bind_tcp(each, port)))
+                port = bound[-1].getsockname()[1]
             except OSError as error:
                 if error.errno not in _UNSUPPORTED_ADDRESS:
                     raise

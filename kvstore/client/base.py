@@ -11,6 +11,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
@@ -28,6 +29,7 @@ from kvstore.client.forks import no_fork, reset_in_child, track_channel, unusabl
 from kvstore.client.limits import (
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
+    LOOKUP_INTERVAL_S,
     PING_INTERVAL_S,
     PING_TIMEOUT_S,
     RECONNECT_MAX_S,
@@ -40,6 +42,8 @@ from kvstore.client.tls import Pem, Tls
 from kvstore.client.wakeup import Wakeup
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from kvstore.client.insecure_tls import Tunnels
     from kvstore.client.tls_diagnostics import TlsDiagnosis
     from kvstore.client.values import MembersResult
@@ -63,7 +67,15 @@ _LEASE_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 
 """None on Windows, which has no `clock_gettime`."""
 
 _RETIRED_PREFIX = "before "
-_UNREACHABLE_MARKERS = ("refused", "No route", "unreachable", "imed out", "imeout", "resolution")
+_UNRESOLVED_MARKERS = ("resolution", "errors resolving")
+_UNREACHABLE_MARKERS = (
+    "refused",
+    "No route",
+    "unreachable",
+    "imed out",
+    "imeout",
+    *_UNRESOLVED_MARKERS,
+)
 """Fragments of gRPC error messages that indicate an unreachable server, not a TLS failure."""
 
 C = TypeVar("C", bound="ConnectionBase")
@@ -99,6 +111,9 @@ class ConnectionBase(ABC):
         self._channels: dict[str, Any] = {}
         self._callables: dict[tuple[str, str], Any] = {}
         self._pinned: dict[str, Endpoint] = {}
+        self._looked_up_at: dict[str, float] = {}
+        self._addresses: dict[str, set[str]] = {}
+        """The last addresses of the named endpoints that have been unreachable."""
         self._tunnels: Tunnels | None = None
         self._tls_diagnoses: dict[str, tuple[float, TlsDiagnosis | None]] = {}
 
@@ -172,7 +187,49 @@ class ConnectionBase(ABC):
 
     def failure(self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ) -> KvError:
         """Converts a failed RPC to a KvError, and fails over if the endpoint is at fault."""
-        return self.failure_of(status.code().value[0], status.details() or "", endpoint, effect)
+        error = self.failure_of(status.code().value[0], status.details() or "", endpoint, effect)
+        if isinstance(error, ConnectError) and not self.threads_gone:
+            self._check_name(endpoint, error)
+        return error
+
+    def _check_name(self, endpoint: Endpoint, error: ConnectError) -> None:
+        """Replaces an unreachable endpoint's channel if its name is back or has other addresses.
+
+        After failed lookups, a channel backs off for up to two minutes, which no option changes.
+        """
+        from kvstore.base.name_lookups import LOOKUPS, addresses_of, is_name
+
+        def renew(lookup: Future[list[str]]) -> None:
+            found = set() if lookup.exception() else set(lookup.result())
+            is_unresolved = any(marker in error.message for marker in _UNRESOLVED_MARKERS)
+            if found and (is_unresolved or found != self._addresses.get(text)):
+                with no_fork(), self.lock:
+                    self._addresses[text] = found
+                    self._callables.clear()
+                    if text in self._channels:
+                        # A call may be about to use it. It is released when it is next replaced.
+                        self._channels[_RETIRED_PREFIX + text] = self._channels.pop(text)
+
+        text, now = endpoint.text, self.clock()
+        is_tunneled = endpoint.secure and not self.tls.verify
+        is_due = now - self._looked_up_at.get(text, -math.inf) >= LOOKUP_INTERVAL_S
+        if is_due and endpoint.host and is_name(endpoint.host) and not is_tunneled:
+            self._looked_up_at[text] = now
+            with suppress(OSError):
+                LOOKUPS.submit(addresses_of, endpoint.host).add_done_callback(renew)
+
+    def options_for(self, endpoint: Endpoint) -> list[tuple[str, Any]]:
+        """Returns the options of a new channel.
+
+        Calls wait for a channel's first lookup, so it gets the connect timeout if they can fail
+        over. If the name is merely slow, `_check_name` replaces the channel with one that waits.
+        """
+        options = dict(self.options)
+        if len(self.rotation.all) > 1 and endpoint.text not in self._addresses:
+            options.setdefault(
+                "grpc.dns_ares_query_timeout", options["grpc.min_reconnect_backoff_ms"]
+            )
+        return list(options.items())
 
     def failure_of(self, code: int, message: str, endpoint: Endpoint, effect: Effect) -> KvError:
         """Like `failure`, for a status code and message."""
@@ -408,6 +465,7 @@ def _channel_options(
         "grpc.min_reconnect_backoff_ms": milliseconds(connect_timeout),
         "grpc.initial_reconnect_backoff_ms": 100,
         "grpc.max_reconnect_backoff_ms": int(RECONNECT_MAX_S * 1000),
+        "grpc.dns_min_time_between_resolutions_ms": int(LOOKUP_INTERVAL_S * 1000),
         "grpc.keepalive_time_ms": int(PING_INTERVAL_S * 1000),
         "grpc.keepalive_timeout_ms": int(PING_TIMEOUT_S * 1000),
         # Apply the same timeout to the transport's own pings (one minute by default), because no

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from kvstore.client.forks import reset_in_child
-from kvstore.client.limits import DEFAULT_PORT
+from kvstore.client.limits import CONNECT_TIMEOUT_S, DEFAULT_PORT, DEFAULT_TIMEOUT_S
 
 __all__ = ("Endpoint", "Rotation", "outgoing_address", "parse_endpoints")
 
@@ -21,6 +21,11 @@ class Endpoint:
     target: str
     """The gRPC target."""
     secure: bool
+
+    @property
+    def host(self) -> str:
+        """The host name or IP address. It is empty for a Unix socket."""
+        return _host(self.target)
 
     @classmethod
     def parse(cls, text: str, *, secure: bool = False) -> Endpoint:
@@ -41,6 +46,10 @@ class Endpoint:
         if not rest or "/" in rest or any(c.isspace() for c in rest):
             raise ValueError(f"invalid endpoint {text!r}: expected host:port")
         return cls(text.strip(), _with_port(rest, text), scheme == "https" if separator else secure)
+
+
+def _host(target: str) -> str:
+    return "" if target.startswith("unix:") else target.rpartition(":")[0].strip("[]")
 
 
 def _with_port(address: str, text: str) -> str:
@@ -102,32 +111,35 @@ class Rotation:
             self._state = (updated, updated.index(current) if current in updated else 0)
 
 
-def outgoing_address(target: str) -> str:
+def outgoing_address(target: str, *fallbacks: str) -> str:
     """Returns the local source address for packets to `target` (host:port), sending none.
 
-    Behind NAT, other hosts see a different address, which must be configured explicitly. Raises
-    ValueError if the address cannot be determined.
+    If the name of `target` is slow or unknown, or there is no route, the `fallbacks` are tried in
+    order. Behind NAT, other hosts see a different address, which must be configured explicitly.
+    Raises ValueError if the address cannot be determined.
     """
-    if target.startswith("unix:"):
-        raise ValueError(
-            "cannot detect the local address: the endpoint is a Unix socket; pass address="
-        )
-    host, _, port = target.rpartition(":")
-    try:
-        address_infos = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)
-    except OSError as error:
-        raise ValueError(
-            f"cannot detect the local address: cannot resolve {host!r} ({error}); pass address="
-        ) from None
-    last_error = ""
-    for family, kind, protocol, _, sockaddr in address_infos:
+    from kvstore.base.name_lookups import resolve  # the CLI starts faster without asyncio
+
+    targets = [each for each in (target, *fallbacks) if _host(each)]
+    problem = "the endpoint is a Unix socket"
+    for each in targets:
+        host, port = _host(each), int(each.rpartition(":")[2])
         try:
-            with socket.socket(family, kind, protocol) as probe:
-                # Connecting a datagram socket only consults the routing table.
-                probe.connect(sockaddr)
-                return str(probe.getsockname()[0])
+            addresses = resolve(
+                host, DEFAULT_TIMEOUT_S if each == targets[-1] else CONNECT_TIMEOUT_S
+            )
         except OSError as error:
-            last_error = str(error)
-    raise ValueError(
-        f"cannot detect the local address: no route to {target} ({last_error}); pass address="
-    )
+            addresses, problem = [], f"cannot resolve {host!r} ({error})"
+        for address in addresses:
+            try:
+                # Unlike `connect`, this parses the interface of a link-local address.
+                family, kind, _, _, peer = socket.getaddrinfo(
+                    address, port, type=socket.SOCK_DGRAM
+                )[0]
+                with socket.socket(family, kind) as probe:
+                    # Connecting a datagram socket only consults the routing table.
+                    probe.connect(peer)
+                    return str(probe.getsockname()[0])
+            except OSError as error:
+                problem = f"no route to {each} ({error})"
+    raise ValueError(f"cannot detect the local address: {problem}; pass address=")

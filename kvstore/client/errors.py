@@ -291,6 +291,7 @@ _NEVER_SENT = (
     "there is no address available",
     "there is no connection available",
     "DNS resolution failed",
+    "errors resolving ",
     "Name resolution failure",
     "empty address list",
 )

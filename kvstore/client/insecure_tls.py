@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from kvstore.base.name_lookups import resolve_async, try_addresses
 from kvstore.client.limits import CONNECT_TIMEOUT_S, SHUTDOWN_TIMEOUT_S
 from kvstore.client.tls_diagnostics import context_of, server_name_of
 
@@ -106,9 +107,10 @@ class Tunnels:
         kind, _, path = endpoint.target.partition(":")
         if kind == "unix":
             return await asyncio.open_unix_connection(path, ssl=self._context, server_hostname=name)
-        host, _, port = endpoint.target.rpartition(":")
-        return await asyncio.open_connection(
-            host.strip("[]"), int(port), ssl=self._context, server_hostname=name
+        port = int(endpoint.target.rpartition(":")[2])
+        return await try_addresses(
+            await resolve_async(endpoint.host),
+            partial(asyncio.open_connection, port=port, ssl=self._context, server_hostname=name),
         )
 
 

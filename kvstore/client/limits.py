@@ -21,6 +21,7 @@ __all__ = (
     "KEEP_ALIVE_TIMEOUT_MIN_S",
     "LOGINS_PER_CALL",
     "LONG_TIMEOUT_S",
+    "LOOKUP_INTERVAL_S",
     "PING_INTERVAL_S",
     "PING_TIMEOUT_S",
     "HANDSHAKE_S",
@@ -71,6 +72,9 @@ TLS_DIAGNOSIS_INTERVAL_S = 1.0
 
 RECONNECT_MAX_S = 1.0
 """Maximum backoff between a channel's connection attempts."""
+
+LOOKUP_INTERVAL_S = 1.0
+"""Minimum interval between lookups of an unreachable endpoint's name. gRPC's default is 30 s."""
 
 PING_INTERVAL_S = 10.0
 """HTTP/2 ping interval while calls are in flight. etcd requires at least 5 s."""

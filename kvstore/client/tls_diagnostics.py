@@ -10,6 +10,7 @@ import ssl
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from kvstore.base.name_lookups import connect
 from kvstore.base.tls_contexts import key_file, new_context
 from kvstore.client.limits import HANDSHAKE_S, TLS_ALERT_WAIT_S
 
@@ -119,9 +120,7 @@ def _no_password() -> str:
 
 def server_name_of(endpoint: Endpoint, tls: _TlsSettings) -> str:
     """Returns the name to verify in the server certificate."""
-    if endpoint.target.startswith("unix:"):
-        return tls.server_name or "localhost"
-    return tls.server_name or endpoint.target.rpartition(":")[0].strip("[]")
+    return tls.server_name or endpoint.host or "localhost"
 
 
 def diagnose(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
@@ -145,7 +144,7 @@ def _connect(endpoint: Endpoint) -> socket.socket:
         connection.connect(endpoint.target.removeprefix("unix:"))
         return connection
     host, _, port = endpoint.target.rpartition(":")
-    return socket.create_connection((host.strip("[]"), int(port)), HANDSHAKE_S)
+    return connect(host.strip("[]"), int(port), HANDSHAKE_S)
 
 
 def _diagnose_plaintext(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:

@@ -6,9 +6,12 @@ import asyncio
 import ipaddress
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import chain
 from typing import Any
 
+from kvstore.base.name_lookups import LOOKUPS, addresses_of
 from kvstore.security.certificates import MESH
 
 Certificate = Mapping[str, Any]
@@ -69,12 +72,17 @@ def _is_address(text: str) -> bool:
     return True
 
 
+def _names_of(address: str) -> Sequence[str]:
+    name, aliases, _ = socket.gethostbyaddr(address)
+    return (name, *aliases)
+
+
 async def address_mismatch(
     certificate: Certificate,
     address: str,
     *,
-    names_of: Callable[[str], Sequence[str]] | None = None,
-    addresses_of: Callable[[str], Sequence[str]] | None = None,
+    names_of: Callable[[str], Sequence[str]] = _names_of,
+    addresses_of: Callable[[str], Sequence[str]] = addresses_of,
 ) -> str:
     """Returns why a client certificate does not match the client's address, or "" if it does.
 
@@ -88,31 +96,30 @@ async def address_mismatch(
     if not names:
         return f"remote certificate is valid for {', '.join(addresses)}, not {address}"
     suffixes = [name.lower().removeprefix("*") for name in names]
-    for resolved_name in await asyncio.to_thread(names_of or _names_of, address):
-        name = resolved_name.lower().rstrip(".")
-        if any(
-            name == suffix or (suffix[:1] == "." and name.endswith(suffix)) for suffix in suffixes
-        ):
-            return ""
-    for name in names:
-        if not name.startswith("*"):
-            found = await asyncio.to_thread(addresses_of or _addresses_of, name)
-            if address in map(_address, found):
-                return ""
+
+    look_up = partial(asyncio.get_running_loop().run_in_executor, LOOKUPS)
+
+    async def matches_reverse() -> bool:
+        found = [each.lower().rstrip(".") for each in await look_up(names_of, address)]
+        return any(
+            name == suffix or (suffix[:1] == "." and name.endswith(suffix))
+            for name in found
+            for suffix in suffixes
+        )
+
+    async def matches_forward(name: str) -> bool:
+        found = await look_up(addresses_of, name)
+        return any(_address(each.partition("%")[0]) == address for each in found)
+
+    forward = [matches_forward(name) for name in names if not name.startswith("*")]
+    # All lookups run at once, so that a slow one does not delay the one that matches.
+    tasks = [asyncio.create_task(each) for each in (matches_reverse(), *forward)]
+    try:
+        for matches in asyncio.as_completed(tasks):
+            with suppress(OSError):
+                if await matches:
+                    return ""
+    finally:
+        for task in tasks:
+            task.cancel()
     return f"remote certificate is valid for {', '.join(names)}, none of which matches {address}"
-
-
-def _names_of(address: str) -> Sequence[str]:
-    try:
-        name, aliases, _ = socket.gethostbyaddr(address)
-    except OSError:
-        return ()
-    return (name, *aliases)
-
-
-def _addresses_of(name: str) -> Sequence[str]:
-    try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except OSError:
-        return ()
-    return [str(each[4][0]) for each in found]

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.base.name_lookups import connect_async
 from kvstore.security.credentials import Credentials
 from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
 from kvstore.security.handshake_errors import describe_error
@@ -45,7 +46,7 @@ class TlsDialer:
         if path:
             await loop.create_unix_connection(lambda: handshake, path)
         else:
-            await loop.create_connection(lambda: handshake, host, port)
+            await connect_async(lambda: handshake, host, port)
         try:
             stream = await handshake.handshake(
                 snapshot.client_context, host=host or _UNIX_SERVER_NAME

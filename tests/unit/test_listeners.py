@@ -290,10 +290,10 @@ def test_size_of_the_descriptor_reserve(limit: int) -> None:
 
 def test_host_name_is_bound_only_on_available_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     async def bound(*hosts: str) -> list[str]:
-        async def found(*_: Any, **__: Any) -> list[Any]:
+        def found(*_: Any, **__: Any) -> list[Any]:
             return [(0, 0, 0, "", (host, 0)) for host in (*hosts, *hosts)]
 
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", found, raising=False)
+        monkeypatch.setattr(socket, "getaddrinfo", found)
         sockets = await bind_name("made.up", 0)
         names = [each.getsockname()[0] for each in sockets]
         for each in sockets:

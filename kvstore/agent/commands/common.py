@@ -33,9 +33,9 @@ def detect_local_address(endpoints: Iterable[str]) -> str:
     ConfigError."""
     from kvstore.client.endpoints import outgoing_address, parse_endpoints
 
-    for endpoint in parse_endpoints(endpoints):
-        with contextlib.suppress(ValueError):
-            return outgoing_address(endpoint.target)
+    targets = [each.target for each in parse_endpoints(endpoints)]
+    with contextlib.suppress(ValueError):
+        return outgoing_address(*targets)
     raise ConfigError("cannot detect this host's address: no route to any endpoint; set --address")
 
 

@@ -13,6 +13,7 @@ import aiohttp
 
 from kvstore.agent.importer import limits
 from kvstore.agent.importer.source import SourceError
+from kvstore.base.aiohttp_resolver import tcp_connector
 from kvstore.base.tls_contexts import web_context
 
 _OK: Final = 200
@@ -67,7 +68,7 @@ class SourceClient:
             headers["Authorization"] = f"Basic {b64encode(access.user.encode()).decode()}"
         self._session = aiohttp.ClientSession(
             headers=headers,
-            connector=aiohttp.TCPConnector(
+            connector=tcp_connector(
                 # Two extra connections for the blocking queries.
                 limit=limits.MAX_CONCURRENCY + 2,
                 ssl=web_context(access.cacert or None),

@@ -18,6 +18,7 @@ import aiohttp
 from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes.access import ApiAccess
 from kvstore.agent.kubernetes.exec_plugin import TEXT_CHARS, Credential
+from kvstore.base.aiohttp_resolver import tcp_connector
 
 PAGE: Final = 500
 """Page size for lists."""
@@ -70,7 +71,7 @@ class Api:
         """Requires a running event loop."""
         self._access = access
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, ssl=access.context),
+            connector=tcp_connector(limit=0, ssl=access.context),
             cookie_jar=aiohttp.DummyCookieJar(),
         )
         self._paused_until = 0.0

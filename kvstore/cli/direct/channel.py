@@ -43,6 +43,7 @@ class Channel:
         self._ping_timeout_s: float = options["grpc.keepalive_timeout_ms"] / 1000
         self._connection: tuple[socket.socket, Http2Client] | None = None
         self._dialer: threading.Thread | None = None
+        self._resolving = False
         self._dial_failure = ""
         """Why the last connection attempt failed."""
         self.unsupported = ""
@@ -144,7 +145,11 @@ class Channel:
             except RuntimeError as error:
                 self._dialer, self.unsupported = None, str(error)
         if self._dialer is not None and not self._dial_failure:
-            self._dialer.join(min(max(deadline - time.monotonic(), 0.0), _WAIT_MAX_S))
+            self._dialer.join(min(deadline - time.monotonic(), self._dial_timeout_s))
+            if self._resolving and time.monotonic() < deadline:
+                self._dial_failure = "name resolution timed out"
+            else:
+                self._dialer.join(min(deadline - time.monotonic(), _WAIT_MAX_S))
         failure = self._dial_failure  # read first: `_dial` clears it after it has connected
         if self.unsupported:
             raise NotProcessedError(self.unsupported)
@@ -158,7 +163,7 @@ class Channel:
     def _dial(self) -> None:
         """Connects. Leaves all but the two common failures to grpcio, which describes them."""
         try:
-            self._connection = self._open_any(_addresses(self._endpoint.target))
+            self._connection = self._open_any(self._resolve())
             self._dial_failure = ""
         except ConnectionRefusedError:
             self._dial_failure = "Connection refused"
@@ -168,6 +173,13 @@ class Channel:
             self.unsupported = repr(error)
         if self._closed:
             self._disconnect()
+
+    def _resolve(self) -> list[tuple[int, Any]]:
+        self._resolving = True
+        try:
+            return _addresses(self._endpoint.target)
+        finally:
+            self._resolving = False
 
     def _open_any(self, addresses: list[tuple[int, Any]]) -> tuple[socket.socket, Http2Client]:
         if len(addresses) == 1:

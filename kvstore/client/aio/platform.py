@@ -16,6 +16,7 @@ from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar
 
 import grpc
 
+from kvstore.base.name_lookups import LOOKUPS
 from kvstore.client.base import ConnectionBase, may_be_tls, unknown_if_write
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint
@@ -36,6 +37,7 @@ __all__ = (
     "cancel",
     "current_task",
     "in_thread",
+    "look_up",
     "time_limit",
     "run_concurrently",
 )
@@ -134,6 +136,11 @@ async def acquire_within(lock: Lock, timeout_s: float) -> bool:
             return await lock.acquire()
     except TimeoutError:
         return False
+
+
+async def look_up(work: Callable[..., T], *args: object) -> T:
+    """Calls a function that resolves names, in a thread that no other work waits for."""
+    return await asyncio.get_running_loop().run_in_executor(LOOKUPS, work, *args)
 
 
 async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -241,8 +248,10 @@ class AsyncTransport(ConnectionBase):
     def make_channel(self, endpoint: Endpoint) -> Any:
         self.check_loop()
         if endpoint.secure and self.tls.verify:
-            return grpc.aio.secure_channel(endpoint.target, self.tls.credentials, self.options)
-        return grpc.aio.insecure_channel(self.insecure_target(endpoint), self.options)
+            return grpc.aio.secure_channel(
+                endpoint.target, self.tls.credentials, self.options_for(endpoint)
+            )
+        return grpc.aio.insecure_channel(self.insecure_target(endpoint), self.options_for(endpoint))
 
     async def handle_failure(
         self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ

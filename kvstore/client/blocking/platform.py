@@ -49,6 +49,7 @@ __all__ = (
     "cancel",
     "current_thread",
     "in_thread",
+    "look_up",
     "time_limit",
     "run_concurrently",
 )
@@ -114,6 +115,11 @@ def acquire_within(lock: threading.RLock, timeout_s: float) -> bool:
 def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Calls a blocking function directly, because there is no event loop to stall."""
     return work(*args, **kwargs)
+
+
+def look_up(work: Callable[..., T], *args: object) -> T:
+    """Calls a function that resolves names. It must enforce its own timeout."""
+    return work(*args)
 
 
 def time_limit(seconds: float | None) -> AbstractContextManager[None]:
@@ -205,8 +211,10 @@ class Transport(ConnectionBase):
 
     def make_channel(self, endpoint: Endpoint) -> Any:
         if endpoint.secure and self.tls.verify:
-            return grpc.secure_channel(endpoint.target, self.tls.credentials, self.options)
-        return grpc.insecure_channel(self.insecure_target(endpoint), self.options)
+            return grpc.secure_channel(
+                endpoint.target, self.tls.credentials, self.options_for(endpoint)
+            )
+        return grpc.insecure_channel(self.insecure_target(endpoint), self.options_for(endpoint))
 
     def handle_failure(
         self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ

@@ -20,6 +20,7 @@ import grpc
 
 from kvstore.client.base import check_process
 from kvstore.client.forks import no_fork, reset_in_child, track_channel
+from kvstore.client.limits import LOOKUP_INTERVAL_S
 from kvstore.client.registry.limits import CHANNEL_LINGER_S
 from kvstore.client.registry.resolving import ResolverBase
 from kvstore.client.registry.values import Instance
@@ -35,6 +36,7 @@ _OPTIONS = (
     # reconnect backoff.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
+    ("grpc.dns_min_time_between_resolutions_ms", int(LOOKUP_INTERVAL_S * 1000)),
 )
 
 

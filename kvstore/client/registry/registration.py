@@ -54,7 +54,7 @@ class RegistrationState(StrEnum):
 def desired_instance(
     service: str,
     *,
-    endpoint: Endpoint,
+    endpoint: Endpoint | None,
     port: int | None,
     ports: Mapping[str, int] | None,
     address: str | None,
@@ -74,7 +74,8 @@ def desired_instance(
 ) -> Instance:
     """Builds an instance from the arguments of `register`.
 
-    Raises ValueError for invalid ports or times. The server validates the other fields.
+    Without an `endpoint`, the registration detects the address when it starts. Raises ValueError
+    for invalid ports or times. The server validates the other fields.
     """
     if (port is None) == (not ports):
         raise ValueError("exactly one of port= and ports= must be set")
@@ -84,7 +85,7 @@ def desired_instance(
         raise ValueError(f"invalid drain={drain}: must not be negative")
     ports = dict(ports) if ports else {"main": port or 0}
     if address is None or _binds_everywhere(address, ports):
-        address = outgoing_address(endpoint.target)
+        address = "0.0.0.0" if endpoint is None else outgoing_address(endpoint.target)
     return Instance(
         service=service,
         namespace=namespace,
@@ -134,6 +135,10 @@ class RegistrationBase:
         self._failures = 0
         self._changes = 0
         self._in_flight = False
+
+    def _set_address(self, address: str) -> None:
+        self._desired = self._current = replace(self._desired, address=address)
+        self._owner = replace(self._owner, address=address)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._desired.name} {self._state}>"

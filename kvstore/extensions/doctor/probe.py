@@ -12,6 +12,7 @@ from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 from typing import Any, Final, NamedTuple
 
+from kvstore.base.name_lookups import connect
 from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.base.tls_contexts import web_context
 from kvstore.cli.context import Session
@@ -334,7 +335,7 @@ def scrape(address: str, tls: Mapping[str, Any], timeout_s: float) -> Scrape:
             connection.sock.settimeout(timeout_s)
             connection.sock.connect(endpoint.target.removeprefix("unix:"))
         else:
-            connection.connect()
+            connection.sock = connect(connection.host, connection.port, timeout_s)
         expiry = None
         if endpoint.secure:
             secured = _context(tls).wrap_socket(connection.sock, server_hostname=connection.host)

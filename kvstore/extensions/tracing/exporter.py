@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Any, Final
 
 import grpc
 from opentelemetry.context import Context
@@ -40,7 +40,6 @@ _CLOSE_TIMEOUT_S: Final = 0.25
 _YIELD_S: Final = 0.0002
 """The pause after each request's spans. Without it, this thread would keep the GIL from the event
 loop for a whole switch interval."""
-_CHANNEL_OPTIONS: Final = (("grpc.max_reconnect_backoff_ms", 5000),)
 
 
 class _Encoder(SpanProcessor):
@@ -81,14 +80,16 @@ class Exporter:
             registry=metrics,
         )
         self._address = config.address
-        self._channel = grpc.insecure_channel(f"dns:///{config.address}", _CHANNEL_OPTIONS)
-        self._export = self._channel.unary_unary(EXPORT_METHOD)
+        self._channel = self._new_channel()
         self._failing = False
         self._queue: deque[tuple[RequestTrace, Stage | None]] = deque()
         self._closing = threading.Event()
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="tracing", daemon=True)
         self._thread.start()
+
+    def _new_channel(self) -> Any:
+        return grpc.insecure_channel(f"dns:///{self._address}")
 
     def admit(self) -> bool:
         if len(self._queue) < MAX_QUEUED:
@@ -134,7 +135,8 @@ class Exporter:
             if not self._closing.is_set():
                 time.sleep(_YIELD_S)
         try:
-            self._export(encode_request(self._resource, _SCOPE_NAME, spans), _EXPORT_TIMEOUT_S)
+            export = self._channel.unary_unary(EXPORT_METHOD)
+            export(encode_request(self._resource, _SCOPE_NAME, spans), _EXPORT_TIMEOUT_S)
         except grpc.RpcError as error:
             self._dropped.inc(len(spans))
             if not (self._failing or self._closed):
@@ -145,6 +147,10 @@ class Exporter:
                     error.code().name,
                 )
             self._failing = True
+            if error.code() is grpc.StatusCode.UNAVAILABLE and not self._closing.is_set():
+                # A new channel looks the name up at once. This one may wait for two minutes.
+                self._channel.close()
+                self._channel = self._new_channel()
         else:
             self._exported.inc(len(spans))
             if self._failing:

@@ -161,11 +161,10 @@ class WorkerRegistration:
         """Waits until there is a route to a member. Returns "" if the worker stops first."""
         targets = [each.target for each in parse_endpoints(endpoints)]
         while True:
-            for target in targets:
-                try:
-                    return outgoing_address(target)
-                except ValueError as error:
-                    logger.warning("cannot register service %s yet: %s", self.service, error)
+            try:
+                return outgoing_address(*targets)
+            except ValueError as error:
+                logger.warning("cannot register service %s yet: %s", self.service, error)
             if _wait(lambda: not self._running(), REGISTER_RETRY_MAX_S):
                 return ""
 

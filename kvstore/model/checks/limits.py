@@ -43,8 +43,8 @@ REDIRECTS_MAX: Final = 10
 """Maximum number of redirects per probe, if redirects are enabled."""
 CONCURRENCY: Final = 64
 """Maximum number of concurrent probes."""
-RESOLVER_THREADS: Final = 4
-"""Size of the DNS lookup pool. An unresponsive name server can block only these threads."""
+LOOKUPS_MAX: Final = 1_000
+"""Maximum number of host names whose lookups are in flight. A lookup can outlast its probe."""
 REAP_S: Final = 5.0
 """How long to wait for a killed command to exit. Exceeded only if the kernel is stuck."""
 PIPE_GRACE_S: Final = 0.2

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import SplitResult, urljoin
 
 from kvstore.base.async_import import load
+from kvstore.base.name_lookups import try_addresses
 from kvstore.base.tls_contexts import new_context, web_context
 from kvstore.model.checks import limits
 from kvstore.model.checks.grpc_health import PROTOCOL, GrpcStatusError, NotGrpcError, check_health
@@ -77,8 +78,7 @@ class Prober:
         """TLS contexts, keyed by whether verification is skipped and by ALPN protocol."""
 
     async def close(self) -> None:
-        """Releases the HTTP session and the resolver threads."""
-        self._policy.close()
+        """Releases the HTTP session."""
         session, self._session = self._session, None
         if session is not None:
             await session.close()
@@ -276,11 +276,7 @@ class Prober:
         self, host: str, port: int, attempt: Callable[[str], Awaitable[ProbeResult]]
     ) -> ProbeResult:
         """Tries the host's addresses in order until one responds."""
-        addresses = await self._policy.addresses(host, port)
-        for address in addresses[:-1]:
-            with contextlib.suppress(OSError):
-                return await attempt(address)
-        return await attempt(addresses[-1])
+        return await try_addresses(await self._policy.addresses(host, port), attempt)
 
 
 def _origin(parts: SplitResult, target: Target) -> tuple[str, str, int]:

@@ -15,10 +15,7 @@ servers' network. Therefore:
 
 from __future__ import annotations
 
-import asyncio
-import socket
 from collections.abc import Collection, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from ipaddress import (
     IPv4Address,
     IPv4Network,
@@ -27,9 +24,10 @@ from ipaddress import (
     ip_address,
     ip_network,
 )
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from kvstore.base.listeners import is_own_listener
+from kvstore.base.name_lookups import LookupExecutor, resolve_async
 from kvstore.model.checks import limits
 from kvstore.model.checks.spec import BadCheckError, HttpProbe
 
@@ -43,6 +41,7 @@ _METHOD_OVERRIDE_HEADERS: Final = frozenset(
 )
 """Headers with which some servers treat a GET as another method."""
 _NAT64: Final = IPv6Network("64:ff9b::/96")
+_LOOKUPS: Final = LookupExecutor(limits.LOOKUPS_MAX)
 
 
 class TargetError(Exception):
@@ -104,13 +103,6 @@ class TargetPolicy:
         trusted."""
         self._networks = tuple(networks)
         self._methods = methods
-        self._threads: ThreadPoolExecutor | None = None
-
-    def close(self) -> None:
-        """Shuts down the resolver thread pool without waiting for running lookups."""
-        if self._threads is not None:
-            self._threads.shutdown(wait=False, cancel_futures=True)
-            self._threads = None
 
     def check_request(self, probe: HttpProbe) -> None:
         """Raises `TargetError` for a request that could have side effects."""
@@ -130,7 +122,10 @@ class TargetPolicy:
     async def addresses(self, host: str, port: int) -> list[str]:
         """Resolves a host and returns its addresses. Raises `TargetError` unless all are
         allowed."""
-        found = await self._look_up(host, port)
+        try:
+            found = await resolve_async(host, _LOOKUPS)
+        except OSError as error:
+            raise TargetError(f"cannot resolve {host}: {error.strerror}") from None
         for address in found:
             if not allowed(address, self._networks):
                 resolution = "" if address == host else f", which resolves to {address},"
@@ -143,29 +138,3 @@ class TargetPolicy:
                     f"{host}:{port} is this member itself, which checks may not reach"
                 )
         return found
-
-    async def _look_up(self, host: str, port: int) -> list[str]:
-        try:
-            # Parse numeric addresses without blocking, in any form that the system accepts, such as
-            # 127.1.
-            rows: list[Any] = socket.getaddrinfo(
-                host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
-            )
-        except (OSError, UnicodeError):
-            rows = await self._resolve_in_thread(host, port)
-        return list(dict.fromkeys(str(row[4][0]) for row in rows))
-
-    async def _resolve_in_thread(self, host: str, port: int) -> list[Any]:
-        if self._threads is None:
-            self._threads = ThreadPoolExecutor(
-                limits.RESOLVER_THREADS, thread_name_prefix="check-names"
-            )
-
-        def resolve() -> list[Any]:
-            return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-
-        try:
-            return await asyncio.get_running_loop().run_in_executor(self._threads, resolve)
-        except (OSError, UnicodeError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "not a host name"
-            raise TargetError(f"cannot resolve {host}: {reason}") from None

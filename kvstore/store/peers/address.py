@@ -8,6 +8,7 @@ import ssl
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from kvstore.base.name_lookups import connect_async
 from kvstore.security.settings import SecureDialer
 
 REMOVED = "was removed from the cluster"
@@ -90,4 +91,4 @@ class Address:
         elif self.path:
             await loop.create_unix_connection(lambda: connection, self.path)
         else:
-            await loop.create_connection(lambda: connection, self.host, self.port, ssl=tls)
+            await connect_async(lambda: connection, self.host, self.port, tls)

@@ -168,11 +168,11 @@ def _split_address(instance: Instance) -> Instance:
 
 
 def _detect_local_address(endpoints: tuple[str, ...]) -> str:
-    """Returns the local IP address used to reach the first endpoint."""
+    """Returns the local IP address used to reach the first routable endpoint."""
     from kvstore.client.endpoints import outgoing_address, parse_endpoints
 
     try:
-        return outgoing_address(parse_endpoints(endpoints)[0].target)
+        return outgoing_address(*(each.target for each in parse_endpoints(endpoints)))
     except ValueError as error:
         reason = str(error).removeprefix("cannot detect the local address: ")
         reason = reason.removesuffix("; pass address=")

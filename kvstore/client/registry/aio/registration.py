@@ -11,8 +11,9 @@ from contextlib import contextmanager, nullcontext
 
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import AutoStarted
-from kvstore.client.aio.platform import Lock, Signal, Task, current_task, run_concurrently
+from kvstore.client.aio.platform import Lock, Signal, Task, current_task, look_up, run_concurrently
 from kvstore.client.base import check_process
+from kvstore.client.endpoints import outgoing_address
 from kvstore.client.errors import ClientClosedError, InvalidRequestError, KvError
 from kvstore.client.registry import operations
 from kvstore.client.registry.limits import (
@@ -160,6 +161,10 @@ class AsyncRegistration(AutoStarted, RegistrationBase):
             logger.warning("failed to deregister %s: %s", self._desired.name, error)
 
     async def _on_enter(self) -> None:
+        if self._desired.address == "0.0.0.0":
+            rotation = self._connection.rotation
+            targets = dict.fromkeys(each.target for each in (rotation.current, *rotation.all))
+            self._set_address(await look_up(outgoing_address, *targets))
         if not self._started:
             self._connection.check_usable()
             self._started = True

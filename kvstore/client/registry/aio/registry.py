@@ -122,7 +122,7 @@ class AsyncRegistry:
         """
         desired = desired_instance(
             service,
-            endpoint=self._connection.rotation.current,
+            endpoint=None,
             port=port,
             ports=ports,
             address=address,

@@ -11,7 +11,15 @@ from contextlib import contextmanager, nullcontext
 from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection
 from kvstore.client.blocking.context_manager import AutoStarted
-from kvstore.client.blocking.platform import Lock, Signal, Thread, current_thread, run_concurrently
+from kvstore.client.blocking.platform import (
+    Lock,
+    Signal,
+    Thread,
+    current_thread,
+    look_up,
+    run_concurrently,
+)
+from kvstore.client.endpoints import outgoing_address
 from kvstore.client.errors import ClientClosedError, InvalidRequestError, KvError
 from kvstore.client.registry import operations
 from kvstore.client.registry.limits import (
@@ -157,6 +165,10 @@ class Registration(AutoStarted, RegistrationBase):
             logger.warning("failed to deregister %s: %s", self._desired.name, error)
 
     def _on_enter(self) -> None:
+        if self._desired.address == "0.0.0.0":
+            rotation = self._connection.rotation
+            targets = dict.fromkeys(each.target for each in (rotation.current, *rotation.all))
+            self._set_address(look_up(outgoing_address, *targets))
         if not self._started:
             self._connection.check_usable()
             self._started = True

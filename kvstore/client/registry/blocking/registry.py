@@ -121,7 +121,7 @@ class Registry:
         """
         desired = desired_instance(
             service,
-            endpoint=self._connection.rotation.current,
+            endpoint=None,
             port=port,
             ports=ports,
             address=address,

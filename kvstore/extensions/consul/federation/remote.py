@@ -17,6 +17,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 from urllib.parse import urlsplit
 
+from kvstore.base.name_lookups import connect_async
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, read_token
 from kvstore.extensions.consul.limits import (
@@ -241,11 +242,8 @@ class RemoteDatacenter:
                 return connection
             self._drop(connection)
         context = await self._tls_contexts.context() if server.secure else None
-        loop = asyncio.get_running_loop()
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            _, connection = await loop.create_connection(
-                Connection, server.host, server.port, ssl=context
-            )
+            connection = await connect_async(Connection, server.host, server.port, context)
         self._open.add(connection)
         return connection
 

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, closing, suppress
 from typing import Any, Final
 
 from kvstore.base.listeners import ConnectionListener
+from kvstore.base.name_lookups import resolve_async, try_addresses
 from kvstore.extensions.consul import limits
 from kvstore.server.binding import DnsSockets
 
@@ -105,20 +106,27 @@ def _start(work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> b
 
 async def _exchange(member: Address, query: bytes, over_tcp: bool) -> bytes:
     """Returns one member's response, or b"". Each query has its own random port."""
+    host, port = member
     loop = asyncio.get_running_loop()
+
+    async def attempt(address: str) -> bytes:
+        if over_tcp:
+            reader, writer = await asyncio.open_connection(address, port)
+            with closing(writer):
+                writer.write(_framed(query))
+                return await _read_message(reader)
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM) as upstream:
+            upstream.setblocking(False)
+            upstream.connect((address, port))
+            upstream.send(query)
+            return await loop.sock_recv(upstream, _MESSAGE_BYTES_MAX)
+
     with suppress(OSError, EOFError):
         async with asyncio.timeout(limits.DNS_TIMEOUT_S):
-            if over_tcp:
-                reader, writer = await asyncio.open_connection(*member)
-                with closing(writer):
-                    writer.write(_framed(query))
-                    return await _read_message(reader)
-            family = socket.AF_INET6 if ":" in member[0] else socket.AF_INET
-            with socket.socket(family, socket.SOCK_DGRAM) as upstream:
-                upstream.setblocking(False)
-                await loop.sock_connect(upstream, member)
-                upstream.send(query)
-                return await loop.sock_recv(upstream, _MESSAGE_BYTES_MAX)
+            # IPv4 is first, because a datagram to an address without a listener may just be lost.
+            addresses = sorted(await resolve_async(host), key=lambda each: ":" in each)
+            return await try_addresses(addresses, attempt)
     return b""
 
 

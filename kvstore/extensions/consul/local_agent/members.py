@@ -18,6 +18,7 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from kvstore.base.name_lookups import connect_async
 from kvstore.errors import CATALOGUE, Code
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.federation.connection import Connection
@@ -162,10 +163,7 @@ class Members:
         parts = urlsplit(url)
         context = self._tls() if parts.scheme == "https" else None
         async with asyncio.timeout(limits.CONNECT_TIMEOUT_S):
-            _, connection = await asyncio.get_running_loop().create_connection(
-                Connection, parts.hostname or "", parts.port or 0, ssl=context
-            )
-        return connection
+            return await connect_async(Connection, parts.hostname or "", parts.port or 0, context)
 
     def _release(self, url: str, connection: Connection) -> None:
         if connection.is_free and len(self._idle[url]) < limits.IDLE_CONNECTIONS_MAX:

@@ -47,8 +47,8 @@ from kvstore.extensions.mesh.traffic import (
     TrafficPolicy,
 )
 
-DNS_REFRESH_MS: Final = 60_000
-"""Maximum DNS refresh interval. Shorter record TTLs are respected."""
+DNS_REFRESH_MS: Final = 5_000
+"""The interval between lookups of a name that has failed or has no TTL. Others follow their TTL."""
 
 _CUSTOM_TLS_MODES: Final = (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
 _MUTUAL_TLS_MATCH: Final = struct(IN_MESH)

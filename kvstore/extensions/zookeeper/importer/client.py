@@ -8,13 +8,17 @@ import logging
 import re
 import threading
 from collections.abc import Callable
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.importer import limits
 from kvstore.agent.importer.source import SourceError
+from kvstore.base.name_lookups import resolve_async
 
 _SERVER: Final = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9_.-]+)(?::([0-9]{1,5}))?")
 _DEFAULT_PORT: Final = 2181
+_SLOW_NAME_S: Final = 1.0
+"""How long to wait for a lookup that the session does not need."""
 
 
 class NodeMissingError(Exception):
@@ -107,7 +111,7 @@ class ZooKeeperClient:
         logger = logging.Logger("kazoo", logging.WARNING)
         logger.addHandler(self._log)
         self._kazoo = self._new_client(
-            self.ensemble.servers,
+            await self._resolvable_servers(),
             auth_data=[("digest", each) for each in digests],
             sasl_options=sasl and _sasl_options(*sasl),
             logger=logger,
@@ -128,6 +132,22 @@ class ZooKeeperClient:
                 raise SourceError(f"cannot connect to ZooKeeper at {self.ensemble}: {problem}")
             await asyncio.sleep(0.02)
 
+    async def _resolvable_servers(self) -> str:
+        """Omits the servers whose names are slow, because kazoo resolves all before it connects."""
+        servers = self.ensemble.servers.split(",")
+        hosts = [each.rpartition(":")[0].strip("[]") for each in servers]
+        for _ in range(round(limits.ZOOKEEPER_CONNECT_S / _SLOW_NAME_S)):
+            # A lookup that times out continues, and the next round shares it.
+            lookups = (asyncio.wait_for(resolve_async(each), _SLOW_NAME_S) for each in hosts)
+            results = await asyncio.gather(*lookups, return_exceptions=True)
+            if found := list(compress(servers, (isinstance(each, list) for each in results))):
+                return ",".join(found)
+            if not any(isinstance(each, TimeoutError) for each in results):
+                break
+        raise SourceError(
+            f"cannot connect to ZooKeeper at {self.ensemble}: cannot resolve {', '.join(hosts)}"
+        )
+
     def _check_login(self) -> None:
         if self._log.login_failed:
             raise SourceError(
@@ -144,10 +164,12 @@ class ZooKeeperClient:
         """Closes the session, if there is one."""
         kazoo, self._kazoo = self._kazoo, None
         if kazoo is not None:
-            # kazoo joins its threads without a timeout.
+            # kazoo joins its threads without a timeout. Without a connection, one may be in a
+            # lookup.
+            timeout_s = limits.ZOOKEEPER_CONNECT_S if kazoo.connected else _SLOW_NAME_S
             stopping = threading.Thread(target=self._stop, args=(kazoo,), daemon=True)
             stopping.start()
-            await asyncio.to_thread(stopping.join, limits.ZOOKEEPER_CONNECT_S)
+            await asyncio.to_thread(stopping.join, timeout_s)
 
     def _stop(self, kazoo: Any) -> None:
         try:

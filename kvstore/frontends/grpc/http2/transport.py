@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import socket
 from collections.abc import Callable
 from pathlib import Path
 
 from kvstore.base.listeners import ConnectionListener
-from kvstore.base.sockets import bind_tcp, bind_unix
 from kvstore.frontends.grpc import limits as api_limits
-from kvstore.frontends.grpc.address import ListenError, resolve
+from kvstore.frontends.grpc.address import bind
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.client_socket import Dispatcher, ProtocolFactory, ServerState
@@ -76,22 +74,11 @@ class Http2Transport:
         """
         server = self._server_state()
         connect: ProtocolFactory = server.connect if wrap is None else wrap(server.connect)
-        is_path = target.startswith("unix:")
-        bound = [target] if is_path else await resolve(target)
-        listeners: list[socket.socket] = []
-        for address in bound:
-            try:
-                listeners.append(_bind(address))
-            except OSError as error:
-                for listener in listeners:
-                    listener.close()
-                in_use = is_path and error.errno == errno.EADDRINUSE
-                reason = "address already in use" if in_use else error.strerror
-                raise ListenError(f"cannot listen on {address}: {reason}") from error
-        self._bound.append((connect, listeners))
-        if is_path:
+        bound = await bind(target)
+        self._bound.append((connect, list(bound.values())))
+        if target.startswith("unix:"):
             self._paths.append(Path(target.removeprefix("unix:")))
-        return bound
+        return list(bound)
 
     async def start(self) -> None:
         """Starts accepting connections."""
@@ -111,10 +98,3 @@ class Http2Transport:
             path.unlink(missing_ok=True)
         if self._server is not None:
             await self._server.stop(grace_s)
-
-
-def _bind(address: str) -> socket.socket:
-    if address.startswith("unix:"):
-        return bind_unix(address.removeprefix("unix:"))
-    host, _, port = address.rpartition(":")
-    return bind_tcp(host.removeprefix("[").removesuffix("]"), int(port))

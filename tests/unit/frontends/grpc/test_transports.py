@@ -377,8 +377,7 @@ def has_ipv6() -> bool:
             probe.bind(("::1", 0))
     except OSError:
         return False
-    names = {found[4][0] for found in socket.getaddrinfo("localhost", 1)}
-    return {"::1", "127.0.0.1"} <= names
+    return True
 
 
 def test_localhost_is_every_loopback_address() -> None:

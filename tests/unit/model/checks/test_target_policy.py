@@ -71,11 +71,8 @@ async def test_numeric_addresses_in_any_spelling_are_validated(host: str) -> Non
 @on_loop
 async def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.MonkeyPatch) -> None:
     lookups: list[str] = []
-    real = socket.getaddrinfo
 
     def name_server(host: Any, port: Any, *rest: Any, **more: Any) -> Any:
-        if more.get("flags"):
-            return real(host, port, *rest, **more)
         lookups.append(host)
         return [
             (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)),
@@ -90,8 +87,6 @@ async def test_one_forbidden_address_rejects_the_name(monkeypatch: pytest.Monkey
     both = policy(*LOOPBACK, *TEN)
     assert await both.addresses("rebound.example", 80) == ["127.0.0.1", "10.0.0.1"]
     assert lookups == ["rebound.example"] * 2, "each call must resolve the name once"
-    guarded.close()
-    both.close()
 
 
 @on_loop
@@ -108,7 +103,6 @@ async def test_unresolvable_name_is_reported(monkeypatch: pytest.MonkeyPatch) ->
         await anywhere.addresses("nowhere.example", 80)
     with pytest.raises(TargetError):
         await anywhere.addresses("a" * 70 + ".example", 80)
-    anywhere.close()
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1/8", "loopback", "", "10.0.0.0/33"])

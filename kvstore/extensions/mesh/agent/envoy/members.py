@@ -160,6 +160,8 @@ class Members:
             "name": DISCOVERY,
             "type": "STRICT_DNS" if is_named else "STATIC",
             "dns_lookup_family": "ALL",
+            # Otherwise Envoy contacts no member until the lookups of all names have ended.
+            "wait_for_warm_on_init": not is_named,
             "connect_timeout": f"{limits.CONNECT_S}s",
             "typed_extension_protocol_options": {_HTTP_OPTIONS: self._http_options()},
             **({"transport_socket": self._tls()} if is_secure else {}),

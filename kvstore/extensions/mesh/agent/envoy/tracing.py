@@ -65,6 +65,7 @@ def collector_cluster(collector: Collector, ca_bundle: str) -> dict[str, Any]:
     cluster: dict[str, Any] = {
         "name": _CLUSTER,
         "type": "STATIC" if is_ip(host) else "STRICT_DNS",
+        "wait_for_warm_on_init": False,  # a slow name must not delay Envoy's start
         "connect_timeout": f"{limits.CONNECT_S}s",
         "typed_extension_protocol_options": {_HTTP_OPTIONS: options},
         "load_assignment": {

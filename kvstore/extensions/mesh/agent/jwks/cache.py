@@ -25,7 +25,6 @@ from kvstore.base.listeners import ConnectionListener
 from kvstore.extensions.mesh.issuers import KeyRequest, format_key_status
 from kvstore.extensions.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.probes import one_line
-from kvstore.model.checks.target_policy import TargetPolicy
 
 ISSUERS_MAX: Final = 256
 """Maximum number of issuers per Envoy."""
@@ -161,21 +160,19 @@ class JwksCache:
     async def _refresh_loop(self, issuer: _Issuer) -> None:
         """Refreshes an issuer's keys for as long as Envoy requests them."""
         retry_s = RETRY_MIN_S
-        # Each issuer has its own resolver threads, so that a hanging lookup blocks no other.
-        with contextlib.closing(TargetPolicy()) as resolver:
-            while time.monotonic() - issuer.requested_at < IDLE_EVICTION_S:
-                before = bool(issuer.keys), issuer.problem
-                await _refresh(issuer, resolver)
-                if issuer.problem:
-                    delay_s, retry_s = retry_s, min(2 * retry_s, RETRY_MAX_S)
-                else:
-                    delay_s, retry_s = REFRESH_S, RETRY_MIN_S
-                is_first = not issuer.tried.is_set()
-                issuer.tried.set()
-                if is_first or before != (bool(issuer.keys), issuer.problem):
-                    self._log(issuer.name, issuer)
-                    self._changed()
-                await asyncio.sleep(delay_s * random.uniform(0.9, 1.0))
+        while time.monotonic() - issuer.requested_at < IDLE_EVICTION_S:
+            before = bool(issuer.keys), issuer.problem
+            await _refresh(issuer)
+            if issuer.problem:
+                delay_s, retry_s = retry_s, min(2 * retry_s, RETRY_MAX_S)
+            else:
+                delay_s, retry_s = REFRESH_S, RETRY_MIN_S
+            is_first = not issuer.tried.is_set()
+            issuer.tried.set()
+            if is_first or before != (bool(issuer.keys), issuer.problem):
+                self._log(issuer.name, issuer)
+                self._changed()
+            await asyncio.sleep(delay_s * random.uniform(0.9, 1.0))
         del self._issuers[issuer.url, issuer.is_key_set]
         self._changed()
 
@@ -190,7 +187,7 @@ class JwksCache:
             _LOG.warning(text, self._service, name, issuer.problem)
 
 
-async def _refresh(issuer: _Issuer, resolver: TargetPolicy) -> None:
+async def _refresh(issuer: _Issuer) -> None:
     """Fetches an issuer's keys once. Never raises, because that would cancel all other issuers."""
     await load("kvstore.extensions.mesh.agent.jwks.discovery")
     from kvstore.extensions.mesh.agent.jwks.discovery import (
@@ -202,7 +199,7 @@ async def _refresh(issuer: _Issuer, resolver: TargetPolicy) -> None:
 
     fetch = fetch_key_set if issuer.is_key_set else find_keys
     try:
-        issuer.keys = await fetch(issuer.url, issuer.timeout_s, resolver)
+        issuer.keys = await fetch(issuer.url, issuer.timeout_s)
     except Exception as error:
         _LOG.debug("cannot fetch the keys of %s", issuer.name, exc_info=True)
         problem = str(error) if isinstance(error, KeyFetchError) else f"unexpected error: {error!r}"

@@ -11,16 +11,15 @@ import asyncio
 import contextlib
 import json
 import os
-import socket
 from collections.abc import AsyncIterator, Mapping, Sequence
 from enum import IntEnum
 from ipaddress import ip_address, ip_network
 from typing import Any, Final
 
 import aiohttp
-from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
+from kvstore.base.aiohttp_resolver import tcp_connector
 from kvstore.base.strict_yaml import parse_json
 from kvstore.base.tls_contexts import web_context
 from kvstore.extensions.mesh.issuers import configuration_url
@@ -52,14 +51,14 @@ async def _timeout(timeout_s: float) -> AsyncIterator[None]:
         raise KeyFetchError(f"timed out after {timeout_s:g} s") from None
 
 
-async def fetch_key_set(uri: str, timeout_s: float, resolver: TargetPolicy) -> bytes:
+async def fetch_key_set(uri: str, timeout_s: float) -> bytes:
     """Fetches the keys at a `jwksUri`. Raises KeyFetchError.
 
     The URI comes from a resource, so the response may contain symmetric keys, or be a map of X.509
     certificates by key ID.
     """
     async with _timeout(timeout_s):
-        _, body = await _get(uri, AddressScope.THIS_HOST, resolver)
+        _, body = await _get(uri, AddressScope.THIS_HOST)
     fields = _object(uri, body)
     if not fields:
         raise NoKeysError(f"{uri:.100} has no keys")
@@ -71,16 +70,15 @@ async def fetch_key_set(uri: str, timeout_s: float, resolver: TargetPolicy) -> b
     return encode_key_set(keys).encode()
 
 
-async def find_keys(issuer: str, timeout_s: float, resolver: TargetPolicy) -> bytes:
-    """Discovers an issuer's keys and returns them as a JSON Web Key Set. `resolver` is the
-    resolver. Raises KeyFetchError."""
+async def find_keys(issuer: str, timeout_s: float) -> bytes:
+    """Discovers an issuer's keys and returns them as a JSON Web Key Set. Raises KeyFetchError."""
     metadata_url = configuration_url(issuer)
     if not metadata_url:
         raise KeyFetchError("the issuer is not a URL")
     async with _timeout(timeout_s):
-        scope, configuration = await _get(metadata_url, AddressScope.THIS_HOST, resolver)
+        scope, configuration = await _get(metadata_url, AddressScope.THIS_HOST)
         uri = jwks_uri_of(issuer, configuration)
-        _, keys = await _get(uri, scope, resolver)
+        _, keys = await _get(uri, scope)
     return public_keys(uri, keys)
 
 
@@ -129,9 +127,7 @@ def _object(url: str, body: bytes) -> Mapping[str, Any]:
 # ---- requests -----------------------------------------------------------------------------------
 
 
-async def _get(
-    address: str, max_scope: AddressScope, resolver: TargetPolicy
-) -> tuple[AddressScope, bytes]:
+async def _get(address: str, max_scope: AddressScope) -> tuple[AddressScope, bytes]:
     """Fetches a URL and returns the server's address scope and the body. Raises KeyFetchError.
 
     The server's scope must not be more internal than `max_scope`.
@@ -139,7 +135,7 @@ async def _get(
     display_url = f"{address:.100}"
     try:
         url = URL(address)
-        addresses = await resolver.addresses(url.raw_host or "", url.port or 0)
+        addresses = await TargetPolicy().addresses(url.raw_host or "", url.port or 0)
         scopes = [scope_of(each) for each in addresses]
     except (ValueError, ForbiddenAddressError, TargetError) as error:
         raise KeyFetchError(f"cannot fetch {display_url}: {error}") from None
@@ -165,39 +161,12 @@ def _describe(error: Exception) -> str:
     return os.strerror(number) if number and number > 0 else str(error) or type(error).__name__
 
 
-class _PinnedResolver(AbstractResolver):
-    """A resolver that returns the already validated addresses instead of resolving again."""
-
-    def __init__(self, addresses: Sequence[str]) -> None:
-        self._addresses = addresses
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
-    ) -> list[ResolveResult]:
-        return [
-            ResolveResult(
-                hostname=host,
-                host=each,
-                port=port,
-                family=socket.AF_INET6 if ":" in each else socket.AF_INET,
-                proto=socket.IPPROTO_TCP,
-                flags=socket.AI_NUMERICHOST,
-            )
-            for each in self._addresses
-        ]
-
-    async def close(self) -> None:
-        """Does nothing."""
-
-
 async def _fetch(url: URL, addresses: Sequence[str]) -> bytes:
     """Returns the response body. Raises KeyFetchError, OSError or ClientError."""
     # Loading the system's CAs is slow, so do it in a thread.
     secure = await asyncio.to_thread(web_context) if url.scheme == "https" else True
     session = aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(
-            resolver=_PinnedResolver(addresses), use_dns_cache=False, force_close=True, ssl=secure
-        ),
+        connector=tcp_connector(addresses, force_close=True, ssl=secure),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers={"Accept": "application/json", "Accept-Encoding": "identity"},
         auto_decompress=False,

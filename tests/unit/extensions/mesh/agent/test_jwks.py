@@ -26,7 +26,6 @@ from kvstore.extensions.mesh.agent.jwks.discovery import (
 )
 from kvstore.extensions.mesh.issuers import KeyRequest, configuration_url, parse_key_status
 from kvstore.extensions.mesh.key_sets import NO_KEYS
-from kvstore.model.checks.target_policy import TargetPolicy
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.issuers import Issuer
@@ -92,7 +91,7 @@ def test_discovery_url(issuer: str, page: str) -> None:
 
 
 def found(name: str) -> Any:
-    return json.loads(asyncio.run(find_keys(name, within_s(10.0), TargetPolicy())))
+    return json.loads(asyncio.run(find_keys(name, within_s(10.0))))
 
 
 def error_of(name: str) -> str:
@@ -247,10 +246,10 @@ async def test_keys_are_refreshed(
 async def test_an_unexpected_error_affects_only_its_issuer(
     tmp_path: Path, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def fail_for_one(name: str, timeout_s: float, names: TargetPolicy) -> bytes:
+    async def fail_for_one(name: str, timeout_s: float) -> bytes:
         if name.endswith("broken"):
             raise RuntimeError("a bug")
-        return await find_keys(name, timeout_s, names)
+        return await find_keys(name, timeout_s)
 
     monkeypatch.setattr(discovery, "find_keys", fail_for_one)
     harness = Harness(tmp_path)
@@ -268,9 +267,7 @@ async def test_an_unexpected_error_affects_only_its_issuer(
 def test_a_jwks_uri_may_have_every_format_that_envoy_reads(issuer: Issuer) -> None:
     def fetch(body: object) -> Any:
         issuer.overrides["/keys"] = (200, json.dumps(body).encode())
-        return json.loads(
-            asyncio.run(fetch_key_set(f"{issuer.name}/keys", within_s(10), TargetPolicy()))
-        )
+        return json.loads(asyncio.run(fetch_key_set(f"{issuer.name}/keys", within_s(10))))
 
     symmetric = {"kty": "oct", "k": "c2VjcmV0"}
     assert fetch({"keys": [symmetric]})["keys"][0] == symmetric
