@@ -10,7 +10,6 @@ import ssl
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from kvstore.base.name_lookups import connect
 from kvstore.base.tls_contexts import key_file, new_context
 from kvstore.client.limits import HANDSHAKE_S, TLS_ALERT_WAIT_S
 
@@ -138,13 +137,14 @@ def diagnose(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
 
 
 def _connect(endpoint: Endpoint) -> socket.socket:
+    from kvstore.base.name_lookups import connect  # the CLI starts faster without asyncio
+
     if endpoint.target.startswith("unix:"):
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(HANDSHAKE_S)
         connection.connect(endpoint.target.removeprefix("unix:"))
         return connection
-    host, _, port = endpoint.target.rpartition(":")
-    return connect(host.strip("[]"), int(port), HANDSHAKE_S)
+    return connect(endpoint.host, int(endpoint.target.rpartition(":")[2]), HANDSHAKE_S)
 
 
 def _diagnose_plaintext(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:

@@ -79,7 +79,9 @@ class NameServer:
             flags = 0x8180 if address else 0x8183
             header = query[:2] + struct.pack("!5H", flags, 1, len(answer) > 0, 0, 0)
             send = partial(self._socket.sendto, header + query[12 : end + 5] + answer, client)
-            threading.Timer(self.delay_s, send).start()
+            timer = threading.Timer(self.delay_s, send)
+            timer.daemon = True
+            timer.start()
 
 
 @pytest.fixture(scope="module")
@@ -385,7 +387,7 @@ def test_nightly_clients_find_a_name_after_a_long_absence(store, names, member):
             assert not responds(new)
         names.addresses["store.test"] = NEW
         stack.enter_context(closing(Host(NEW, member.client_port)))
-        until(lambda: all([*map(responds, (busy, idle, new)), events]), timeout_s=1)
+        until(lambda: all([*map(responds, (busy, idle, new)), events]), timeout_s=SOON_S)
 
 
 def test_nightly_members_regain_their_quorum_alongside_hanging_names(names, tmp_path):
@@ -437,10 +439,10 @@ def test_nightly_backups_and_spans_find_a_new_address(names, tmp_path):
         for address in (OLD, NEW):
             names.addresses["store.test"] = address
             until(partial(reaches, hosts_at(address)), address)
-        names.delay_s = 20
+        names.delay_s = 60
         names.queried.clear()
         until(lambda: responds(client) and names.queried)
-        assert member.stop(timeout_s=1) == 0
+        assert member.stop(timeout_s=SOON_S) == 0
 
 
 def test_nightly_envoy_reaches_a_member_alongside_hanging_names(names, tmp_path):
@@ -462,6 +464,6 @@ def test_nightly_envoy_reaches_a_member_alongside_hanging_names(names, tmp_path)
         process = subprocess.Popen([*command, "--config-yaml", json.dumps(bootstrap)])
         stack.enter_context(process)
         stack.callback(process.kill)
-        until(lambda: old.contacts, timeout_s=1.5)
+        until(lambda: old.contacts, timeout_s=SOON_S)
         names.addresses["store.test"] = NEW
         until(lambda: new.contacts, timeout_s=10)
