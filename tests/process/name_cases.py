@@ -452,7 +452,10 @@ def test_nightly_envoy_reaches_a_member_alongside_hanging_names(names, tmp_path)
 
     members = Members(Client(BAD_FIRST)._connection, tmp_path).cluster("instance")
     collector = collector_cluster(("zipkin", "hang-collector.test", PORT, False), "")
-    ads = {"api_type": "GRPC", "grpc_services": [{"envoy_grpc": {"cluster_name": "discovery"}}]}
+    # The hosts close every connection, and Envoy's default backoff would grow to 30 s.
+    backoff = {"base_interval": "0.2s", "max_interval": "1s"}
+    service = {"cluster_name": "discovery", "retry_policy": {"retry_back_off": backoff}}
+    ads = {"api_type": "GRPC", "grpc_services": [{"envoy_grpc": service}]}
     bootstrap = {
         "node": {"id": "node", "cluster": "service"},
         "static_resources": {"clusters": [members, collector]},
