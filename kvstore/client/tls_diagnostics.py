@@ -119,9 +119,7 @@ def _no_password() -> str:
 
 def server_name_of(endpoint: Endpoint, tls: _TlsSettings) -> str:
     """Returns the name to verify in the server certificate."""
-    if endpoint.target.startswith("unix:"):
-        return tls.server_name or "localhost"
-    return tls.server_name or endpoint.target.rpartition(":")[0].strip("[]")
+    return tls.server_name or endpoint.host or "localhost"
 
 
 def diagnose(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
@@ -139,13 +137,14 @@ def diagnose(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
 
 
 def _connect(endpoint: Endpoint) -> socket.socket:
+    from kvstore.base.name_lookups import connect  # the CLI starts faster without asyncio
+
     if endpoint.target.startswith("unix:"):
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(HANDSHAKE_S)
         connection.connect(endpoint.target.removeprefix("unix:"))
         return connection
-    host, _, port = endpoint.target.rpartition(":")
-    return socket.create_connection((host.strip("[]"), int(port)), HANDSHAKE_S)
+    return connect(endpoint.host, int(endpoint.target.rpartition(":")[2]), HANDSHAKE_S)
 
 
 def _diagnose_plaintext(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
