@@ -2,7 +2,7 @@
 
 Usage: python -m tests.support.xds_versions SEED all|few. The seed sets every order that differs
 between members: of manifests, services, instances, node metadata and requests. `few` selects the
-manifests that set every field, and one set of random policies.
+manifests that set every field, and two sets of generated policies.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.policies import Policies
 from tests.support.builds import ROOT
 from tests.support.gateways import gateway_metadata
 from tests.support.policies.generator import Generator
-from tests.support.policies.layout import Layout
+from tests.support.policies.layout import Layout, resource
 from tests.support.sample_mesh import SHOP, instance, services
 
 __all__ = ("SIDECAR", "versions")
@@ -83,9 +83,22 @@ def _manifests(*, few: bool) -> Iterator[tuple[str, str]]:
                 text = text.replace(word, str(port))
             yield f"{path.parent.name}/{path.name}", text
     layout = Layout(8080, 9090, 7000, 7001, 7002)
-    for seed in range(1 if few else 5):
-        items = [*Generator(seed, layout).resources, *layout.fixed_resources()]
-        yield f"policies {seed}", json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
+    generated = {str(seed): Generator(seed, layout).resources for seed in range(20)}
+    # The order of a protobuf map shows only if many rules apply to the same port.
+    rules = [
+        {"from": [source]}
+        for resources in generated.values()
+        for each in resources
+        for rule in each["spec"].get("rules", ())
+        for source in rule.get("from", ())
+        if source["source"].keys() & {"principals", "namespaces"}
+        and "requestPrincipals" not in str(source)
+    ]
+    merged = resource("AuthorizationPolicy", "shop", "merged", {"rules": rules})
+    selected = {"16": generated["16"]} if few else generated
+    for title, resources in {**selected, "merged": [merged]}.items():
+        items = [*resources, *layout.fixed_resources()]
+        yield f"policies {title}", json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
 
 
 def _shuffled(seed: int, values: Iterable[T]) -> list[T]:

@@ -73,7 +73,8 @@ def _may_call(rules: Iterable[RbacRules], identity: Identity) -> Condition:
         if each.enforced is None or each.enforced.action == RBAC.LOG:
             continue
         is_denied = each.enforced.action == RBAC.DENY
-        policies = each.enforced.policies.values()
+        # The order of a protobuf map differs between processes.
+        policies = [policy for _, policy in sorted(each.enforced.policies.items())]
         is_match = _any([_policy(policy, identity, is_sure=is_denied) for policy in policies])
         found.append(_not(is_match) if is_denied else is_match)
     return _every(found)
