@@ -65,7 +65,7 @@ class Interceptors:
         """`config` configures authentication. Raises BadKeyError if the token signing key is
         unusable."""
         self._node = node
-        self._monitor = LeaderMonitor(node)
+        self.monitor = LeaderMonitor(node)
         self.authenticator = Authenticator(node, config or LoginConfig())
         self.clients: dict[tuple[str, str], int] = {}
         """Call counts, keyed by (unary or stream, client-api-version)."""
@@ -228,21 +228,23 @@ class Interceptors:
                 else handler(call)
             )
             if requires_leader or (self.authenticator.auth.enabled and node.is_learner):
-                return until_lost(messages, self._monitor, requires_leader=requires_leader)
+                return until_lost(messages, self.monitor, requires_leader=requires_leader)
             return messages
 
         table.stream(path, intercepted)
 
-    def session(self, table: MethodTable, path: str, handler: SessionHandler) -> None:
+    def session(
+        self, table: MethodTable, path: str, handler: SessionHandler, *, needs_leader: bool = False
+    ) -> None:
         """Registers a bidirectional method with the interceptors. The handler must authenticate the
-        caller itself."""
+        caller itself. With `needs_leader`, streams are closed as if they had `hasleader: true`."""
 
-        node, monitor = self._node, self._monitor
+        node, monitor = self._node, self.monitor
 
         def intercepted(writer: StreamWriter) -> Session:
             if is_restricted_learner(node):
                 raise NOT_SUPPORTED_FOR_LEARNER
-            requires_leader = self.admit("stream", writer.metadata)
+            requires_leader = self.admit("stream", writer.metadata) or needs_leader
             if (error := node.fenced_error or node.background_tasks.staleness.error) is not None:
                 raise error
             session = handler(writer)

@@ -23,6 +23,9 @@ SESSION_TTL_S = 60
 """TTL of the lease created for a lock or campaign that specifies none. That lease is never
 renewed."""
 
+UNDO_RETRY_S = 1.0
+"""Delay before an undo transaction is submitted again."""
+
 M = TypeVar("M", bound=Message)
 
 
@@ -154,9 +157,14 @@ class AsyncKV:
         task.
 
         Used to undo the call's effects. It runs as the member, because the calling user may no
-        longer exist.
+        longer exist. It is retried while the cluster is unavailable, so it must be idempotent.
         """
-        self._node.write(CommandKind.TXN, serialize(request), lambda _result, _error: None, MEMBER)
+
+        def done(_result: Response | None, error: EtcdError | None) -> None:
+            if error is not None and error.code is Code.UNAVAILABLE and not self._node.stopped:
+                asyncio.get_running_loop().call_later(UNDO_RETRY_S, self.submit_undo, request)
+
+        self._node.write(CommandKind.TXN, serialize(request), done, MEMBER)
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""

@@ -4,12 +4,14 @@ unavailable."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from typing import TypeVar
 
 from kvstore.errors import NO_LEADER, EtcdError
 from kvstore.frontends.grpc import limits
 from kvstore.store.node.node import Node
+
+T = TypeVar("T")
 
 
 class LeaderMonitor:
@@ -47,7 +49,8 @@ class LeaderMonitor:
 
     def _check(self) -> None:
         self._timer = None
-        self._misses = 0 if self._node.leader_id else self._misses + 1
+        has_leader = self._node.leader_id and not self._node.is_isolated
+        self._misses = 0 if has_leader else self._misses + 1
         unavailable = self._node.fenced_error or self._node.background_tasks.staleness.error
         if unavailable or self._misses >= limits.LEADER_CHECKS:
             self._misses = 0
@@ -61,37 +64,32 @@ class LeaderMonitor:
 
 
 async def until_lost(
-    messages: AsyncIterator[bytes], monitor: LeaderMonitor, *, requires_leader: bool = True
-) -> AsyncIterator[bytes]:
+    messages: AsyncIterator[T], monitor: LeaderMonitor, *, requires_leader: bool = True
+) -> AsyncGenerator[T, None]:
     """Yields messages until the monitor closes the stream, then raises the monitor's error."""
-    loss: asyncio.Future[EtcdError] = asyncio.get_running_loop().create_future()
-    ticket = monitor.add(loss.set_result, requires_leader=requires_leader)
-    pending: asyncio.Task[bytes] | None = None
+    errors: list[EtcdError] = []
+    waiting: asyncio.Timeout | None = None
+
+    def on_lost(error: EtcdError) -> None:
+        errors.append(error)
+        if waiting is not None:
+            waiting.reschedule(0)
+
+    ticket = monitor.add(on_lost, requires_leader=requires_leader)
     try:
-        while True:
-            pending = asyncio.ensure_future(_next(messages))
-            await asyncio.wait((pending, loss), return_when=asyncio.FIRST_COMPLETED)
-            if not pending.done():
-                raise loss.result()
-            try:
-                message = pending.result()
-            except StopAsyncIteration:
-                return
+        while not errors:
+            # A timeout interrupts the wait without the cost of a task per message.
+            async with asyncio.timeout(None) as waiting:
+                message = await anext(messages)
+            waiting = None
             yield message
+    except StopAsyncIteration:
+        return
+    except TimeoutError:
+        if not errors:
+            raise
     finally:
         monitor.remove(ticket)
-        loss.cancel()
-        if pending is not None and not pending.done():
-            pending.cancel()
-            await asyncio.wait((pending,))
-        await _close(messages)
-
-
-async def _close(messages: AsyncIterator[bytes]) -> None:
-    close: Any = getattr(messages, "aclose", None)
-    if close is not None:
-        await close()
-
-
-async def _next(messages: AsyncIterator[bytes]) -> bytes:
-    return await anext(messages)
+        if (close := getattr(messages, "aclose", None)) is not None:
+            await close()
+    raise errors[0]

@@ -28,6 +28,7 @@ See `member_checks` for the membership rules, and `data` for files and startup.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -156,7 +157,7 @@ class MemberCore:
             lease_checkpoints,
         )
         self._confirmed_s = timing.confirmed_s
-        self._lost_leader = LostLeaderDetector(raft, connected_since, timing.lost_leader_s)
+        self.lost_leader = LostLeaderDetector(raft, connected_since, timing.lost_leader_s)
         self._connected_since = connected_since
         self._max_request_bytes = max_request_bytes
         self._inbox: deque[Sequence[Message]] = deque()
@@ -393,7 +394,7 @@ class MemberCore:
         """Queues decoded messages from one peer for the next turn."""
         self._inbox.append(messages)
         if messages:
-            self._lost_leader.on_message(messages[0].sender)
+            self.lost_leader.on_message(messages[0].sender)
 
     def tick(self) -> None:
         """Advances logical time by one tick."""
@@ -402,7 +403,7 @@ class MemberCore:
         self.raft.tick()
         if self.raft.slow_disk_detections > slow_disk_detections:
             _LOG.warning("the disk is much slower than the followers'; transferring leadership")
-        self._lost_leader.tick(now)
+        self.lost_leader.tick(now)
         self._hold_writes = False
         if self._full_at is not None:
             for pending in self.proposals.take_overdue(now):
@@ -702,6 +703,13 @@ class LostLeaderDetector:
         self._missed_since = 0.0
         """The leader that is disconnected, and since when. This uses the clock instead of ticks,
         because ticks arrive in bursts after a stall."""
+        self.isolated_ticks = math.inf
+        """The ticks since `in_contact` was last true."""
+
+    def in_contact(self) -> bool:
+        """Returns whether this member is the leader or has a connection to it."""
+        leader_id = self._raft.leader_id
+        return leader_id == self._raft.node_id or self._connected_since(leader_id) is not None
 
     def on_message(self, peer_id: int) -> None:
         """Records that a message from this peer was received."""
@@ -712,7 +720,8 @@ class LostLeaderDetector:
         """Gives up on the leader once it has been disconnected for long enough."""
         raft = self._raft
         leader_id = raft.leader_id
-        if leader_id in (NO_NODE, raft.node_id) or self._connected_since(leader_id) is not None:
+        self.isolated_ticks = 0.0 if self.in_contact() else self.isolated_ticks + 1
+        if leader_id == NO_NODE or not self.isolated_ticks:
             self._missed = NO_NODE
         elif leader_id != self._missed:
             self._missed, self._missed_since = leader_id, now

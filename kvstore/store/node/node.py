@@ -218,6 +218,16 @@ class Node:
         return lost_at is not None and core.clock() - lost_at < self.config.election_ms / 1000
 
     @property
+    def is_isolated(self) -> bool:
+        """Whether this member has had no leader, or no connection to it, for an election timeout.
+
+        A member that only receives its leader's heartbeats is isolated too: it applies no entries.
+        """
+        detector = self.runtime.core.lost_leader
+        isolated_ms = detector.isolated_ticks * self.config.heartbeat_ms
+        return isolated_ms >= self.config.election_ms and not detector.in_contact()
+
+    @property
     def is_leader(self) -> bool:
         """Whether this member believes that it is the leader."""
         return self.runtime.core.is_leader

@@ -16,6 +16,7 @@ from kvstore.errors import (
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.keys import AsyncKV, put_op
+from kvstore.frontends.grpc.leadership import until_lost
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.frontends.grpc.services import queue
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -35,21 +36,25 @@ class ElectionService(GrpcService):
         key = queue.participant(request.name, lease)
         put = rpc_pb2.PutRequest(key=key, value=request.value, lease=lease)
         position = await queue.enqueue(store, put)
-        header = position.response.header
         leader = pb.LeaderKey(name=request.name, key=key, rev=position.revision, lease=lease)
         with position.dequeue_on_error():
-            if position.before is not None and position.before.value != request.value:
-                header = await _proclaim(store, leader, request.value)
-            await queue.wait_until_first(store, request.name + b"/", position.revision)
-        return pb.CampaignResponse(header=header, leader=leader)
+            await queue.wait_until_first(
+                store, request.name + b"/", position.revision, self._interceptors.monitor
+            )
+        return pb.CampaignResponse(header=position.response.header, leader=leader)
 
     @rpc("Proclaim")
     async def proclaim(self, request: pb.ProclaimRequest, call: Call) -> pb.ProclaimResponse:
         """Updates the leader's value. Fails if the caller is no longer the leader."""
         if not request.HasField("leader"):
             raise ELECTION_LEADER_FIELD
-        header = await _proclaim(AsyncKV(self._node, call), request.leader, request.value)
-        return pb.ProclaimResponse(header=header)
+        is_leader = queue.created_at(request.leader.key, request.leader.rev)
+        put = put_op(request.leader.key, request.value, lease=request.leader.lease)
+        txn = rpc_pb2.TxnRequest(compare=[is_leader], success=[put])
+        response = await AsyncKV(self._node, call).txn(txn)
+        if not response.succeeded:
+            raise ELECTION_NOT_LEADER
+        return pb.ProclaimResponse(header=response.header)
 
     @rpc("Leader")
     async def leader(self, request: pb.LeaderRequest, call: Call) -> pb.LeaderResponse:
@@ -63,10 +68,11 @@ class ElectionService(GrpcService):
     async def observe(self, request: pb.LeaderRequest, call: Call) -> AsyncIterator[bytes]:
         """Streams the current leader, then each new value and each new leader. Sends nothing while
         there is no leader."""
-        store = AsyncKV(self._node, call)
+        store, monitor = AsyncKV(self._node, call), self._interceptors.monitor
         while True:
             try:
-                async with aclosing(_leader_values(store, request.name + b"/")) as values:
+                leaders = _leader_values(store, request.name + b"/")
+                async with aclosing(until_lost(leaders, monitor)) as values:
                     async for response in values:
                         yield serialize(response)
             except EtcdError as error:
@@ -82,15 +88,6 @@ class ElectionService(GrpcService):
         resign_txn = queue.dequeue_txn(request.leader.key, request.leader.rev)
         response = await AsyncKV(self._node, call).txn(resign_txn)
         return pb.ResignResponse(header=response.header)
-
-
-async def _proclaim(store: AsyncKV, leader: pb.LeaderKey, value: bytes) -> rpc_pb2.ResponseHeader:
-    is_leader = queue.created_at(leader.key, leader.rev)
-    put = put_op(leader.key, value, lease=leader.lease)
-    response = await store.txn(rpc_pb2.TxnRequest(compare=[is_leader], success=[put]))
-    if not response.succeeded:
-        raise ELECTION_NOT_LEADER
-    return response.header
 
 
 async def _leader_values(store: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:

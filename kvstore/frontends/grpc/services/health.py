@@ -32,10 +32,15 @@ class HealthService(GrpcService):
 
     @rpc("Check")
     async def check(self, request: HealthCheckRequest, _call: Call) -> HealthCheckResponse:
-        """Returns the serving status, or fails with NOT_FOUND for an unknown service."""
+        """Returns the serving status, or fails with NOT_FOUND for an unknown service.
+
+        The service `leader` also requires a leader, except during an ordinary election.
+        """
+        if request.service == "leader":
+            return self._response(self._serving and not self._node.is_isolated)
         if request.service:
             raise EtcdError(Code.NOT_FOUND, "unknown service")
-        return self._response()
+        return self._response(self._serving)
 
     @rpc("Watch")
     async def watch(self, request: HealthCheckRequest, _call: Call) -> AsyncIterator[bytes]:
@@ -51,13 +56,13 @@ class HealthService(GrpcService):
             while True:
                 if sent != self._serving:
                     sent = self._serving
-                    yield serialize(self._response())
+                    yield serialize(self._response(sent))
                     continue
                 await changed.wait()
                 changed.clear()
         finally:
             self._watchers.discard(changed)
 
-    def _response(self) -> HealthCheckResponse:
+    def _response(self, serving: bool) -> HealthCheckResponse:
         kind = HealthCheckResponse
-        return kind(status=kind.SERVING if self._serving else kind.NOT_SERVING)
+        return kind(status=kind.SERVING if serving else kind.NOT_SERVING)

@@ -38,7 +38,9 @@ class LockService(GrpcService):
         if not owner or owner[0].create_revision == position.revision:
             return pb.LockResponse(header=position.response.header, key=key)
         with position.dequeue_on_error():
-            await queue.wait_until_first(store, prefix, position.revision)
+            await queue.wait_until_first(
+                store, prefix, position.revision, self._interceptors.monitor
+            )
             held = await store.range(rpc_pb2.RangeRequest(key=key))
         if not held.kvs:
             raise MUTEX_SESSION_EXPIRED

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 
 from kvstore.errors import COMPACTED, EtcdError
-from kvstore.frontends.grpc.keys import AsyncKV, delete_op, prefix_end
+from kvstore.frontends.grpc.keys import AsyncKV, delete_op, prefix_end, unchanged
+from kvstore.frontends.grpc.leadership import LeaderMonitor, until_lost
 from kvstore.pb import kv_pb2, rpc_pb2
 
 __all__ = (
@@ -57,6 +58,13 @@ def dequeue_txn(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
     return rpc_pb2.TxnRequest(compare=[created_at(key, revision)], success=[delete_op(key)])
 
 
+def _undo_txn(key: bytes, response: rpc_pb2.TxnResponse) -> rpc_pb2.TxnRequest:
+    """Returns a transaction that deletes the key that a call has written, unless a later call with
+    the same lease has taken it over. That call may hold the lock by now."""
+    is_own = unchanged(key, response.header.revision)
+    return rpc_pb2.TxnRequest(compare=[is_own], success=[delete_op(key)])
+
+
 class QueuePosition:
     """A participant's position in the queue."""
 
@@ -66,9 +74,7 @@ class QueuePosition:
         self.response = response
         """The response of the transaction that enqueued the key."""
         kvs = () if response.succeeded else response.responses[0].response_range.kvs
-        self.before: kv_pb2.KeyValue | None = kvs[0] if kvs else None
-        """The participant's existing key, or None if it was just created."""
-        self.revision = self.before.create_revision if self.before else response.header.revision
+        self.revision = kvs[0].create_revision if kvs else response.header.revision
         """The revision at which the key was created."""
 
     @contextmanager
@@ -78,36 +84,38 @@ class QueuePosition:
         try:
             yield
         except BaseException:
-            self._store.submit_undo(dequeue_txn(self._key, self.revision))
+            self._store.submit_undo(_undo_txn(self._key, self.response))
             raise
 
 
 async def enqueue(
     store: AsyncKV, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp
 ) -> QueuePosition:
-    """Writes a participant's key unless it is already queued. The `also` operations run in the same
-    transaction."""
+    """Writes a participant's key, which keeps its position if it is already queued. The `also`
+    operations run in the same transaction."""
 
     def abandoned(late: rpc_pb2.TxnResponse) -> None:
         if late.succeeded:
-            store.submit_undo(dequeue_txn(put.key, late.header.revision))
+            store.submit_undo(_undo_txn(put.key, late))
 
+    write = rpc_pb2.RequestOp(request_put=put)
     read_existing = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=put.key))
     request = rpc_pb2.TxnRequest(
         compare=[created_at(put.key, 0)],
-        success=[rpc_pb2.RequestOp(request_put=put), *also],
-        failure=[read_existing, *also],
+        success=[write, *also],
+        failure=[read_existing, *also, write],
     )
     return QueuePosition(store, put.key, await store.txn(request, abandoned))
 
 
 async def wait_until_first(
-    store: AsyncKV, prefix: bytes, my_revision: int
+    store: AsyncKV, prefix: bytes, my_revision: int, monitor: LeaderMonitor
 ) -> rpc_pb2.ResponseHeader:
     """Waits until no key under the prefix is older than the caller's, and returns the header of the
     confirming read.
 
-    Each participant watches only its predecessor, so a release wakes a single waiter.
+    Each participant watches only its predecessor, so a release wakes a single waiter. Raises
+    NO_LEADER on a member without a leader, which would never see the release.
     """
     while True:
         response = await store.range(
@@ -122,12 +130,12 @@ async def wait_until_first(
         )
         if not response.kvs:
             return response.header
-        await _wait_deleted(store, response.kvs[0].key, response.header.revision)
+        await _wait_deleted(store, response.kvs[0].key, response.header.revision, monitor)
 
 
-async def _wait_deleted(store: AsyncKV, key: bytes, revision: int) -> None:
+async def _wait_deleted(store: AsyncKV, key: bytes, revision: int, monitor: LeaderMonitor) -> None:
     try:
-        async with aclosing(store.watch(key, b"", revision)) as events:
+        async with aclosing(until_lost(store.watch(key, b"", revision), monitor)) as events:
             async for _, event in events:
                 if event.type == kv_pb2.Event.DELETE:
                     return

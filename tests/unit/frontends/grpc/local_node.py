@@ -83,6 +83,7 @@ class LocalNode:
         self.member_id = MEMBER_ID
         self.leader_id = MEMBER_ID
         self.recently_lost_leader = False
+        self.is_isolated = False
         self.is_learner = False
         self.fenced_error = None
         self.staleness = SimpleNamespace(error=None)

@@ -253,6 +253,24 @@ def test_lock_canceled_before_its_write_is_applied_leaves_no_key(
     until(lambda: wire.range(b"l/", b"l0").count == 0)
 
 
+@pytest.mark.parametrize("path", ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"])
+def test_late_cleanup_spares_the_key_of_a_retry(local: Local, wire: Client, path: str) -> None:
+    """The member of the first attempt was paused or partitioned, and its undo arrives late."""
+    holder = wire.lock(b"l", wire.grant(60).ID)
+    request = v3lock_pb2.LockRequest(name=b"l", lease=wire.grant(60).ID).SerializeToString()
+    first = local.channel.unary_unary(path).future(request)  # Campaign has the same fields
+    until(lambda: wire.range(b"l/", b"l0").count == 2)
+    held: list[Any] = []
+    local.node.held_writes = held
+    first.cancel()
+    until(lambda: held)
+    local.node.held_writes = None
+    wire.unlock(holder.key)
+    local.channel.unary_unary(path)(request)
+    local.thread.call(held[0])
+    assert wire.range(b"l/", b"l0").count == 1
+
+
 # Streams
 
 
