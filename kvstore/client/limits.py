@@ -19,6 +19,7 @@ __all__ = (
     "KEEP_ALIVE_RETRY_S",
     "KEEP_ALIVE_TIMEOUT_MAX_S",
     "KEEP_ALIVE_TIMEOUT_MIN_S",
+    "LEADERLESS_STREAM_S",
     "LOGINS_PER_CALL",
     "LONG_TIMEOUT_S",
     "PING_INTERVAL_S",
@@ -85,6 +86,9 @@ BACKOFF_FIRST_S = 0.025
 BACKOFF_MAX_S = 0.5
 BACKOFF_JITTER = 0.1
 """Random variation of each backoff, as a ± fraction."""
+
+LEADERLESS_STREAM_S = 3.0
+"""How long a new stream reads from a member without a leader before it tries the others again."""
 
 WATCH_BACKOFF_MAX_S = 1.0
 WATCH_BUFFER = 64

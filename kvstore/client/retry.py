@@ -1,6 +1,6 @@
-"""The retry and failover policy for unary calls. Does no I/O; callers pass in the time.
+"""The retry and failover policy for calls and streams. Does no I/O; callers pass in the time.
 
-The rules match those of etcd's Go client, which servers expect:
+The rules for calls match those of etcd's Go client, which servers expect:
 
 - A read that fails with Unavailable is retried on the next endpoint.
 - A write is retried only if it certainly was not applied: the connection failed, or the server
@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Any
 
 from kvstore import errors as catalogue
 from kvstore.base.backoff import exponential_s
 from kvstore.client.call import Effect
+from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import (
     ConnectError,
     DeadlineError,
@@ -32,10 +34,11 @@ from kvstore.client.limits import (
     BACKOFF_FIRST_S,
     BACKOFF_JITTER,
     BACKOFF_MAX_S,
+    LEADERLESS_STREAM_S,
     RESPONSE_TIMEOUT_S,
 )
 
-__all__ = ("Attempts", "backoff_s", "blames_endpoint")
+__all__ = ("Attempts", "LeaderPreference", "backoff_s", "blames_endpoint")
 
 _HALVING_MIN_S = 0.5
 """The lower limit when an attempt's timeout is halved."""
@@ -64,6 +67,35 @@ def blames_endpoint(error: KvError) -> bool:
         or error.message in _REJECTED_BEFORE_APPLY
         or (error.code == catalogue.Code.CANCELLED and error.message not in catalogue.CATALOGUE)
     )
+
+
+class LeaderPreference:
+    """Keeps a long-lived stream on a member that has a leader.
+
+    With the metadata `hasleader`, a member without a leader rejects or closes the stream, which
+    then fails over. If no member has one, the consumer keeps its last state. A consumer that has
+    none yet reads briefly from a member that has already rejected it.
+    """
+
+    def __init__(self) -> None:
+        self._leaderless: set[Endpoint] = set()
+        self._is_brief = False
+
+    def options(
+        self, endpoint: Endpoint, metadata: tuple[tuple[str, str], ...], *, required: bool
+    ) -> dict[str, Any]:
+        """Returns the arguments of `open_stream`. `required` rules out a brief stream."""
+        self._is_brief = not required and endpoint in self._leaderless
+        if self._is_brief:
+            return {"metadata": metadata, "timeout": LEADERLESS_STREAM_S}
+        return {"metadata": (*metadata, ("hasleader", "true"))}
+
+    def has_failed(self, endpoint: Endpoint, error: KvError) -> bool:
+        """Records why a stream closed. Returns False if a brief stream has merely expired."""
+        if isinstance(error, NoLeaderError):
+            self._leaderless.add(endpoint)
+        was_brief, self._is_brief = self._is_brief, False
+        return not (was_brief and isinstance(error, DeadlineError))
 
 
 class Attempts:

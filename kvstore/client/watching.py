@@ -56,7 +56,7 @@ class WatchCursor:
     ) -> None:
         """Creates a cursor. `seen` is a revision that the cluster is known to have reached."""
         self._create = create
-        self._require_leader = require_leader
+        self.require_leader = require_leader
         self._fragments: list[Any] = []
         self._leaderless = 0
         self.next_revision = create.start_revision
@@ -66,11 +66,6 @@ class WatchCursor:
         self.needs_revision_check = False
         self._seen = seen
         """The latest revision that a server has reported."""
-
-    @property
-    def metadata(self) -> tuple[tuple[str, str], ...]:
-        """The stream's metadata, excluding the token."""
-        return (("hasleader", "true"),) if self._require_leader else ()
 
     def open_request(self) -> pb.WatchRequest:
         """Resets the per-stream state and returns the first request for a new stream."""
@@ -160,7 +155,7 @@ class WatchCursor:
         """
         if isinstance(error, WatchCanceled):
             return error
-        if isinstance(error, NoLeaderError) and self._require_leader:
+        if isinstance(error, NoLeaderError) and self.require_leader:
             self._leaderless += 1
             return error if self._leaderless >= endpoints else None
         if error.message == catalogue.NOT_SUPPORTED_FOR_LEARNER.message and endpoints > 1:

@@ -203,8 +203,8 @@ class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection])
             progress_notify: Periodically deliver responses without events.
             fragment: Let the server split large revisions into fragments, which the client
                 reassembles.
-            require_leader: Fail over from a member that has no leader. The watch fails with
-                `NoLeaderError` if no endpoint has one.
+            require_leader: Fail with `NoLeaderError` if no endpoint has a leader, instead of
+                waiting for one.
             timeout: Seconds to wait for the server to accept the watch. Defaults to the client's
                 timeout.
 

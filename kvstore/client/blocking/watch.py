@@ -16,6 +16,7 @@ from kvstore.client.blocking.updates import Updates
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import KvError, UnavailableError, WatchCanceled
 from kvstore.client.logins import Metadata
+from kvstore.client.retry import LeaderPreference
 from kvstore.client.values import Event, RangeResult, WatchResponse
 from kvstore.client.watching import WATCH, WatchCursor
 from kvstore.errors import Code
@@ -49,6 +50,7 @@ class Watch(Updates[WatchResponse]):
         super().__init__(connection, timeout)
         self._cursor = WatchCursor(create, require_leader=require_leader, seen=seen)
         self._pending_events: deque[Event] = deque()
+        self._preference = LeaderPreference()
         self._call: Any = None
         self._failures = 0
         self._sent_metadata: Metadata = ()
@@ -143,6 +145,8 @@ class Watch(Updates[WatchResponse]):
         while not self._canceled:
             endpoint = rotation.current
             error = self._read_stream(endpoint)
+            if not self._preference.has_failed(endpoint, error):
+                continue
             if self._canceled or not self._may_resume(error, len(rotation.all)):
                 return
             rotation.failed(endpoint)
@@ -165,10 +169,9 @@ class Watch(Updates[WatchResponse]):
         call: Any = None
         try:
             self._sent_metadata = self._connection.ensure_logged_in()
-            metadata = (*self._sent_metadata, *self._cursor.metadata)
-            call = self._connection.open_stream(
-                endpoint, WATCH, kind="stream_stream", metadata=metadata
-            )
+            required = self._established or self._cursor.require_leader
+            options = self._preference.options(endpoint, self._sent_metadata, required=required)
+            call = self._connection.open_stream(endpoint, WATCH, kind="stream_stream", **options)
             call.write(self._cursor.open_request())
             with self._changed:
                 self._call = call

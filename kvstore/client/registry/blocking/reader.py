@@ -21,6 +21,7 @@ from kvstore.client.registry import operations
 from kvstore.client.registry.limits import ACK_TIMEOUT_S
 from kvstore.client.registry.results import Update
 from kvstore.client.registry.stream import Position
+from kvstore.client.retry import LeaderPreference
 from kvstore.errors import Code
 
 __all__ = ("Reader", "Sink")
@@ -57,6 +58,7 @@ class Reader:
         self._acknowledges = acknowledges
         self._cursor = cursor
         self._sink = sink
+        self._preference = LeaderPreference()
         self._call: Any = None
         self._failures = 0
         self._sent_metadata: Metadata = ()
@@ -100,6 +102,8 @@ class Reader:
             error = self._read_stream(endpoint)
             if self._stopped:
                 return
+            if not self._preference.has_failed(endpoint, error):
+                continue
             login = self._connection.login
             error = login.after_stream(error, self._sent_metadata, established=self._established)
             rejected = not self._cursor.failed(error, len(rotation.all))
@@ -118,8 +122,11 @@ class Reader:
             if self._cursor.revision:
                 self._connection.run(self._cursor.check_for_restore(endpoint.text))
             self._sent_metadata = self._connection.ensure_logged_in()
+            options = self._preference.options(
+                endpoint, self._sent_metadata, required=self._established
+            )
             call = self._connection.open_stream(
-                endpoint, self._cursor.method, self._cursor.request(), metadata=self._sent_metadata
+                endpoint, self._cursor.method, self._cursor.request(), **options
             )
             with self._changed:
                 self._call = call
