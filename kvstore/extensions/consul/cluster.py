@@ -92,7 +92,7 @@ class ClusterEndpoints:
         }
 
     async def _leader(self, _req: ConsulRequest) -> ConsulResult:
-        is_current, leader_id = self._is_unchanged(), self._node.leader_id
+        is_current, leader_id = self._is_unchanged(), self._leader_id()
         leaders = [each for each in await servers_of(self._context) if each.id == leader_id]
         return ConsulResult(leaders[0].address if leaders else "", is_current=is_current)
 
@@ -102,8 +102,12 @@ class ClusterEndpoints:
         return ConsulResult(peers, is_current=is_current)
 
     def _is_unchanged(self) -> Callable[[], bool]:
-        node, leader_id, members = self._node, self._node.leader_id, self._node.machine.members
-        return lambda: node.leader_id == leader_id and node.machine.members is members
+        node, leader_id, members = self._node, self._leader_id(), self._node.machine.members
+        return lambda: self._leader_id() == leader_id and node.machine.members is members
+
+    def _leader_id(self) -> int:
+        """Returns 0 on an isolated member, so that local agents leave it."""
+        return 0 if self._node.is_isolated else self._node.leader_id
 
     async def _version(self, _req: ConsulRequest) -> ConsulResult:
         return ConsulResult(

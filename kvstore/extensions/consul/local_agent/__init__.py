@@ -92,6 +92,8 @@ class LocalAgent:
             (each.hostname or "", each.port or 0) for each in map(urlsplit, dns_urls)
         ]
         self._check_dns()
+        self._dns = DnsForwarder(self._dns_members)
+        self._dns_of = dict(zip(urls, self._dns_members, strict=False))
         name = options["node"] or settings.get("node_name") or socket.gethostname()
         address = options["address"] or settings.get("advertise_addr") or settings.get("bind_addr")
         if not address or is_wildcard(address.strip("[]")):
@@ -105,6 +107,12 @@ class LocalAgent:
         self._leaves = settings.get("leave_on_terminate", True)
         self._tasks: list[asyncio.Task[None]] = []
         self._stack = AsyncExitStack()
+
+    def _prefer_dns(self, url: str) -> None:
+        """Moves DNS queries to the member at `url`, because one without a leader responds too."""
+        on_host = [each for each in self._dns_members if each[0] == urlsplit(url).hostname]
+        if member := on_host[0] if len(on_host) == 1 else self._dns_of.get(url):
+            self._dns.prefer(member)
 
     def _check_dns(self) -> None:
         if self._options["dns_endpoints"] and not self._listen_dns:
@@ -155,7 +163,7 @@ class LocalAgent:
         stack.push_async_callback(server.stop)
         try:
             await server.start(bind_all(self._listen, "listen-consul"))
-            self._start(DnsForwarder(self._dns_members).serve(bind_dns(self._listen_dns)))
+            self._start(self._dns.serve(bind_dns(self._listen_dns)))
         except ServerStopError as error:
             raise StartError(AgentExit.FAILED, error.message) from None
         _LOG.info("serving Consul's API on %s", options["listen_consul"])
@@ -202,7 +210,7 @@ class LocalAgent:
             sync.run(),
             sync.watch(),
             sync.send_heartbeats(),
-            self._members.monitor(),
+            self._members.monitor(self._prefer_dns),
             self._state.maintain(),
         )
         await asyncio.gather(*self._tasks)

@@ -29,6 +29,10 @@ class DnsForwarder:
         self._queries: set[asyncio.Task[None]] = set()
         self._connections: set[asyncio.Task[None]] = set()
 
+    def prefer(self, member: Address) -> None:
+        """Sends later queries to this member first."""
+        self._members.sort(key=member.__ne__)
+
     async def serve(self, sockets: DnsSockets) -> None:
         """Runs until canceled, and then closes the sockets."""
         async with AsyncExitStack() as stack:
@@ -85,7 +89,7 @@ class DnsForwarder:
                 for task in done:
                     member, response = pending.pop(task), task.result()
                     if len(response) >= _HEADER_BYTES and response[3] & 0xF != _SERVFAIL:
-                        self._members.sort(key=member.__ne__)
+                        self.prefer(member)
                         return response
         finally:
             for task in pending:

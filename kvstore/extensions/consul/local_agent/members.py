@@ -177,13 +177,18 @@ class Members:
     def _demote(self, url: str) -> None:
         self._urls.sort(key=url.__eq__)
 
-    async def monitor(self) -> None:
-        """Moves requests from a member that is silent or has no leader to one that is healthy."""
+    async def monitor(self, on_healthy: Callable[[str], None]) -> None:
+        """Moves requests from a member that is silent or has no leader to one that is healthy.
+
+        `on_healthy` receives the current member's URL after each successful probe.
+        """
         while len(self._urls) > 1:
             await asyncio.sleep(limits.MEMBER_PROBE_S)
             for url in {self._urls[0], *self._waiting.values()}:
                 if not await self._has_leader(url):
                     await self._leave(url)
+                elif url == self._urls[0]:
+                    on_healthy(url)
 
     async def _leave(self, failed: str) -> None:
         for url in list(self._urls):
