@@ -61,6 +61,17 @@ class DeltaSession(XdsSession):
             self._prune()
         return nacks
 
+    def without_retained(self, request: DeltaRequest) -> DeltaRequest:
+        """Reduces a request to the resources that the client lacks, for a member whose state may be
+        older than the client's. The session then neither replaces nor removes the others."""
+        retained = request.initial_versions
+        if not retained:
+            return request
+        state = self.states[request.kind]
+        state.opened = state.response_owed = True  # any response resets Envoy's reconnect backoff
+        names = [name for name in request.subscribe if name != WILDCARD and name not in retained]
+        return DeltaRequest(request.kind, names)
+
     def _unsubscribe(self, state: AckState, name: str) -> None:
         if name == WILDCARD:
             self._unsubscribe_wildcard(state)

@@ -2,6 +2,9 @@
 
 The implementation is imported on first use. If `xds-protos` is missing, calls fail with
 installation instructions.
+
+A member without a leader closes the streams of Envoys, which then try the next member. If none has
+a leader, they keep their configuration and receive only what they lack.
 """
 
 from __future__ import annotations
@@ -16,10 +19,11 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.base.async_import import load
-from kvstore.errors import STOPPED, Code, EtcdError
+from kvstore.errors import NO_LEADER, STOPPED, Code, EtcdError
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.frontends.grpc.authentication import carries_token
 from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.frontends.grpc.limits import LEADER_CHECKS
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.service import RegistryService
 
@@ -56,7 +60,10 @@ class DiscoveryService(Collector):
             ("DeltaAggregatedResources", False),
         ):
             session = partial(_Session, self, sotw=sotw)
-            self._api.interceptors.session(self._api.table, _SERVICE + name, session)
+            # A gRPC client would only reopen its stream on the same connection.
+            self._api.interceptors.session(
+                self._api.table, _SERVICE + name, session, needs_leader=not sotw
+            )
 
     def close(self) -> None:
         """Disconnects all clients, so that they fail over to another member."""
@@ -112,7 +119,14 @@ class DiscoveryService(Collector):
         await authenticator.users.is_outdated(authenticator.auth)
         discovery = await self.discovery()
         authenticator.users.permissions(principal)  # raises if the credential is no longer valid
-        return discovery.connect(principal, writer, sotw=sotw)
+        stream = discovery.connect(principal, writer, sotw=sotw)
+        node = self._registry.node
+        if node.is_isolated and not sotw:
+            stream.may_be_stale = True
+            # The stream is incomplete, so it must be replaced even if a leader is elected.
+            lifetime_s = LEADER_CHECKS * node.config.election_ms / 1000
+            asyncio.get_running_loop().call_later(lifetime_s, writer.finish, NO_LEADER)
+        return stream
 
     def _reauthorize(self) -> None:
         if self._discovery is not None:

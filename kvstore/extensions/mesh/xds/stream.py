@@ -115,6 +115,8 @@ class XdsStream:
         self.configured = 0
         """The last mesh configuration revision for which `is_configured` was true."""
         self.closed = False
+        self.may_be_stale = False
+        """Whether the member was isolated when the stream opened."""
         self._needs_inbound = False
         """Whether the client requests inbound configuration."""
         self._entries: dict[Reference, CacheEntry] = {}
@@ -153,6 +155,8 @@ class XdsStream:
         in_flight = state.in_flight
         if isinstance(request, DeltaRequest):
             assert isinstance(session, DeltaSession)
+            if self.may_be_stale:
+                request = session.without_retained(request)
             nacks = session.handle_request(request)
         else:
             assert isinstance(session, SotwSession)

@@ -30,8 +30,6 @@ from kvstore.model.checks.addresses import is_ip
 
 _LOG = logging.getLogger(__name__)
 
-KEEPALIVE_S: Final = 30.0
-"""Interval between keepalive pings to a member."""
 DISCOVERY: Final = "discovery"
 _TYPE: Final = "type.googleapis.com/"
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
@@ -172,7 +170,11 @@ class Members:
         }
 
     def _http_options(self) -> dict[str, Any]:
-        alive = {"interval": f"{KEEPALIVE_S}s", "timeout": f"{limits.CONNECT_S}s"}
+        channel = dict(self._connection.options)
+        alive = {
+            field: f"{max(channel[f'grpc.keepalive_{option}_ms'], 1) / 1000}s"
+            for field, option in (("interval", "time"), ("timeout", "timeout"))
+        }
         http2 = {"http2_protocol_options": {"connection_keepalive": alive}}
         options = _typed(_HTTP_OPTIONS, explicit_http_config=http2)
         if self.has_login:

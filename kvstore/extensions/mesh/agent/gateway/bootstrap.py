@@ -86,10 +86,41 @@ def bootstrap(
         clusters.append(_credentials_cluster(credentials))
     member_cluster = {
         **members,
+        **_prefer_leader(members["load_assignment"]),
         "outlier_detection": _OUTLIER_DETECTION,
         "circuit_breakers": _CIRCUIT_BREAKERS,
     }
     return envoy.bootstrap(node_info, admin, (member_cluster, *clusters), gateway_config.share)
+
+
+def _prefer_leader(assignment: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the cluster settings with which Envoy skips members that have no leader.
+
+    Every member is listed again without a health check, at a lower priority. If none has a leader,
+    Envoy therefore stays with its preferred member, which holds its quota grants.
+    """
+    checked = assignment["endpoints"]
+    if len(checked) == 1:
+        return {}
+    unchecked = [
+        {
+            "priority": priority,
+            "lb_endpoints": [
+                {
+                    "endpoint": {
+                        **it["endpoint"],
+                        "health_check_config": {"disable_active_health_check": True},
+                    }
+                }
+                for it in each["lb_endpoints"]
+            ],
+        }
+        for priority, each in enumerate(checked, len(checked))
+    ]
+    return {
+        "load_assignment": {**assignment, "endpoints": [*checked, *unchecked]},
+        "health_checks": [_LEADER_CHECK],
+    }
 
 
 def _credentials_cluster(socket: str) -> dict[str, Any]:
@@ -116,6 +147,14 @@ _CIRCUIT_BREAKERS: Final = {
     "thresholds": [
         dict.fromkeys(("max_pending_requests", "max_requests", "max_retries"), AUTHZ_REQUESTS_MAX)
     ]
+}
+_LEADER_CHECK: Final = {
+    "grpc_health_check": {"service_name": "leader"},
+    "interval": "1s",
+    "no_traffic_interval": "1s",
+    "timeout": f"{limits.CONNECT_S}s",
+    "unhealthy_threshold": 2,
+    "healthy_threshold": 1,
 }
 _OUTLIER_DETECTION: Final = {
     # Every request triggers an API key check on a member, so eject unreachable members quickly.

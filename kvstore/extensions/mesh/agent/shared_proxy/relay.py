@@ -25,6 +25,7 @@ from google.protobuf.json_format import ParseDict
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.platform import CLOSED_CHANNEL
 from kvstore.client.call import Method
+from kvstore.client.endpoints import Rotation
 from kvstore.client.errors import KvError
 from kvstore.errors import Code
 from kvstore.extensions.mesh.agent.shared_proxy.names import (
@@ -50,6 +51,9 @@ class Relay:
 
     def __init__(self, connection: AsyncConnection) -> None:
         self._connection = connection
+        endpoints = connection.rotation.all
+        self._members = Rotation(random.sample(endpoints, len(endpoints)))
+        """In random order, to spread the agents' load."""
         self._nodes: dict[str, Node] = {}
         """xDS nodes by workload prefix."""
         self._ports: dict[str, str] = {}
@@ -107,8 +111,7 @@ class Relay:
     async def _forward(self, context: Any) -> None:
         """Forwards messages in both directions until either side closes. Raises KvError."""
         connection = self._connection
-        # Pick one member at random to spread the agents' load.
-        endpoint = random.choice(connection.rotation.all)
+        endpoint = self._members.current
         sent = await connection.ensure_logged_in()
         streams = {
             prefix: connection.open_stream(endpoint, _METHOD, kind="stream_stream", metadata=sent)
@@ -138,6 +141,7 @@ class Relay:
             for each in done:
                 await each
         except grpc.RpcError as failure:
+            self._members.failed(endpoint)
             error = await connection.handle_failure(failure, endpoint)
             raise connection.login.after_stream(error, sent, established=False) from None
         finally:

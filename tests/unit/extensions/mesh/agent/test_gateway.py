@@ -192,7 +192,7 @@ def build_bootstrap(**edge: Any) -> Any:
     return bootstrap(
         config,
         settings,
-        members={"name": "discovery"},
+        members={"name": "discovery", "load_assignment": {"endpoints": [{}]}},
         admin="admin.sock",
         identity="/run/identity",
         authorities="/etc/ssl/certs/ca-certificates.crt",
@@ -255,7 +255,10 @@ def test_unreachable_member_is_ejected() -> None:
 def order_of_members(endpoints: str, whose: str) -> list[int]:
     """Returns the members' ports in priority order."""
     connection: Any = SimpleNamespace(
-        rotation=Rotation(parse_endpoints(endpoints)), login=Login(), tls=Tls()
+        rotation=Rotation(parse_endpoints(endpoints)),
+        login=Login(),
+        tls=Tls(),
+        options={"grpc.keepalive_time_ms": 10_000, "grpc.keepalive_timeout_ms": 5_000},
     )
     addresses = Members(connection, Path()).cluster(whose)["load_assignment"]["endpoints"]
     assert [each["priority"] for each in addresses] == list(range(len(addresses)))
