@@ -25,9 +25,10 @@ from kvstore.extensions.consul.cluster import AutopilotEndpoints, ClusterEndpoin
 from kvstore.extensions.consul.events import EventEndpoints
 from kvstore.extensions.consul.forwarding import DatacenterForwarder, WrongDatacenterError
 from kvstore.extensions.consul.health import HealthEndpoints
-from kvstore.extensions.consul.key_watches import KeyWatches, LockDelays
+from kvstore.extensions.consul.key_watches import KeyWatches
 from kvstore.extensions.consul.kv import KvEndpoints
 from kvstore.extensions.consul.kv_store import KeyStore
+from kvstore.extensions.consul.lock_delays import LockDelays
 from kvstore.extensions.consul.lookups import ServiceReader
 from kvstore.extensions.consul.prepared_queries import QueryEndpoints
 from kvstore.extensions.consul.registration import Registrar
@@ -282,13 +283,12 @@ def key_groups(
     tasks: list[asyncio.Task[None]] = []
 
     async def start(_app: web.Application) -> None:
-        delays.start()
+        tasks.append(asyncio.create_task(delays.run(), name="consul lock delays"))
         tasks.append(asyncio.create_task(session_checks.run(), name="consul sessions"))
         tasks.append(asyncio.create_task(store.index.run(), name="consul keys"))
 
     async def stop(_app: web.Application) -> None:
         await _cancel(tasks)
-        delays.stop()
 
     async def release_blocked_queries(_app: web.Application) -> None:
         watches.stop()

@@ -12,6 +12,7 @@ from typing import Final
 
 from kvstore.extensions.consul.check_states import definitions_of
 from kvstore.extensions.consul.model.keys import (
+    DELAYS,
     EVENTS,
     LOCKS,
     NOTES,
@@ -56,6 +57,7 @@ class ConsulKeyOwner(KeyOwner):
         return (
             Row.of(NOTES, Excluded("written with its Consul key", derived=True)),
             Row.of(LOCKS, session),
+            Row.of(DELAYS, session),
             Row.of(SESSIONS, session),
             Row.of(EVENTS, Excluded("a Consul event would be delivered again")),
             Row.of(QUERIES, Rule(check_query)),

@@ -18,6 +18,7 @@ from typing import Final
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.model.keys import (
+    DELAYS,
     LOCKS,
     NOTES,
     SESSIONS,
@@ -103,7 +104,7 @@ class KeyIndex:
     def __init__(self, node: Node, prefix: bytes) -> None:
         self._node = node
         self._prefix = prefix
-        self._prefixes = prefix, NOTES, LOCKS, SESSIONS
+        self._prefixes = prefix, NOTES, LOCKS, DELAYS, SESSIONS
         self._wanted = asyncio.Event()
         self._is_loaded = False
         self._changed: set[bytes] | None = None

@@ -107,7 +107,12 @@ class PendingKeys:
             return InvalidOperationError("Must provide key")
         if op.verb not in VERBS:
             return InvalidOperationError(f"unknown KV operation: {op.verb}")
-        if op.verb == "lock" and self.delayed(op.key):
+        # A member whose timer for the delay started earlier may have granted the lock already.
+        if (
+            op.verb == "lock"
+            and self.delayed(op.key)
+            and not (self.entries[op.key] or _ABSENT).session
+        ):
             return PreconditionError(f"failed to lock key {_quoted(op.key)} due to lock delay")
         return None
 

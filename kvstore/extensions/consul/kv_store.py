@@ -5,9 +5,10 @@ state is still current. If the condition fails, or the write appears to be a no-
 again after a linearizable read. A simple write therefore waits for only one log entry, and a
 lagging member never wrongly returns "false".
 
-Lock delays and the set of services on a node cannot be expressed as conditions. Lock acquisitions
-and catalog operations therefore start with a linearizable read. On a leader that has caught up, an
-acquisition is instead restricted to the leader's term, so its commit confirms the read.
+The set of services on a node cannot be expressed as a condition. Neither can a lock delay, if it
+has no record or the client may not read that. Lock acquisitions and catalog operations therefore
+start with a linearizable read. On a leader that has caught up, an acquisition is instead restricted
+to the leader's term, so its commit confirms the read.
 
 Users need the same permissions as for the underlying keys in the etcd API. As in Consul, listings
 omit keys that the client may not read.
@@ -30,7 +31,7 @@ from kvstore.extensions.consul.acl import (
     is_record_visible,
 )
 from kvstore.extensions.consul.key_index import KeyIndex
-from kvstore.extensions.consul.key_watches import LockDelays, RevisionedResult
+from kvstore.extensions.consul.key_watches import RevisionedResult
 from kvstore.extensions.consul.kv_operations import (
     READING,
     TREES,
@@ -40,8 +41,10 @@ from kvstore.extensions.consul.kv_operations import (
     PendingKeys,
     PreconditionError,
 )
+from kvstore.extensions.consul.lock_delays import LockDelays
 from kvstore.extensions.consul.lookups import joined
 from kvstore.extensions.consul.model.keys import (
+    DELAYS,
     LOCKS,
     NOTES,
     PENDING,
@@ -343,6 +346,8 @@ class KeyStore:
             return 0, KvOutcome([], denied)
         verbs = {each.verb for each in operations}
         linearizable = extra is not None or verbs <= READING
+        if "lock" in verbs and not denied:
+            await self._delays.enable()
 
         async def attempt() -> tuple[int, KvOutcome]:
             nonlocal linearizable
@@ -372,6 +377,7 @@ class KeyStore:
             if not outcome.errors and (extra is None or not extra.errors):
                 request = encode_transaction(pending, self._prefix, revision, extra_request)
             if request is not None:
+                request.fields += self._no_new_delays(operations, revision)
                 commit_revision = await write_encoded(
                     self._node, b"".join(request.fields), request.cost, term
                 )
@@ -386,6 +392,13 @@ class KeyStore:
         return await self._writes.run(
             [*keys, *(extra.keys if extra is not None else ())], attempt, concurrent=True
         )
+
+    def _no_new_delays(self, operations: Sequence[KvOperation], revision: int) -> list[bytes]:
+        """Returns conditions that fail if a lock to acquire is taken and lost after `revision`."""
+        keys = [DELAYS + each.key for each in operations if each.verb == "lock"]
+        if keys and (permissions := self._authenticator.permissions()) is not None:
+            keys = [key for key in keys if permissions.readable.covers(key, b"")]
+        return [_equals(key, _MOD_BELOW, revision + 1) for key in keys]
 
     def _note(
         self, operations: Sequence[KvOperation], extra: ExtraOperations | None, *, denied: bool
@@ -432,6 +445,8 @@ class KeyStore:
         prefixes = [each for each in prefixes if self._may_write(each, prefix_end(each))]
         parts = [part for key in keys for part in _parts(self._prefix, key)]
         parts += [SESSIONS + bytes_of(each) for each in sessions]
+        locked = [each.key for each in operations if each.verb == "lock"]
+        parts += [DELAYS + key for key in locked]
         if prefixes:
             requests = [RangeRequest(key=each) for each in parts]
             requests += [
@@ -445,6 +460,7 @@ class KeyStore:
         rest = iter(values)
         found = {key: assemble_entry(key, next(rest), next(rest), next(rest)) for key in keys}
         parsed_sessions = {each: _session(next(rest)) for each in sessions}
+        delayed = {key for key in locked if self._delays.is_delayed(key, next(rest))}
         auxiliary_prefixes = {each for each in prefixes if next(rest)}
         if trees := [each.key for each in operations if each.verb == "get-tree"]:
             with self.read_budget() as charge:
@@ -454,9 +470,7 @@ class KeyStore:
         live_sessions = {
             id_: session for id_, session in parsed_sessions.items() if session is not None
         }
-        return revision, PendingKeys(
-            found, live_sessions, self._delays.is_delayed, auxiliary_prefixes
-        )
+        return revision, PendingKeys(found, live_sessions, delayed.__contains__, auxiliary_prefixes)
 
     def _without_undeletable(self, key: bytes, found: StoredEntry) -> StoredEntry:
         """Omits a metadata key or lock key that the client may not delete. Such keys outlive the
@@ -622,6 +636,7 @@ def _deletes(found: StoredEntry, key: bytes, prefix: bytes) -> list[bytes]:
 _EMPTY_PUT_COST: Final = put_cost(PutRequest())
 _CREATE: Final = Compare(target=Compare.CREATE, create_revision=0).SerializeToString()[:-1]
 _MOD: Final = Compare(target=Compare.MOD, mod_revision=0).SerializeToString()[:-1]
+_MOD_BELOW: Final = Compare(result=Compare.LESS).SerializeToString() + _MOD
 _LEASE: Final = Compare(target=Compare.LEASE, lease=0).SerializeToString()[:-1]
 """A comparison's target, and the tag of its operand."""
 

@@ -32,12 +32,18 @@ AUTH: Final = "auth"
 ACL_TOKENS: Final = "acl-tokens"
 """Consul's tokens, roles and policies: `AuthChange.ACL` and `AuthMethod.ACL`."""
 
+CLOCK_CORRECTION: Final = "clock-correction"
+"""The SET_CLOCK command, which is then the only one that makes log time jump."""
+
 HEALTH_RESERVE: Final = "health-reserve"
 """Health updates while the store is full: the RESERVE_BATCH command."""
 
 LEASE_CHECKPOINTS: Final = "lease-checkpoints"
 """Remaining lease TTLs, which every leader must clear on renewal: the LEADER_CHECKPOINTS
 command."""
+
+LOCK_DELAYS: Final = "lock-delays"
+"""Revoking the lease of a Consul session stores the delays of its locks (`leases.revoke`)."""
 
 RAISE_REVISION: Final = "raise-revision"
 """Skipping revisions: the RAISE_REVISION command."""
@@ -66,6 +72,8 @@ KNOWN: Final[dict[str, str]] = {
     ZOOKEEPER_SECURITY: "1.0.0",
     LEASE_CHECKPOINTS: "1.0.0",
     SPACE_MANAGEMENT: "1.1.0",
+    LOCK_DELAYS: "1.1.0",
+    CLOCK_CORRECTION: "1.1.0",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
@@ -79,6 +87,8 @@ ON_DEMAND: Final = frozenset(
         LEASE_CHECKPOINTS,
         RAISE_REVISION,
         SPACE_MANAGEMENT,
+        LOCK_DELAYS,
+        CLOCK_CORRECTION,
     )
 )
 """The features that the leader does not enable automatically."""

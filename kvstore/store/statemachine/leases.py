@@ -12,18 +12,26 @@ difference if all members have the same settings.
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Mapping
 from typing import Final
 
 from kvstore import errors
 from kvstore.base.protobuf_wire import int_field
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import LeaseCheckpointRequest, LeaseGrantRequest
 from kvstore.store.statemachine.command import CommandError
+from kvstore.store.statemachine.features import LOCK_DELAYS
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_DELETES, SLICE_RECORDS
+from kvstore.store.statemachine.limits import (
+    LEASE_TTL_MAX_S,
+    LOCK_DELAY_MAX_NS,
+    SLICE_DELETES,
+    SLICE_RECORDS,
+)
 from kvstore.store.statemachine.tables import LEASE_KEYS, LEASES, lease_id, ordered_key, prefix_end
-from kvstore.store.statemachine.write_txn import Lease, PendingState
+from kvstore.store.statemachine.write_txn import Lease, LostLock, PendingState
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
@@ -34,6 +42,14 @@ _GRANT_TTL_FIELD = 3
 
 _FINAL_TTL: Final = int_field(1000, 1)
 """A flag in a field number that LeaseGrantRequest does not define."""
+
+_LOCKS: Final = b"/kvstore/consul/locks/"
+_SESSIONS: Final = b"/kvstore/consul/sessions/"
+_DELAYS: Final = b"/kvstore/consul/delays/"
+_LOCK_DELAY: Final = re.compile(rb'"LockDelay": ?(\d{1,40})')
+"""Finds a session's delay. Unlike a JSON parser, it behaves the same in every build."""
+_FIRST_DELAY_LEASE: Final = 1 << 61
+"""Leaves room below 2**63 for the highest revision, which is added to it."""
 
 
 def with_final_ttl(request: bytes, min_ttl_s: int) -> bytes:
@@ -102,11 +118,14 @@ def delete_lease(pending: PendingState, number: int) -> None:
 
 
 def revoke(pending: PendingState, number: int) -> Job[None]:
-    """Revokes a lease and deletes its keys, in key order and in one revision."""
+    """Revokes a lease and deletes its keys, in key order and in one revision. If it is a Consul
+    session, that revision also starts the delays of its locks."""
     if pending.lease(number) is None:
         raise errors.LEASE_NOT_FOUND
     prefix = lease_id(number)
     stop = prefix_end(prefix)
+    locks: list[bytes] = []
+    delay_ns = 0
     while True:
         # Deleting a key detaches it from the lease, so each pass starts from the beginning.
         keys = []
@@ -114,6 +133,11 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
             keys.append(attached[len(prefix) :])
             if len(keys) == SLICE_DELETES:
                 break
+        for key in keys:
+            if key.startswith(_LOCKS):
+                locks.append(key[len(_LOCKS) :])
+            elif locks and key.startswith(_SESSIONS):
+                delay_ns = _lock_delay_ns(pending, key)
         pending.deletes += len(keys)
         pending.delete_many(
             [(key, ordered_key(key)) for key in keys], [prefix + key for key in keys]
@@ -121,7 +145,32 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
         if len(keys) < SLICE_DELETES:
             break
         yield
+    if delay_ns:
+        yield from _delay_locks(pending, locks, delay_ns)
     delete_lease(pending, number)
+
+
+def _lock_delay_ns(pending: PendingState, session_key: bytes) -> int:
+    version = pending.newest(session_key)
+    assert version is not None, "a key that is attached to a lease does not exist"
+    found = _LOCK_DELAY.search(KeyValue.FromString(pending.stored(version)).value)
+    return min(int(found[1]), LOCK_DELAY_MAX_NS) if found else 0
+
+
+def _delay_locks(pending: PendingState, keys: list[bytes], delay_ns: int) -> Job[None]:
+    """Reports lost locks, and stores a record for each. The records share a new lease, whose expiry
+    removes them without a wall clock."""
+    revision, is_stored = pending.revision + 1, LOCK_DELAYS in pending.state.features
+    pending.lost_locks += [LostLock(key, revision, delay_ns, is_stored) for key in keys]
+    if is_stored:
+        number = _FIRST_DELAY_LEASE + revision
+        while pending.lease(number) is not None:
+            number += 1
+        create_lease(pending, number, -(-delay_ns // 10**9))
+        for at, key in enumerate(keys, 1):
+            pending.put(_DELAYS + key, b"%d" % delay_ns, number, pending.newest(_DELAYS + key))
+            if at % SLICE_DELETES == 0:
+                yield
 
 
 def expire(pending: PendingState, numbers: list[int]) -> Job[None]:

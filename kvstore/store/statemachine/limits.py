@@ -121,6 +121,9 @@ cache."""
 SLICE_BATCH = 128
 """The number of BATCH items applied per slice (about 40 µs each, including the journal)."""
 
+LOCK_DELAY_MAX_NS = 60 * 10**9
+"""Longer lock delays are capped, because a delay cannot be canceled."""
+
 JOURNAL_PREFIX = b"/kvstore/services/"
 """The key prefix of service instances, whose changes are journaled."""
 

@@ -52,7 +52,7 @@ from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache
 from kvstore.store.statemachine.tables import JOURNAL, REVISIONS, TABLES, Version
 from kvstore.store.statemachine.view import StateView
-from kvstore.store.statemachine.write_txn import Lease, PendingState
+from kvstore.store.statemachine.write_txn import Lease, LostLock, PendingState
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store, TableSpec, WriteTxn
 from raft.types import ConfState, Entry
@@ -77,6 +77,9 @@ class StateMachine:
         """The error that lost held batches, after which the state machine is unusable."""
         self._versions: dict[bytes, Version] = {}
         """A cache of the latest versions of recently written or compared keys, even absent ones."""
+
+        self.lost_locks: list[LostLock] = []
+        """The locks that the latest batch took from their sessions."""
 
         # Counters for metrics.
         self.puts = 0
@@ -369,7 +372,7 @@ class StateMachine:
         if pending.keys_change != pending.puts:
             # Some puts superseded an earlier version, or keys were deleted.
             self._overwritten.add(self._state.revision + 1, after.revision)
-        self._state = after
+        self._state, self.lost_locks = after, pending.lost_locks
         if pending.txn is not self._held:
             pending.txn.close()
             self._stored = after

@@ -65,6 +65,17 @@ class Lease(NamedTuple):
     """The remaining time at the last checkpoint; 0 if there was none since the last renewal."""
 
 
+class LostLock(NamedTuple):
+    """A Consul lock whose session has ended, which starts its lock delay."""
+
+    key: bytes
+    """The Consul key."""
+    revision: int
+    delay_ns: int
+    is_stored: bool
+    """Whether the delay has a record, which requires the feature `LOCK_DELAYS`."""
+
+
 class AppliedState(NamedTuple):
     """All state except keys, at an applied entry. The mappings are never modified in place."""
 
@@ -103,6 +114,7 @@ class PendingState:
         "keys_change",
         "lease_overlay",
         "logins",
+        "lost_locks",
         "needs_response",
         "overflowed",
         "permissions",
@@ -176,6 +188,7 @@ class PendingState:
         """The leases that this batch granted, checkpointed or revoked (None)."""
         self.granted: dict[int, Lease] = {}
         self.revoked: list[int] = []
+        self.lost_locks: list[LostLock] = []
         self.journal = Journal(txn, state.journal, config)
         self._journaled = config.journal_prefix
 

@@ -3,6 +3,7 @@
     /consul/kv/KEY                 the value, readable and writable by any etcd client
     /kvstore/consul/notes/KEY      its flags, lock index and `Held` as JSON, if nonzero
     /kvstore/consul/locks/KEY      the ID of the holding session, on that session's lease
+    /kvstore/consul/delays/KEY     its lock delay in nanoseconds, on a lease that ends with it
     /kvstore/consul/sessions/ID    a session, on its lease
     /kvstore/consul/events/ID      an event, on its own lease
     /kvstore/consul/queries/ID     a prepared query
@@ -43,6 +44,7 @@ from kvstore.base.go_values import json_object
 ROOT: Final = b"/kvstore/consul/"
 NOTES: Final = ROOT + b"notes/"
 LOCKS: Final = ROOT + b"locks/"
+DELAYS: Final = ROOT + b"delays/"
 SESSIONS: Final = ROOT + b"sessions/"
 EVENTS: Final = ROOT + b"events/"
 QUERIES: Final = ROOT + b"queries/"

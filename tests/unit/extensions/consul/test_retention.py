@@ -41,7 +41,7 @@ async def test_events_sessions_and_failed_agents_leave_nothing(tmp_path, monkeyp
     async with serving(tmp_path) as api:
         node = node_of(api)
         await api.put("event/fire/deploy")
-        fields = {"TTL": "2s", "Behavior": "delete"}
+        fields = {"TTL": "2s", "LockDelay": "2s", "Behavior": "delete"}
         session = json_of(await api.request("PUT", "session/create", fields))["ID"]
         await api.put(f"kv/lock?acquire={session}&flags=1", b"v")
         await api.request("POST", "query", {"Session": session, "Service": {"Service": "web"}})

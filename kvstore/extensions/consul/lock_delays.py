@@ -1,0 +1,88 @@
+"""A key cannot be locked for a while after its holder's session is invalidated.
+
+The former holder may still be working, unaware that it lost the lock. The state machine starts the
+delay in the revision that ends the session, and stores it as a record on a new lease
+(`kvstore.store.statemachine.leases`). The delay is over when that lease expires.
+
+A lease lasts whole seconds, and starts again under a new leader. Each member therefore also ends
+the delay once it has known of it for long enough. Until all members support the records, that timer
+is all there is, and a restart loses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Final
+
+from kvstore.errors import EtcdError, detach
+from kvstore.extensions.consul.model.keys import LOCKS, StoredValue
+from kvstore.store.node.node import Node
+from kvstore.store.statemachine.features import LOCK_DELAYS
+from kvstore.store.statemachine.limits import LOCK_DELAY_MAX_NS
+from kvstore.store.statemachine.write_txn import LostLock
+
+_LOG = logging.getLogger(__name__)
+_RETRY_S: Final = 2.0
+_PEER_TIMEOUT_S: Final = 0.5
+"""Short, because an acquisition may be waiting."""
+
+
+class LockDelays:
+    """One member's lock delays. The caller must also call `run`."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._timers: dict[bytes, tuple[LostLock, float]] = {}
+        """Each key's latest delay, and its end on the member's monotonic clock."""
+        self._retry_at = 0.0
+        node.runtime.core.applier.observers.append(self._on_applied)
+
+    async def run(self) -> None:
+        """Enables the records for locks that were acquired while a member did not support them."""
+        while LOCK_DELAYS not in self._node.machine.features:
+            await asyncio.sleep(_RETRY_S)
+            with suppress(EtcdError):
+                if await self._node.read_async(
+                    lambda view: view.keys(LOCKS, 1), linearizable=False
+                ):
+                    await self.enable()
+
+    async def enable(self) -> None:
+        """Enables the records if all members support them."""
+        node = self._node
+        if LOCK_DELAYS not in node.machine.features and node.clock() >= self._retry_at:
+            try:
+                await node.background_tasks.features.demand(LOCK_DELAYS, _PEER_TIMEOUT_S)
+            except EtcdError as error:
+                detach(error)
+                level = logging.DEBUG if self._retry_at else logging.WARNING
+                _LOG.log(level, "cannot replicate Consul's lock delays yet: %s", error)
+                self._retry_at = node.clock() + _RETRY_S
+
+    def is_delayed(self, key: bytes, record: StoredValue | None) -> bool:
+        """Returns whether a key's lock delay is still running."""
+        if record is not None:
+            is_valid = record.value[:20].isdigit()
+            delay_ns = min(int(record.value[:20]), LOCK_DELAY_MAX_NS) if is_valid else 0
+            self._start(LostLock(key, record.modified, delay_ns, True))
+        if (timer := self._timers.get(key)) is None:
+            return False
+        lost, ends_at = timer
+        return self._node.clock() < ends_at and (record is not None or not lost.is_stored)
+
+    def _on_applied(self, _changes: object) -> None:
+        for lost in self._node.machine.lost_locks:
+            self._start(lost)
+
+    def _start(self, lost: LostLock) -> None:
+        if lost.key not in self._timers or self._timers[lost.key][0].revision < lost.revision:
+            self._timers[lost.key] = lost, self._node.clock() + lost.delay_ns / 1e9
+            # A record that outlives its timer would start another.
+            retain_s = (lost.delay_ns + LOCK_DELAY_MAX_NS) / 1e9
+            asyncio.get_running_loop().call_later(retain_s, self._discard, lost)
+
+    def _discard(self, lost: LostLock) -> None:
+        if self._timers.get(lost.key, (None,))[0] is lost:
+            del self._timers[lost.key]
