@@ -28,6 +28,7 @@ import asyncio
 import json
 import logging
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError
@@ -48,7 +49,18 @@ from kvstore.registry.health_reserve import submit_health
 from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
 from kvstore.registry.liveness import Liveness, TrackedLease
 from kvstore.registry.self_preservation import Decision, DecisionKind, SelfPreservation
-from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchFailure, BatchItem
+from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.cleanup import median_clock_ms
+from kvstore.store.statemachine import (
+    ABSENT,
+    ANY_REVISION,
+    BatchAction,
+    BatchFailure,
+    BatchItem,
+    CommandKind,
+)
+from kvstore.store.statemachine.features import CLOCK_CORRECTION
+from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -116,7 +128,7 @@ class ExpiryManager:
         self._reset()
         self._preparing = is_leader
         if is_leader and not self._stopped:
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="expiry")
+            self._task = asyncio.get_running_loop().create_task(self._lead(), name="expiry")
 
     async def stop(self) -> None:
         """Stops permanently, before the member transfers leadership.
@@ -433,6 +445,21 @@ class ExpiryManager:
 
     # ---- writing ---------------------------------------------------------------------------
 
+    async def _lead(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_log_time())
+            await self._run()
+
+    async def _keep_log_time(self) -> None:
+        while True:
+            try:
+                if not self._preparing:  # `_resume` needs the previous leader's time.
+                    await _update_log_time(self._node, self._node.term)
+            except Exception as error:  # No failure may stop the expiry of instances.
+                _LOG.warning("cannot update the time of the service history: %s; retrying", error)
+                await asyncio.sleep(limits.CLOCK_STEP_S)
+            await asyncio.sleep(limits.EXPIRY_TICK_S)
+
     async def _run(self) -> None:
         """Runs the reconciliation loop until this member loses leadership."""
         while True:
@@ -464,12 +491,7 @@ class ExpiryManager:
         Deletions go in separate entries, because they succeed even when the database is full.
         """
         more = await self._propose(self._deletions())
-        more = await self._propose(self._puts()) or more
-        age_ms = self._node.wall_ms() - self._node.machine.clock_ms
-        has_history = self._catalog.instances or self._node.machine.journal_records
-        if has_history and age_ms >= limits.CLOCK_STEP_S * 1000:
-            await self._node.write_batch_async([], if_term=self._node.term)
-        return more
+        return await self._propose(self._puts()) or more
 
     async def _propose(self, source: Iterator[tuple[int, BatchItem | None]]) -> bool:
         """Proposes one batch from (lease, item) pairs. Returns True if the batch was full.
@@ -641,3 +663,25 @@ class ExpiryManager:
 def _is_silent(entry: CatalogEntry) -> bool:
     instance = entry.instance
     return instance is not None and (instance.silent or instance.stale)
+
+
+# ---- log time ------------------------------------------------------------------------------------
+# Log time dates the service history, and follows the latest clock of any proposer, so a clock that
+# is ahead stops it. The leader then enables the feature `CLOCK_CORRECTION` and sets it back. From
+# then on, log time jumps only to the median of the members' clocks.
+
+
+async def _update_log_time(node: Node, term: int) -> None:
+    features, step_ms = node.background_tasks.features, limits.CLOCK_STEP_S * 1000
+    is_enabled = CLOCK_CORRECTION in node.machine.features
+    behind_ms = node.wall_ms() - node.machine.clock_ms
+    if behind_ms < -JOURNAL_STEP_MAX_MS or (is_enabled and behind_ms > JOURNAL_STEP_MAX_MS):
+        median_ms = await median_clock_ms(node)
+        behind_ms, payload = median_ms - node.machine.clock_ms, median_ms.to_bytes(8)
+        if behind_ms < -JOURNAL_STEP_MAX_MS or (is_enabled and behind_ms >= step_ms):
+            await features.demand(CLOCK_CORRECTION)
+            await awaited(partial(node.write, CommandKind.SET_CLOCK, payload, term=term))
+        else:  # Only this member's clock is wrong.
+            await asyncio.sleep(limits.EXPIRY_RETRY_S)
+    elif behind_ms >= step_ms and (features.has_instances() or node.machine.journal_records):
+        await node.write_batch_async([], if_term=term)

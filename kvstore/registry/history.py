@@ -27,8 +27,9 @@ from kvstore.model.names import (
 from kvstore.model.times import rfc3339
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.lifecycle import event_of, reason_of
-from kvstore.registry.limits import HISTORY_SLICE_RECORDS
+from kvstore.registry.limits import CLOCK_STEP_S, HISTORY_SLICE_RECORDS
 from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
+from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -141,9 +142,7 @@ class History:
 
         def reading(view: StateView) -> Job[int]:
             oldest = view.journal_oldest()
-            if oldest is None or time_ms < oldest.time_ms:
-                return 0
-            return _revision_at(view, time_ms)
+            return 0 if oldest is None else _revision_at(view, oldest, time_ms)
             yield
 
         return await self._node.read_async(reading, linearizable=False)
@@ -198,7 +197,7 @@ class History:
         assert (revision is None) != (time_ms is None), "pass exactly one of revision and time_ms"
 
         def reading(view: StateView) -> Job[PastService]:
-            at = _revision_at(view, time_ms) if time_ms is not None else revision
+            at = self._required_revision(view, time_ms) if time_ms is not None else revision
             assert at is not None
             if at > view.revision:
                 raise EtcdError(
@@ -218,6 +217,23 @@ class History:
             return PastService(at, newest.time_ms if newest is not None else 0, instances)
 
         return await self._node.read_async(reading, linearizable=False)
+
+    def _required_revision(self, view: StateView, time_ms: int) -> int:
+        """Like `revision_at`, but raises if the history cannot tell."""
+        if (oldest := view.journal_oldest()) is None:
+            return view.revision
+        revision = _revision_at(view, oldest, time_ms)
+        following = next(view.journal(revision + 1), None)
+        dated_ms = min(following.time_ms, self._node.machine.clock_ms) if following else 0
+        if dated_ms > self._node.wall_ms() + JOURNAL_STEP_MAX_MS:
+            raise EtcdError(
+                Code.OUT_OF_RANGE,
+                f"cannot find that time: later history is dated {rfc3339(dated_ms)}; correct the "
+                "members' clocks, and upgrade and start every member",
+            )
+        if not revision:
+            raise _too_old(oldest)
+        return revision
 
 
 def _prefix(of: HistoryScope) -> bytes:
@@ -250,26 +266,38 @@ def _too_old(oldest: JournalRecord) -> EtcdError:
     )
 
 
-def _revision_at(view: StateView, time_ms: int) -> int:
-    """Finds a revision with the state at `time_ms` by binary search. Log time never decreases."""
-    oldest = view.journal_oldest()
-    if oldest is None:
-        return view.revision
-    if time_ms < oldest.time_ms:
-        raise _too_old(oldest)
-    low, high = oldest.revision, view.revision + 1
-    # Invariant: the record at `low` is not after `time_ms`, and all records from `high` on are.
+def _revision_at(view: StateView, oldest: JournalRecord, time_ms: int) -> int:
+    """Returns a revision with the state at `time_ms`, or 0 if that time predates the journal.
+
+    Log time increases between two corrections. If several of these periods include `time_ms`, all
+    but one had a wrong clock and probably jumped over it, so the closest earlier change is chosen.
+    """
+    found = [(-1, 0)]
+    first, start_ms = oldest.revision, oldest.time_ms
+    for last, end_ms, corrected_ms in (*view.clock_corrections(), (view.revision, time_ms, 0)):
+        if oldest.revision <= last <= view.revision:
+            if start_ms <= time_ms <= end_ms + CLOCK_STEP_S * 1000:  # Log time lags by a step.
+                found.append(_search(view, first, last + 1, start_ms, time_ms))
+            first, start_ms = last, corrected_ms
+    return max(found)[1]
+
+
+def _search(view: StateView, low: int, stop: int, low_ms: int, time_ms: int) -> tuple[int, int]:
+    """Finds the last change up to `time_ms` by binary search. Returns its time, and a revision
+    below `stop` with its state."""
+    high = stop
+    # Invariant: `low` is not after `time_ms`, and all records from `high` on are.
     while high - low > 1:
         middle = (low + high) // 2
-        record = next(view.journal(middle), None)
+        record = next(view.journal(middle, stop), None)
         if record is not None and record.time_ms <= time_ms:
-            low = record.revision
+            low, low_ms = record.revision, record.time_ms
         else:
             high = middle
     # Nothing changes until the next record, so pick the latest revision, which is the least likely
     # to be compacted.
-    following = next(view.journal(low + 1), None)
-    return view.revision if following is None else following.revision - 1
+    following = next(view.journal(low + 1, stop), None)
+    return low_ms, (stop if following is None else following.revision) - 1
 
 
 def _from_store(

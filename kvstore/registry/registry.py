@@ -11,6 +11,7 @@ from kvstore.registry.expiry import ExpiryManager
 from kvstore.registry.health_checker import HealthChecker
 from kvstore.registry.history import History
 from kvstore.registry.service import RegistryService
+from kvstore.store.node.cleanup import serve_clock
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -47,6 +48,7 @@ class Registry:
     def start(self) -> None:
         """Attaches to the node, loads the catalog and starts the background tasks."""
         self.node.attach_overlay(self)
+        serve_clock(self.node)
         self.node.background_tasks.features.has_instances = lambda: bool(self.catalog.services)
         self.catalog.load()
         if self.health_checker is not None:

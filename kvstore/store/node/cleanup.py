@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
+from statistics import median_low
 from typing import Final
 
 from kvstore.errors import EtcdError
@@ -20,14 +21,12 @@ _LOG = logging.getLogger(__name__)
 _FIRST_DELAY_S: Final = 60.0
 _INTERVAL_S: Final = 3600.0
 _CLOCK_RPC: Final = "wall_clock"
+_CLOCK_TIMEOUT_S: Final = 1.0
 
 
 @asynccontextmanager
 async def cleaning_up(node: Node, cleanup: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
     """Runs `cleanup` soon after the start, and then periodically."""
-
-    async def wall_ms(_request: object) -> int:
-        return node.wall_ms()
 
     async def run() -> None:
         await asyncio.sleep(_FIRST_DELAY_S)
@@ -40,7 +39,6 @@ async def cleaning_up(node: Node, cleanup: Callable[[], Awaitable[None]]) -> Asy
                 _LOG.exception("cannot delete expired records")
             await asyncio.sleep(_INTERVAL_S)
 
-    node.register_rpc(_CLOCK_RPC, wall_ms)
     task = asyncio.create_task(run(), name="cleanup")
     try:
         yield
@@ -49,11 +47,61 @@ async def cleaning_up(node: Node, cleanup: Callable[[], Awaitable[None]]) -> Asy
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def earliest_clock_ms(node: Node) -> int:
-    """Returns the earliest Unix time of the members that respond, so that one clock that is ahead
-    deletes nothing early."""
-    times = [node.wall_ms()]
+def serve_clock(node: Node) -> None:
+    """Lets the other members read this member's wall clock."""
+
+    async def wall_ms(_request: object) -> int:
+        return node.wall_ms()
+
+    node.register_rpc(_CLOCK_RPC, wall_ms)
+
+
+async def _clocks_ms(node: Node) -> list[int]:
+    """Returns the Unix time of each member that responds."""
+    times = []
     for member_id in node.connected_members:
         with suppress(EtcdError):  # Older versions do not serve this RPC.
-            times.append(integer_of(await node.peer_rpc.call(member_id, _CLOCK_RPC, None)))
-    return min(times)
+            response = await node.peer_rpc.call(member_id, _CLOCK_RPC, None, _CLOCK_TIMEOUT_S)
+            times.append(max(0, integer_of(response)))
+    return [*times, node.wall_ms()]
+
+
+async def median_clock_ms(node: Node) -> int:
+    """Returns the median of `_clocks_ms`, which is right if a majority of them is."""
+    return median_low(await _clocks_ms(node))
+
+
+async def earliest_clock_ms(node: Node) -> int:
+    """Returns the earliest of `_clocks_ms`, so that a fast clock deletes nothing early."""
+    return min(await _clocks_ms(node))
+
+
+class Ages:
+    """Measures the age of stored timestamps over repeated sweeps, regardless of clock jumps.
+
+    A timestamp ages on the monotonic clock from the sweep that first finds it. Its age at that
+    point is taken from the wall clock if that shows at most `trusted_s`, and is otherwise 0. In the
+    first sweep, any age is plausible, and is taken from the earliest of the members' clocks.
+    """
+
+    def __init__(self, node: Node, trusted_s: float = 0.0) -> None:
+        self._node, self._trusted_s = node, trusted_s
+        self._previous: dict[Hashable, float] = {}
+        self._current: dict[Hashable, float] = {}
+        self._first_ms: int | None = None
+
+    @asynccontextmanager
+    async def sweeping(self) -> AsyncIterator[None]:
+        """Delimits a sweep. If it completes, the timestamps that it did not find are discarded."""
+        if self._first_ms is None:
+            await self._node.linearize()
+            self._first_ms = await earliest_clock_ms(self._node)
+        yield
+        self._previous, self._current, self._first_ms = self._current, {}, 0
+
+    def age_s(self, name: Hashable, written_ms: int) -> float:
+        """Returns the age of the timestamp that `name` has."""
+        now, key = self._node.clock(), (name, written_ms)
+        age_s = max(0, (self._first_ms or self._node.wall_ms()) - written_ms) / 1000
+        since = now - age_s if self._first_ms or age_s <= self._trusted_s else now
+        return now - self._current.setdefault(key, self._previous.get(key, since))

@@ -4,12 +4,12 @@ The `journal` table maps (revision, sub) to [time, op, key, value, cause, reason
 Applying any put or delete under the prefix writes a record, regardless of its origin.
 
 1. *Log time.* This module reads no clock. Some commands carry their proposer's wall clock, and the
-   latest such time is used for all entries until a later one is applied. Timestamps therefore never
-   decrease, and an ordinary put gets the time of the last timestamped command.
+   latest such time is used for all entries until a later one is applied. An ordinary put gets the
+   time of the last timestamped command. Only SET_CLOCK decreases log time. It changes no record,
+   because the new time may be the wrong one, and is listed instead (`meta.load_corrections`).
 2. *Age tolerates clock jumps.* A member whose clock is weeks ahead must not make the others discard
    their history. Age therefore uses a separate clock, which advances with log time but by at most
-   one minute per command. Real elapsed time is counted and jumps are not. Log time itself does
-   jump, and then stalls until the other clocks catch up.
+   one minute per command. Real elapsed time is counted and jumps are not.
 3. *The journal is bounded.* Expired and excess records are pruned from the front, a few with each
    new record and with each timestamped command. Pruning depends only on the entries, never on how
    they are batched. The journal is thus identical on all members at the same applied index, and is
@@ -84,19 +84,19 @@ class Journal:
 
     __slots__ = (
         "_age_ms",
-        "_clock_ms",
         "_count",
         "_max_age_ms",
         "_max_records",
         "_oldest_ms",
         "_txn",
         "cause",
+        "clock_ms",
         "reason",
     )
 
     def __init__(self, txn: WriteTxn, extent: JournalExtent, config: StateMachineConfig) -> None:
         self._txn = txn
-        self._clock_ms, self._age_ms, self._count, self._oldest_ms = extent
+        self.clock_ms, self._age_ms, self._count, self._oldest_ms = extent
         self._max_records = config.journal_max_records
         self._max_age_ms = config.journal_max_age_ms
         self.cause = ChangeCause.CLIENT
@@ -106,18 +106,18 @@ class Journal:
     @property
     def extent(self) -> JournalExtent:
         """The journal's summary after this batch."""
-        return JournalExtent(self._clock_ms, self._age_ms, self._count, self._oldest_ms)
+        return JournalExtent(self.clock_ms, self._age_ms, self._count, self._oldest_ms)
 
     def advance(self, time_ms: int) -> None:
         """Advances the clocks to a command's timestamp (0 for none) and prunes old records."""
-        step_ms = max(0, time_ms - self._clock_ms)
-        self._clock_ms += step_ms
+        step_ms = max(0, time_ms - self.clock_ms)
+        self.clock_ms += step_ms
         self._age_ms += min(step_ms, JOURNAL_STEP_MAX_MS)
         self._prune(JOURNAL_PRUNED_PER_COMMAND)
 
     def append(self, main: int, sub: int, op: int, key: bytes, value: bytes) -> None:
         """Records one change."""
-        record = (self._clock_ms, op, key, value, self.cause, self.reason, self._age_ms)
+        record = (self.clock_ms, op, key, value, self.cause, self.reason, self._age_ms)
         self._txn.put(JOURNAL, revision_key(main, sub), msgpack.packb(record))
         if not self._count:
             self._oldest_ms = self._age_ms

@@ -57,6 +57,8 @@ class CommandKind(IntEnum):
     """A BATCH that the NOSPACE alarm does not reject. Requires the feature `HEALTH_RESERVE`."""
     TRIM_JOURNAL = 42
     """The key of the last journal record to delete. Requires the feature `SPACE_MANAGEMENT`."""
+    SET_CLOCK = 43
+    """The new log time in milliseconds, as eight bytes. Requires the feature `CLOCK_CORRECTION`."""
     ZNODES = 60
     """See `kvstore.store.statemachine.znodes.payloads`. Requires the feature `ZOOKEEPER`."""
 

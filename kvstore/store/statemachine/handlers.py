@@ -36,8 +36,8 @@ from kvstore.store.statemachine.command import (
 )
 from kvstore.store.statemachine.compaction import keeps_hash
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.limits import REVISION_GAPS_PREFIX
-from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction
+from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS, REVISION_GAPS_PREFIX
+from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction, save_correction
 from kvstore.store.statemachine.quota import txn_cost
 from kvstore.store.statemachine.results import ApplyResult
 from kvstore.store.statemachine.write_txn import PendingState
@@ -137,7 +137,7 @@ def _lease_expire(pending: PendingState, payload: bytes) -> Job[bytes]:
     # Deadlines are tracked by one term's leader and are meaningless in another term.
     if term == pending.term:
         pending.journal.cause = ChangeCause.LEASE_EXPIRED
-        pending.journal.advance(time_ms)
+        _advance_clock(pending, time_ms)
         yield from leases.expire(pending, numbers)
     return b""
 
@@ -166,7 +166,7 @@ def _batch(pending: PendingState, payload: bytes, reserve: bool = False) -> Job[
     if if_term not in (0, pending.term):
         return batch.void(pending, items)
     pending.journal.cause = ChangeCause.REGISTRY
-    pending.journal.advance(time_ms)
+    _advance_clock(pending, time_ms)
     min_ttl_s = 0 if has_final_ttls(payload) else pending.config.min_lease_ttl_s
     return batch.apply(pending, items, min_ttl_s, reserve)
 
@@ -196,6 +196,24 @@ def _trim_journal(pending: PendingState, payload: bytes) -> bytes:
     if len(payload) != 16:
         raise DecodeError(f"invalid journal position {payload[:32].hex()} (hex)")
     pending.journal.trim(payload)
+    return b""
+
+
+def _advance_clock(pending: PendingState, time_ms: int) -> None:
+    """Advances log time to the clock of a command's proposer, unless that may be wrong."""
+    is_jump = time_ms > pending.journal.clock_ms + JOURNAL_STEP_MAX_MS
+    is_ignored = is_jump and features.CLOCK_CORRECTION in pending.state.features
+    pending.journal.advance(0 if is_ignored else time_ms)
+
+
+def _set_clock(pending: PendingState, payload: bytes) -> bytes:
+    time_ms, journal = int.from_bytes(payload), pending.journal
+    if len(payload) != 8 or time_ms >= 2**63:
+        raise DecodeError(f"invalid log time {payload[:16].hex()} (hex)")
+    if time_ms < journal.clock_ms - JOURNAL_STEP_MAX_MS:
+        save_correction(pending.txn, pending.revision, journal.clock_ms, time_ms)
+        journal.clock_ms = time_ms
+    journal.advance(time_ms)
     return b""
 
 
@@ -277,5 +295,6 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.BATCH: _batch,
     CommandKind.RESERVE_BATCH: _reserve_batch,
     CommandKind.TRIM_JOURNAL: _trim_journal,
+    CommandKind.SET_CLOCK: _set_clock,
     CommandKind.ZNODES: _znodes,
 }

@@ -32,7 +32,7 @@ _CLUSTER_VERSION_KEY: Final = b"cluster_version"
 _SWEEP_KEY: Final = b"sweep"
 _COMPACTIONS_KEY: Final = b"compactions"
 _CLOCK_KEY: Final = b"clock"
-
+_CORRECTIONS_KEY: Final = b"clock_corrections"
 _FEATURES_KEY: Final = b"features"
 
 _FORMAT: Final = b"kvstore machine 1"
@@ -45,8 +45,16 @@ _LOG_POSITION_BYTES: Final = 16
 _SWEEP = struct.Struct(">qQQ")
 _COMPACTION = struct.Struct(">qqq")
 _COMPACTIONS_RETAINED: Final = 10
-_CARRIED: Final = (_CLUSTER_VERSION_KEY, _CLOCK_KEY, _FEATURES_KEY, _COMPACTIONS_KEY)
+_CARRIED: Final = (
+    _CLUSTER_VERSION_KEY,
+    _CLOCK_KEY,
+    _FEATURES_KEY,
+    _COMPACTIONS_KEY,
+    _CORRECTIONS_KEY,
+)
 _CLOCK = struct.Struct(">QQ")
+_CORRECTION = struct.Struct(">QQQ")
+_CORRECTIONS_RETAINED: Final = 1000
 
 _EMPTY_REVISION: Final = 1
 NEVER_COMPACTED: Final = -1
@@ -125,7 +133,7 @@ def load_hashed(txn: ReadTxn) -> bytes:
     changing any data.
     """
     applied = txn.get(META, _APPLIED_KEY) or b""
-    keys = (_CLUSTER_VERSION_KEY, _CLOCK_KEY, _FEATURES_KEY)
+    keys = (_CLUSTER_VERSION_KEY, _CLOCK_KEY, _FEATURES_KEY, _CORRECTIONS_KEY)
     records = b"".join(txn.get(META, key) or b"" for key in keys)
     return applied[_LOG_POSITION_BYTES:] + records + hashed_auth(txn)
 
@@ -141,7 +149,10 @@ def save_state(txn: WriteTxn, before: AppliedState, after: AppliedState) -> None
         txn.put(META, _FORMAT_KEY, _FORMAT_WITH_FEATURES)
     if before.auth is not after.auth:
         save_auth(txn, before.auth, after.auth)
-    if before.journal.clock_ms != after.journal.clock_ms:
+    if (
+        before.journal.clock_ms != after.journal.clock_ms
+        or before.journal.age_ms != after.journal.age_ms
+    ):
         txn.put(META, _CLOCK_KEY, _CLOCK.pack(after.journal.clock_ms, after.journal.age_ms))
     applied = _APPLIED.pack(
         after.applied_index, after.applied_term, after.revision, after.compact_revision
@@ -199,6 +210,17 @@ def load_sweep(txn: ReadTxn) -> SweepState:
 def save_sweep(txn: WriteTxn, sweep: SweepState) -> None:
     """Writes the sweep's progress. Use the transaction that performed the deletions."""
     txn.put(META, _SWEEP_KEY, _SWEEP.pack(*sweep))
+
+
+def load_corrections(txn: ReadTxn) -> list[tuple[int, int, int]]:
+    """Returns when log time was set back, in order: the revision, the old time and the new one."""
+    return list(_CORRECTION.iter_unpack(txn.get(META, _CORRECTIONS_KEY) or b""))
+
+
+def save_correction(txn: WriteTxn, revision: int, from_ms: int, to_ms: int) -> None:
+    """Adds to `load_corrections`."""
+    record = (txn.get(META, _CORRECTIONS_KEY) or b"") + _CORRECTION.pack(revision, from_ms, to_ms)
+    txn.put(META, _CORRECTIONS_KEY, record[-_CORRECTIONS_RETAINED * _CORRECTION.size :])
 
 
 def load_compactions(txn: ReadTxn) -> list[Compaction]:

@@ -50,6 +50,7 @@ from kvstore.store.statemachine.key_listing import (
 )
 from kvstore.store.statemachine.leases import attached_keys
 from kvstore.store.statemachine.limits import SLICE_VALUES, SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
+from kvstore.store.statemachine.meta import load_corrections
 from kvstore.store.statemachine.mvcc import index_deleted_keys, last_put, newest, stored, walk
 from kvstore.store.statemachine.range_cache import RangeCache
 from kvstore.store.statemachine.ranges import CountCache, RangeReader, RangeResult
@@ -290,6 +291,10 @@ class StateView:
         """Returns the space that the journal uses in this member's store."""
         yield
         return self._txn.size_bytes(JOURNAL)
+
+    def clock_corrections(self) -> list[tuple[int, int, int]]:
+        """See `meta.load_corrections`."""
+        return load_corrections(self._txn)
 
     def journal_oldest(self) -> JournalRecord | None:
         """Returns the oldest journal record, or None if the journal is empty."""

@@ -30,6 +30,7 @@ _MEMBER_COMMANDS: Final = frozenset(
         CommandKind.CLUSTER_VERSION,
         CommandKind.FEATURES,
         CommandKind.LOGIN,
+        CommandKind.SET_CLOCK,
     )
 )
 

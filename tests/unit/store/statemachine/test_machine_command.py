@@ -64,6 +64,7 @@ def test_command_kind_numbers_are_stable() -> None:
         ("BATCH", 40),
         ("RESERVE_BATCH", 41),
         ("TRIM_JOURNAL", 42),
+        ("SET_CLOCK", 43),
         ("ZNODES", 60),
     ]
 
