@@ -162,6 +162,7 @@ nav:
           - internals/read-path.md
           - internals/watches.md
           - internals/leases.md
+          - internals/background-tasks.md
           - internals/service-registration.md
           - internals/route-configuration.md
           - internals/http-fast-path.md

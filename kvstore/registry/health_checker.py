@@ -52,6 +52,7 @@ from kvstore.model.times import rfc3339
 from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
+from kvstore.registry.changes import InstanceUpdate
 from kvstore.registry.health_reserve import submit_health
 from kvstore.registry.lifecycle import after_result
 from kvstore.registry.service import RegistryService, capable_members
@@ -345,8 +346,7 @@ class HealthChecker:
             self._stop_checks(name)
             return
         self._checked[name] = None
-        members = capable_members(self._catalog, instance.checks)
-        if responsible(name, members) != self._node.member_id:
+        if not self._is_responsible(instance):
             self._stop_checks(name)
             return
         assignment = self._assignments.get(name)
@@ -355,6 +355,10 @@ class HealthChecker:
             self._start_checks(_Assignment(entry, instance))
         elif assignment.unstored_results(instance):
             self._mark_dirty(name)
+
+    def _is_responsible(self, instance: Instance) -> bool:
+        members = capable_members(self._catalog, instance.checks)
+        return responsible(instance.name, members) == self._node.member_id
 
     def _start_checks(self, assignment: _Assignment) -> None:
         self._assignments[assignment.name] = assignment
@@ -445,6 +449,9 @@ class HealthChecker:
                 if not all(succeeded):
                     await asyncio.sleep(limits.CHECKING_RETRY_S)
 
+    def _if_responsible(self, update: InstanceUpdate, instance: Instance, now_ms: int) -> Instance:
+        return update(instance, now_ms) if self._is_responsible(instance) else instance
+
     async def _write_one(self, name: InstanceName) -> bool:
         """Writes one instance's results. Returns False if the write must be retried."""
         assignment, entry = self._assignments.get(name), self._catalog.entry(name)
@@ -457,8 +464,11 @@ class HealthChecker:
                 "checked_at": rfc3339(self._node.wall_ms()),
             }
             text = f"{check.title}: {probe_result.summary}"
+            update = partial(assignment.apply, status, result, text)
             try:
-                await self._service.update(name, partial(assignment.apply, status, result, text))
+                # A member that was partitioned has failed probes, and may have been replaced.
+                await self._catalog.catch_up()
+                await self._service.update(name, partial(self._if_responsible, update))
             except EtcdError as error:
                 _LOG.info(
                     "cannot store the result of check %s of %s: %s; retrying",

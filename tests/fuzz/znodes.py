@@ -48,7 +48,7 @@ def _read(bench: TreeBench) -> None:
             tree.event_acl(event)
         for name in run(tree.children("/")):
             assert tree.get(f"/{name}") is not None
-        run(tree.reapable(0))
+        run(tree.reapable(lambda _path, _mtime: 0))
         run(tree.orphaned_sessions())
 
 

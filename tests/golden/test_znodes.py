@@ -119,7 +119,8 @@ class Script:
 
     def due(self) -> Iterator[str]:
         with self._bench.tree() as tree:
-            nodes, sessions = run(tree.reapable(self._bench.time_ms)), run(tree.orphaned_sessions())
+            due = run(tree.reapable(lambda _path, mtime: (self._bench.time_ms - mtime) / 1000))
+            nodes, sessions = [path for path, _ in due], run(tree.orphaned_sessions())
         yield f"due: nodes {nodes}, sessions {sessions}"
 
 

@@ -17,11 +17,12 @@ import aiohttp
 import pytest
 
 from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
-from kvstore.agent.importer.importer import Importer
-from kvstore.agent.importer.plan import ImportPlan
+from kvstore.agent.importer.importer import Importer, apply_changes
+from kvstore.agent.importer.plan import ImportPlan, InstanceChange
 from kvstore.client import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection, Status
 from kvstore.extensions.eureka.importer import EurekaSource
+from kvstore.model.names import InstanceName, instance_key
 from kvstore.server.daemon import READY_LINE
 from tests.support.builds import environment
 from tests.support.event_loops import in_real_time
@@ -198,6 +199,18 @@ async def test_consul_is_synced_until_an_application_has_migrated(cluster: Clust
         assert set(await statuses(here, "pay")) == {Status.UP}
         await own.close()
         await other.close()
+
+
+@in_real_time("starts processes")
+async def test_importer_spares_an_instance_that_has_changed(cluster: Cluster) -> None:
+    name = InstanceName("default", "changed", "a")
+    async with AsyncClient(cluster.endpoints) as here:
+        seen, current = [
+            (await here.put(instance_key(name), "{}")).header.revision for _ in range(2)
+        ]
+        outdated = InstanceChange(name, seen, None)
+        assert await apply_changes(here, [outdated]) == [outdated]
+        assert await apply_changes(here, [InstanceChange(name, current, None)]) == []
 
 
 @in_real_time("starts processes")

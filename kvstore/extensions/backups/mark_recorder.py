@@ -34,6 +34,8 @@ class MarkRecorder:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._data = bytearray()
+        self._offset_ms = 0.0
+        """The difference between the wall clock and the monotonic clock at the last mark."""
 
     def __len__(self) -> int:
         return len(self._data) // MARK.size
@@ -53,6 +55,10 @@ class MarkRecorder:
         """Marks the current revision. Call it after a read barrier that began at `complete_ms`."""
         applied_ms = self.now_ms() + 1
         self._discard_after(applied_ms)
+        before_ms, self._offset_ms = self._offset_ms, applied_ms - self._node.clock() * 1000
+        if self._offset_ms > before_ms + MAX_GAP_MS:
+            # Extending the last mark would claim that nothing changed in the time that was skipped.
+            del self._data[-MARK.size :]
         self._merge(TimeMark(self._node.revision, applied_ms, min(complete_ms, applied_ms)))
         obsolete = max(self._position(self._node.compact_revision), len(self) - _MAX_MARKS)
         del self._data[: obsolete * MARK.size]
@@ -86,7 +92,7 @@ class MarkRecorder:
                 await self._node.linearize()
                 self.record(started_ms)
                 latest = self[-1]
-                if self.now_ms() - previous.complete_ms > MAX_GAP_MS:
+                if abs(self.now_ms() - previous.complete_ms) > MAX_GAP_MS:
                     await self._fill_gap(previous.revision, latest.revision)
                 previous = latest
             await asyncio.sleep(_INTERVAL_S)

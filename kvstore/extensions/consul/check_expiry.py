@@ -7,10 +7,9 @@ Every member that serves the Consul API does this, the leader first. The writes 
 second member finds nothing left to do. After a conflict, a write is retried only if the check
 still has no lease, because the conflict may be the client's next update.
 
-The store records when a check became critical by the writer's wall clock. A wrong or jumping clock
-must not deregister a live service, so each member measures the time on its monotonic clock from
-when it observed the change. It trusts the stored time only for checks that were already critical
-when it started.
+A round starts by catching up, and each write is conditional on the revision that it was decided on.
+A wrong or jumping clock must not deregister a live service, so the time for which a check has been
+critical is measured with `Ages`.
 """
 
 from __future__ import annotations
@@ -18,9 +17,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from functools import partial
-from typing import NamedTuple
 
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
@@ -38,10 +36,11 @@ from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance, node_of
-from kvstore.model.names import InstanceName, ValidationError
+from kvstore.model.names import ValidationError
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.lifecycle import CRITICAL_TOO_LONG
+from kvstore.store.node.cleanup import Ages, earliest_clock_ms
 from kvstore.store.node.users import MEMBER
 
 _LOG = logging.getLogger(__name__)
@@ -56,7 +55,7 @@ class CheckReaper:
         self._view = view
         self._keys = view.keys
         self._registrar = registrar
-        self._critical_timer = CriticalTimer()
+        self._ages = Ages(context.node)
         self._missing: set[tuple[str, str]] = set()
         """Checks that had no lease in the previous sweep. One miss is not enough, because this
         member may not yet have seen a new service's lease."""
@@ -73,15 +72,16 @@ class CheckReaper:
             if not self._member.is_leader:
                 await asyncio.sleep(limits.FOLLOWER_EXPIRY_DELAY_S)
             try:
+                await self._registrar.catch_up()
                 await self._handle_expired()
-                await self._sweep()
+                async with self._ages.sweeping():
+                    await self._sweep()
                 await self._sync_with_nodes()
             except (EtcdError, ValidationError) as error:
                 _LOG.info("cannot expire Consul checks: %s; retrying", error)
 
     async def _handle_expired(self) -> None:
         """Marks the checks whose leases just expired as critical."""
-        await self._view.settle()
         while self._keys.expired:
             node, check_id = next(iter(self._keys.expired))
             entry = self._view.find_by_check(node, check_id)
@@ -96,18 +96,15 @@ class CheckReaper:
                 expire = partial(self._expire_node_check, check.definition.id)
                 if expire(node) is not node:
                     await self._registrar.change_node(node.name, expire)
-            if self._is_abandoned(node.name):
-                await self._registrar.deregister_for_agent(node.name)
+            if await self._is_abandoned(node):
+                await self._registrar.remove_abandoned(node)
         missing = set()
-        names = list(self._view.timed)
-        async for name in time_sliced(names):
+        async for name in time_sliced(list(self._view.timed)):
             entry = self._registry.catalog.entry(name)
             if entry is None or entry.instance is None:
                 continue
-            if self._critical_timer.is_overdue(
-                entry.instance, self._member.clock(), self._member.wall_ms()
-            ):
-                await self._remove(entry)
+            if self._is_overdue(entry.instance):
+                await self._registry.deregister(name, CRITICAL_TOO_LONG, only_at=entry.revision)
                 continue
             expired = self._expired_checks(entry.instance)
             node_name = node_of(entry.instance)
@@ -116,7 +113,6 @@ class CheckReaper:
                 entry, [each for each in expired if (node_name, each.id) in self._missing]
             )
         self._missing = missing
-        self._critical_timer.finish_sweep(names)
 
     async def _sync_with_nodes(self) -> None:
         """Applies node checks and node maintenance to services from definition files. Agents
@@ -170,61 +166,21 @@ class CheckReaper:
         output = AGENT_FAILED if check_id == ALIVE else EXPIRED
         return node.after_check_update(check_id, "critical", output, self._member.wall_ms())
 
-    def _is_abandoned(self, name: str) -> bool:
-        """Returns whether a node's agent failed long ago. The wall clock suffices, because an agent
-        that returns registers everything again."""
-        node = self._keys.nodes.get(name)
-        check = node.check(ALIVE) if node is not None else None
+    async def _is_abandoned(self, node: ConsulNode) -> bool:
+        """Returns whether a node's agent failed long ago. The members' wall clocks suffice, because
+        an agent that returns registers everything again."""
+        check = node.check(ALIVE)
         if check is None or not check.definition.ttl_s or check.status != "critical":
             return False
-        return self._member.wall_ms() - check.since_ms > limits.FAILED_AGENT_S * 1000
+        due_ms = check.since_ms + limits.FAILED_AGENT_S * 1000
+        return self._ages.age_s(node.name, check.since_ms) > limits.FAILED_AGENT_S or (
+            due_ms < self._member.wall_ms() and due_ms < await earliest_clock_ms(self._member)
+        )
 
-    async def _remove(self, entry: CatalogEntry) -> None:
-        """Deregisters a service unless it has changed since `entry` was read."""
-        if self._registry.catalog.entry(entry.name) is entry:
-            await self._registry.deregister(entry.name, CRITICAL_TOO_LONG, only_at=entry.revision)
-
-
-class _CriticalSince(NamedTuple):
-    """The time at which a check became critical."""
-
-    written_ms: int
-    """Unix time according to the writer's clock."""
-    at: float
-    """The same time on this member's monotonic clock."""
-
-
-class CriticalTimer:
-    """Tracks how long checks have been critical, as observed by one member."""
-
-    def __init__(self) -> None:
-        self._critical_since: dict[InstanceName, dict[str, _CriticalSince]] = {}
-        """Start times by instance and check ID."""
-        self._first_sweep = True
-        """Whether this is the first sweep, in which checks may already have been critical for
-        long."""
-
-    def is_overdue(self, instance: Instance, now: float, wall_ms: int) -> bool:
+    def _is_overdue(self, instance: Instance) -> bool:
         """Returns whether a check has been critical for longer than its deregistration timeout."""
-        before = self._critical_since.pop(instance.name, {})
-        critical_since: dict[str, _CriticalSince] = {}
-        overdue = False
-        for check in definitions_of(instance):
-            written_ms = critical_since_ms(instance, check) if check.after_s else None
-            if written_ms is None:
-                continue
-            since = before.get(check.id)
-            if since is None or since.written_ms != written_ms:
-                age_s = max(0, wall_ms - written_ms) / 1000 if self._first_sweep else 0.0
-                since = _CriticalSince(written_ms, now - age_s)
-            critical_since[check.id] = since
-            overdue = overdue or now - since.at > check.after_s
-        if critical_since:
-            self._critical_since[instance.name] = critical_since
-        return overdue
-
-    def finish_sweep(self, names: Collection[InstanceName]) -> None:
-        """Records the end of a sweep over `names` and discards the state of all other instances."""
-        self._first_sweep = False
-        for name in self._critical_since.keys() - names:
-            del self._critical_since[name]
+        return any(
+            self._ages.age_s((instance.name, check.id), since_ms) > check.after_s
+            for check in definitions_of(instance)
+            if check.after_s and (since_ms := critical_since_ms(instance, check)) is not None
+        )

@@ -44,7 +44,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.node_keys import NodeUpdate as ChangeNode
-from kvstore.extensions.consul.nodes import MAINTENANCE, ConsulNode
+from kvstore.extensions.consul.nodes import ALIVE, MAINTENANCE, ConsulNode
 from kvstore.extensions.consul.snapshot_state import is_consul_registration
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
@@ -367,6 +367,22 @@ class Registrar:
                 await self.deregister(node, id_, or_node=True)
         if not service_id:
             await self._remove_node(node)
+
+    async def remove_abandoned(self, node: ConsulNode) -> None:
+        """Like `deregister_for_agent`, but removes only what is unchanged since `node` was read.
+        The return of the agent changes the node and each of its services."""
+        for entry in list(self._view.on_node(node.name)):
+            if self._keys.nodes.get(node.name) is node and is_consul_registration(entry.instance):
+                result = await self._registry.deregister(entry.name, only_at=entry.revision)
+                if result.last is None:
+                    return
+                await self._revoke_checks(entry.instance)
+        last = await self._keys.change(
+            node.name, lambda before: None if before is node else before, self._registry
+        )
+        for each in node.checks if last is node else ():
+            if each.definition.id != ALIVE:  # It has a lease only if the agent has just returned.
+                await self._keys.revoke_check(node.name, each.definition.id)
 
     async def set_maintenance(self, node: str, service_id: str, reason: str | None) -> bool:
         """Enables maintenance mode for a service, or disables it if `reason` is None. Returns False

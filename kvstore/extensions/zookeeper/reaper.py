@@ -15,6 +15,7 @@ from typing import Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.store.node.cleanup import Ages
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import Reap, TreeView
 
@@ -45,6 +46,7 @@ class Reaper:
         self._interval_s = interval_s
         self._ended: set[int] = set()
         self._scan_at = 0.0
+        self._ages = Ages(tree.node, trusted_s=2 * interval_s)
         self._wake = asyncio.Event()
 
     def session_ended(self, session_id: int) -> None:
@@ -106,10 +108,11 @@ class Reaper:
         tree = self._tree
         await self._yield_to_leader()
         next_at = tree.node.clock() + self._interval_s
-        paths = await tree.scan(lambda view: view.reapable(tree.node.wall_ms()))
-        for start in range(0, len(paths), _CONCURRENT_COMMANDS):
-            chunk = paths[start : start + _CONCURRENT_COMMANDS]
-            await asyncio.gather(*[tree.write([Reap(path)]) for path in chunk])
+        async with self._ages.sweeping():
+            due = await tree.scan(lambda view: view.reapable(self._ages.age_s), linearizable=True)
+        for start in range(0, len(due), _CONCURRENT_COMMANDS):
+            chunk = due[start : start + _CONCURRENT_COMMANDS]
+            await asyncio.gather(*[tree.write([Reap(path)], time_ms=at) for path, at in chunk])
         await asyncio.sleep(next_at - tree.node.clock())
 
     async def _yield_to_leader(self) -> None:

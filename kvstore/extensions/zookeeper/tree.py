@@ -175,14 +175,17 @@ class Tree:
             raise result
         return result[0]
 
-    async def write(self, operations: Sequence[Operation], session: int = 0) -> Outcome:
-        """Applies operations atomically. Raises EtcdError if the cluster cannot replicate them."""
+    async def write(
+        self, operations: Sequence[Operation], session: int = 0, time_ms: int = 0
+    ) -> Outcome:
+        """Applies operations atomically, by default at the current time. Raises EtcdError if the
+        cluster cannot replicate them."""
         node = self.node
         await self.demand_schemes(acl_of(operations))
         cost = write_cost(operations)
         if cost and node.over_quota(cost):
             raise errors.NO_SPACE
-        payload = write_payload(self.prefix, node.wall_ms(), session, SUPER, operations)
+        payload = write_payload(self.prefix, time_ms or node.wall_ms(), session, SUPER, operations)
         return read_outcome((await node.write_async(CommandKind.ZNODES, payload, MEMBER)).body)
 
     async def close_session(self, session_id: int) -> None:

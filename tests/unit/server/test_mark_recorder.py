@@ -25,7 +25,7 @@ def test_marks_are_merged_limited_and_never_from_the_future(
     recorder = MarkRecorder(node)
 
     def record(revision: int, now_ms: int) -> list[TimeMark]:
-        node.revision, node.wall_ms = revision, lambda: now_ms
+        node.revision, node.wall_ms, node.clock = revision, lambda: now_ms, lambda: 0
         recorder.record(now_ms - 5)
         return unpack_marks(recorder.packed())
 
@@ -37,6 +37,15 @@ def test_marks_are_merged_limited_and_never_from_the_future(
     assert record(6, 3_500) == [(3, 3_001, 2_995), (6, 3_501, 3_495)]
     node.compact_revision = 6
     assert [mark.revision for mark in record(7, 6_000)] == [6, 7]
+
+
+def test_no_mark_covers_the_time_that_a_clock_jump_skips() -> None:
+    node: Any = SimpleNamespace(compact_revision=-1, revision=5)
+    recorder = MarkRecorder(node)
+    for clock_s, now_ms in ((0, 1_000), (1, 3_600_000), (60, 3_659_000)):
+        node.wall_ms, node.clock = lambda at=now_ms: at, lambda at=clock_s: at
+        recorder.record(now_ms)
+    assert unpack_marks(recorder.packed()) == [(5, 3_600_001, 3_659_000)]
 
 
 def marked_revisions(node: Node) -> set[int]:

@@ -38,6 +38,7 @@ from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import ValidationError
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.node.cleanup import earliest_clock_ms
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.acl import (
@@ -178,6 +179,8 @@ class AclStore:
             fields["SecretID"] = _new_uuid("SecretID", fields)
         rules, warning = await self._rules_of(kind, fields)
         for attempt in range(limits.ACL_WRITE_ATTEMPTS):
+            # Concurrent writes pick the same expired tokens, and would conflict in every attempt.
+            expired = [] if attempt else await self._expired()
             await self._node.linearize()
             before = self.find(kind, id_)
             if is_new and (before is not None or self._with_alias(alias_of(id_))):
@@ -192,8 +195,7 @@ class AclStore:
             else:
                 record = self._named(record, document, importing=importing)
             record = record._replace(document=json.dumps(document))
-            # Concurrent writes pick the same expired tokens, and would conflict in every attempt.
-            if await self._put(record, [] if attempt else self._expired()):
+            if await self._put(record, expired):
                 stored = self._get(record.key) or record
                 result = self.render(stored, fields.get("SecretID") or HIDDEN)
                 return {**result, "Warning": warning} if warning else result
@@ -265,7 +267,7 @@ class AclStore:
         expected = before.modified if before and before.key not in removed else 0
         return await self._commit([*changes, (record.key, expected, record)])
 
-    def _expired(self) -> list[AclRecord]:
+    async def _expired(self) -> list[AclRecord]:
         """Returns a batch of expired tokens if a sweep is due."""
         now_ms = self._node.wall_ms()
         if abs(now_ms - self._swept_ms) < limits.ACL_SWEEP_MS:
@@ -274,7 +276,8 @@ class AclStore:
         batch = list(islice(expired, limits.ACL_SWEEP_RECORDS))
         if len(batch) < limits.ACL_SWEEP_RECORDS:
             self._swept_ms = now_ms
-        return batch
+        now_ms = await earliest_clock_ms(self._node) if batch else 0
+        return [each for each in batch if each.expires_ms <= now_ms]
 
     async def _commit(self, changes: Sequence[_Change]) -> bool:
         try:

@@ -95,7 +95,9 @@ class Identity:
         self._signer = ""
         """ID of the CA that signed the current certificate."""
         self._due_s = 0.0
-        """Time of the next renewal. Wall-clock time keeps it correct across host suspension."""
+        self._due_at = 0.0
+        """Time of the next renewal on the wall clock, which counts a suspension of the host, and on
+        the event loop's clock, which is never set back. The earlier one applies."""
 
     @property
     def is_valid(self) -> bool:
@@ -173,13 +175,16 @@ class Identity:
 
     def _next_check_s(self) -> float:
         """Returns the delay until the next check."""
-        remaining_s = min(self._due_s - self._wall(), self._jittered(limits.IDENTITY_POLL_S))
+        remaining_s = min(self._due_in_s(), self._jittered(limits.IDENTITY_POLL_S))
         return max(remaining_s, limits.BACKOFF_MIN_S)
+
+    def _due_in_s(self) -> float:
+        return min(self._due_s - self._wall(), self._due_at - asyncio.get_running_loop().time())
 
     async def _refresh(self) -> None:
         """Refreshes the CA bundle, and renews the certificate if it is due or the signing CA has
         changed."""
-        if self._wall() < self._due_s:
+        if self._due_in_s() > 0:
             trusted = await self._client.call(
                 identities.authorities(timeout=limits.IDENTITY_CALL_S)
             )
@@ -202,7 +207,9 @@ class Identity:
         await asyncio.to_thread(self.files.write, signed.certificates, key, signed.authorities)
         self._certificate = await asyncio.to_thread(self._find)
         self._signer = signed.signer
-        self._due_s = self._wall() + self._jittered(signed.renew_after_s)
+        due_in_s = self._jittered(signed.renew_after_s)
+        self._due_s = self._wall() + due_in_s
+        self._due_at = asyncio.get_running_loop().time() + due_in_s
         self.problem = ""
         _LOG.info(
             "obtained a certificate for %s as %s, valid until %s",

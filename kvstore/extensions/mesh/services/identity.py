@@ -30,6 +30,7 @@ from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError,
 from kvstore.model.times import rfc3339
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb import rpc_pb2
+from kvstore.store.node.cleanup import median_clock_ms
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.users import MEMBER
 
@@ -92,9 +93,9 @@ class IdentityService(GrpcService):
             authorities = await self._store.change(self._create_first)
         self._check_domain(authorities)
         identity = identity_of(service, authorities.domain)
-        issued = await self._issue(authorities, identity, request.request, call.peer)
+        now_s = await self._now_s()
+        issued = await self._issue(authorities, identity, request.request, call.peer, now_s)
         await self._ledger.record(service, issued, call)
-        now_s = self._now_s()
         return pb.SignResponse(
             identity=identity,
             certificates=issued.certificates,
@@ -110,7 +111,9 @@ class IdentityService(GrpcService):
         """Returns the CAs that services trust."""
         authorities = await self._store.read()
         await self._interceptors.require_valid_user(call.principal)  # the read has caught up
-        return b"" if authorities is None else _authorities_response(authorities, self._now_s())
+        return (
+            b"" if authorities is None else _authorities_response(authorities, await self._now_s())
+        )
 
     @rpc("Rotate")
     async def rotate(self, request: pb.RotateRequest, call: Call) -> pb.AuthoritiesResponse:
@@ -126,7 +129,7 @@ class IdentityService(GrpcService):
         await load("kvstore.extensions.mesh.services.authorities")
         from kvstore.extensions.mesh.services.authorities import BadAuthorityError
 
-        now_s = self._now_s()
+        now_s = await self._now_s()
         try:
             authorities = await self._store.change(
                 lambda before: self._with_next(before, request, now_s, overlap_s)
@@ -136,8 +139,9 @@ class IdentityService(GrpcService):
         _LOG.warning("mesh CA rotation started by %s", describe_caller(call))
         return _authorities_response(authorities, now_s)
 
-    def _now_s(self) -> float:
-        return self._node.wall_ms() / 1000
+    async def _now_s(self) -> float:
+        """One wrong clock must neither misdate a certificate nor skip the overlap of a rotation."""
+        return await median_clock_ms(self._node) / 1000
 
     def _check_domain(self, authorities: Authorities) -> None:
         """Raises if this member's trust domain differs from the cluster's, because services would
@@ -151,13 +155,13 @@ class IdentityService(GrpcService):
             )
 
     async def _issue(
-        self, authorities: Authorities, identity: str, request: bytes, peer: str
+        self, authorities: Authorities, identity: str, request: bytes, peer: str, now_s: float
     ) -> IssuedCertificate:
         from kvstore.extensions.mesh.services.authorities import BadAuthorityError
         from kvstore.extensions.mesh.services.issuing import BadRequestError, issue
 
         lifetime = timedelta(seconds=self._config.certificate_ttl_s)
-        now = datetime.fromtimestamp(self._now_s(), UTC)
+        now = datetime.fromtimestamp(now_s, UTC)
         try:
             return await self._executor.run(
                 lambda: issue(authorities, identity, request, now, lifetime),

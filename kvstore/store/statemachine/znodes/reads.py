@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore.pb.rpc_pb2 import RangeRequest
@@ -216,17 +216,18 @@ class TreeView:
                 yield
         return orphaned
 
-    def reapable(self, time_ms: int) -> Job[list[str]]:
-        """Returns the paths of the container and TTL nodes that are due for `Reap`."""
-        due: list[str] = []
+    def reapable(self, age_s: Callable[[str, int], float]) -> Job[list[tuple[str, int]]]:
+        """Returns the container and TTL nodes that are due for `Reap`, each with the time to pass.
+        `age_s` measures the modification time of a path. At the returned time, a TTL node is due
+        only if it has not been modified since."""
+        due: list[tuple[str, int]] = []
         for at, path in enumerate((yield from self._indexed(self._keys.expiring)), 1):
-            counters = self._counters(path)
-            if not counters.children:
-                node = self._node(path)
-                # `Reap` also removes the index entry of a node that an etcd client has replaced.
-                stale = node is None or node.kind not in (CONTAINER, TTL)
-                if stale or (node is not None and is_due(node, counters, time_ms)):
-                    due.append(path)
+            counters, node = self._counters(path), self._node(path)
+            # `Reap` also removes the index entry of a node that an etcd client has replaced.
+            if node is None or node.kind not in (CONTAINER, TTL):
+                due += [] if counters.children else [(path, 0)]
+            elif is_due(node, counters, node.mtime + int(age_s(path, node.mtime) * 1000)):
+                due.append((path, node.mtime + node.owner + 1 if node.kind == TTL else 0))
             if at % _SLICE_NODES == 0:
                 yield
         return due

@@ -84,6 +84,7 @@ class LocalNode:
         self.leader_id = MEMBER_ID
         self.recently_lost_leader = False
         self.is_learner = False
+        self.connected_members: list[int] = []
         self.fenced_error = None
         self.staleness = SimpleNamespace(error=None)
         self.stopped = False

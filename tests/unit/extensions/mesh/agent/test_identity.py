@@ -249,3 +249,13 @@ async def test_denial_is_fatal_at_startup_and_retried_later(tmp_path: Path) -> N
     assert identity.is_valid
     assert identity.problem.startswith("permission denied")
     assert cluster.request_count - request_count < 200, "at most one request per minute"
+
+
+@over_days
+async def test_certificate_is_renewed_after_the_clock_is_set_back(tmp_path: Path) -> None:
+    cluster, ahead_s = FakeCluster(), 365 * DAY
+    identity = cluster.identity(tmp_path, wall=lambda: cluster.wall() + ahead_s)
+    await identity.obtain()
+    ahead_s = 0
+    await run_renewal(identity, 13 * HOUR)
+    assert len(cluster.signed_at) == 2

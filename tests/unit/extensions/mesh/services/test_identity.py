@@ -7,7 +7,9 @@ import base64
 import json
 import logging
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from cryptography import x509
@@ -311,3 +313,18 @@ async def test_issuance_is_logged_with_a_rate_limit(
     member.node.later_s += 3_650 * DAY_S - 20 * DAY_S
     await member.sign()
     assert "run `kvstore mesh ca rotate` before" in caplog.text
+
+
+@pytest.mark.parametrize("ahead_s", [30 * 86_400, -30 * 86_400])
+@on_loop
+async def test_one_wrong_clock_does_not_misdate_a_certificate(keys: Path, ahead_s: int) -> None:
+    member = await Member(keys).open()
+    expected = (await member.sign()).certificates
+    node, now_ms = member.node, member.node.wall_ms()
+    node.connected_members, node.later_s = [2, 3], ahead_s
+    node.peer_rpc = SimpleNamespace(call=AsyncMock(return_value=now_ms))
+    right, signed = (
+        x509.load_pem_x509_certificate(each.encode()).not_valid_after_utc
+        for each in (expected, (await member.sign()).certificates)
+    )
+    assert abs(signed - right).total_seconds() < 600
