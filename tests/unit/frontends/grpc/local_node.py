@@ -85,6 +85,7 @@ class LocalNode:
         self.recently_lost_leader = False
         self.is_isolated = False
         self.is_learner = False
+        self.connected_members: list[int] = []
         self.fenced_error = None
         self.staleness = SimpleNamespace(error=None)
         self.stopped = False
