@@ -21,9 +21,16 @@ from kvstore.store.node.data.directory import MemberFiles, SnapshotFile
 from kvstore.store.node.data.log_repair import repair_log
 from kvstore.store.node.data.repair_history import LOG
 from kvstore.store.node.errors import DataDirUnusableError
-from kvstore.store.node.limits import APPLY_BATCH_BYTES, CRASHES_BEFORE_REBUILD
+from kvstore.store.node.limits import (
+    APPLY_BATCH_BYTES,
+    CRASHES_BEFORE_REBUILD,
+    MAX_RENEWALS_PER_CALL,
+)
 from kvstore.store.node.member_checks import conf_change
 from kvstore.store.statemachine import StateMachine
+from kvstore.store.statemachine.command import CommandKind, encode
+from kvstore.store.statemachine.features import LEASE_CHECKPOINTS
+from kvstore.store.statemachine.leases import checkpoints_payload
 from kvstore.store.statemachine.membership import ConfContext, Member
 from kvstore.store.storage.errors import (
     OTHER_VERSION,
@@ -50,7 +57,7 @@ from raft.types import (
 
 _LOG = logging.getLogger(__name__)
 _FORCED = 0
-"""The request ID of the membership changes of --force-new-cluster. No request has this ID."""
+"""The request ID of the entries of --force-new-cluster. No request has this ID."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,10 +301,11 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
         for member_id in sorted(machine.members)
         if member_id != own_id
     ]
-    appended = [
-        Entry(index, term, EntryKind.CONF_CHANGE, change.encode())
-        for index, change in enumerate(changes, start=last + 1)
+    contents = [
+        *((EntryKind.NORMAL, data) for data in _checkpoint_removal(machine, term)),
+        *((EntryKind.CONF_CHANGE, change.encode()) for change in changes),
     ]
+    appended = [Entry(index, term, *each) for index, each in enumerate(contents, start=last + 1)]
     hard_state = HardState(term, own_id, last + len(appended))
     wal.write(wal.encode(hard_state, appended), True)
     if appended:
@@ -307,6 +315,18 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
     unloaded = UnloadedLog(floor, [first for first in terms if first[0] <= last], [])
     base = (last, unloaded.terms[-1][1] if unloaded.terms else floor[1])
     return RaftStartState(hard_state, machine.conf_state(), base, appended, unloaded)
+
+
+def _checkpoint_removal(machine: StateMachine, term: int) -> list[bytes]:
+    """Returns the commands that clear all lease checkpoints. The lost members may have confirmed
+    renewals that this member's log lacks."""
+    leases = [lease.id for lease in machine.leases.values() if lease.remaining_s]
+    payloads = (
+        checkpoints_payload(term, dict.fromkeys(leases[at : at + MAX_RENEWALS_PER_CALL], 0))
+        for at in range(0, len(leases), MAX_RENEWALS_PER_CALL)
+        if LEASE_CHECKPOINTS in machine.features
+    )
+    return [encode(CommandKind.LEADER_CHECKPOINTS, _FORCED, each) for each in payloads]
 
 
 def _last_as_member(wal: Wal, start: RaftStartState, own_id: int, commit: int) -> int:

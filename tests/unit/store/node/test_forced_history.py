@@ -15,7 +15,7 @@ from kvstore.store.peers.wire import MessageFrames, Purpose
 from tests.support.event_loops import on_loop
 from tests.support.power_loss import simulate_reboot
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put
+from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, grant, keep_alive, put
 from tests.unit.store.node.test_peer_history import has_published
 
 pytestmark = pytest.mark.integration
@@ -108,5 +108,36 @@ async def test_a_lagging_member_follows_a_leader_that_it_does_not_know(tmp_path:
         lagging = await nodes.start("a", nodes.urls(*"abcd"))
         await nodes.leader_of_all()
         assert (await get(lagging, b"k")).count == 1
+    finally:
+        await nodes.stop_all()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@on_loop
+async def test_a_renewal_that_the_survivor_missed_is_honored(
+    tmp_path: Path, restarts: bool
+) -> None:
+    nodes, now = Nodes(tmp_path, lease_checkpoints=True), asyncio.get_running_loop().time
+    try:
+        leader, _, survivor = await nodes.start_all("a", "b", "c")
+        await nodes.have_lead(leader)
+        await put(leader, b"lock", lease=(lease := await grant(leader, 30)))
+        await survivor.linearize()
+        await until_async(lambda: 0 < survivor.machine.leases[lease].remaining_s < 7, timeout_s=30)
+        await crash(nodes.by_name.pop("c"))
+        assert await keep_alive(leader, lease) == 30
+        renewed = now()
+        for name in "ab":
+            await crash(nodes.by_name.pop(name))
+
+        survivor = await nodes.start("c", nodes.urls(*"abc"), force_new_cluster=True)
+        if restarts:
+            await crash(survivor)
+            simulate_reboot(tmp_path / "c")
+            survivor = await nodes.start("c", nodes.urls(*"abc"))
+        started = now()
+        await until_async(lambda: lease not in survivor.machine.leases, timeout_s=60)
+        assert renewed + 30 <= now() < started + 35
+        assert not (await get(survivor, b"lock")).count
     finally:
         await nodes.stop_all()
