@@ -91,15 +91,27 @@ def _point(revision: int, time_ms: int) -> str:
 
 def read_history(file: BoltFile, path: Path) -> History:
     """Scans a backup for the extent of its history. Raises SnapshotCorruptError."""
-    meta = dict(file.records(buckets.META))
-    compactions = (meta.get(name, b"") for name in (buckets.COMPACTION, buckets.COMPACTED))
-    oldest = max(1, *map(_main_revision, compactions))
+    oldest = max(1, compacted_revision(file))
     last = max((stored for stored, _ in file.records(buckets.KEY)), default=b"")
     try:
         marks = unpack_marks(b"".join(data for _, data in file.records(buckets.KVSTORE_MARKS)))
     except ValueError as error:
         raise SnapshotCorruptError(path, 0, str(error)) from error
     return History(oldest, max(oldest, _main_revision(last)), tuple(marks))
+
+
+def compacted_revision(file: BoltFile) -> int:
+    """Returns the revision of the last compaction, finished or not, or 0."""
+    meta = dict(file.records(buckets.META))
+    return max(_main_revision(meta.get(it, b"")) for it in (buckets.COMPACTION, buckets.COMPACTED))
+
+
+def decode_record(value: bytes, path: Path) -> KeyValue:
+    """Decodes a record of the key bucket. Raises SnapshotCorruptError."""
+    try:
+        return KeyValue.FromString(value)
+    except DecodeError as error:
+        raise SnapshotCorruptError(path, 0, f"cannot decode a record ({error})") from error
 
 
 def records_up_to(file: BoltFile, revision: int | None) -> Iterator[tuple[bytes, bytes]]:
@@ -116,10 +128,7 @@ def keys_at(
     """Returns the keys with any of some prefixes as of a revision. Raises SnapshotCorruptError."""
     keys: dict[bytes, KeyValue] = {}
     for stored, value in records_up_to(file, revision):
-        try:
-            kv = KeyValue.FromString(value)
-        except DecodeError as error:
-            raise SnapshotCorruptError(path, 0, f"cannot decode a record ({error})") from error
+        kv = decode_record(value, path)
         if not kv.key or not kv.key.startswith(prefix):
             continue
         if stored[buckets.LONGEST_REVISION - len(TOMBSTONE_MARK) :] == TOMBSTONE_MARK:

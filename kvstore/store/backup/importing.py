@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -18,7 +19,7 @@ from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.exporting import JOURNAL_CHUNK_RECORDS
-from kvstore.store.backup.history import records_up_to
+from kvstore.store.backup.history import compacted_revision, records_up_to
 from kvstore.store.statemachine.auth.state import AuthState, Permission, Role, User
 from kvstore.store.statemachine.features import AUTH, KNOWN
 from kvstore.store.statemachine.leases import put_lease
@@ -74,8 +75,7 @@ def import_file(file: BoltFile, path: Path, store: Store, up_to: int | None = No
     """
     try:
         newest = _import_keys(file, path, store, up_to)
-        txn = store.write()
-        try:
+        with closing(store.write()) as txn:
             leases = _import_leases(file, txn)
             if up_to is not None:
                 leases |= _revive_leases(txn, leases)
@@ -83,8 +83,6 @@ def import_file(file: BoltFile, path: Path, store: Store, up_to: int | None = No
             _import_state(file, txn, newest)
             _import_journal(file, txn, up_to)
             txn.commit()
-        finally:
-            txn.close()
     except _DECODE_ERRORS as error:
         raise SnapshotCorruptError(path, 0, f"cannot decode a record ({error})") from error
 
@@ -107,13 +105,10 @@ def _import_keys(file: BoltFile, path: Path, store: Store, up_to: int | None) ->
             revisions.append((at, value))
             versions.append((ordered_key(kv.key) + stamp, record))
         newest = int.from_bytes(revisions[-1][0][:8])
-        txn = store.write()
-        try:
+        with closing(store.write()) as txn:
             txn.put_many(REVISIONS, revisions)
             txn.put_many(KEYS, sorted(versions))
             txn.commit()
-        finally:
-            txn.close()
     return newest
 
 
@@ -181,10 +176,7 @@ def _leased_keys(txn: ReadTxn) -> Iterator[tuple[bytes, int]]:
 
 
 def _import_state(file: BoltFile, txn: WriteTxn, newest: int) -> None:
-    meta = dict(file.records(buckets.META))
-    compacted = max(
-        (_number(meta, name) for name in (buckets.COMPACTION, buckets.COMPACTED)), default=0
-    )
+    compacted = compacted_revision(file)
     before = load_state(txn)
     index, term = last_entry(file)
     auth = _auth(file)

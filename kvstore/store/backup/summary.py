@@ -5,16 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from google.protobuf.message import DecodeError
 from google_crc32c import extend
 
-from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile
+from kvstore.store.backup.history import compacted_revision, decode_record
 from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 from kvstore.store.storage.backup import verify_hash
 from kvstore.store.storage.disk import OsDisk
-from kvstore.store.storage.errors import SnapshotCorruptError
 
 _BATCH_RECORDS: Final = 1_000
 
@@ -44,7 +42,7 @@ def summary(file: BoltFile, path: Path) -> Summary:
             if name == buckets.KEY:
                 revision = int.from_bytes(key[:8])
                 change = live_keys.discard if key.endswith(TOMBSTONE_MARK) else live_keys.add
-                change(hash(_key_of(value, path)))
+                change(hash(decode_record(value, path).key))
             if len(parts) > 2 * _BATCH_RECORDS:
                 crc = extend(crc, b"".join(parts))
                 parts.clear()
@@ -57,16 +55,6 @@ def revision_range(path: Path) -> tuple[int, int]:
     """Verifies a backup's SHA-256. Returns its compacted revision, or 0, and its revision."""
     length, _ = verify_hash(OsDisk(), path)
     with BoltFile(path, length) as file:
-        meta = dict(file.records(buckets.META))
+        compacted = compacted_revision(file)
         newest = int.from_bytes(file.last_key(buckets.KEY)[:8])
-    compacted = max(
-        int.from_bytes(meta.get(name, b"")[:8]) for name in (buckets.COMPACTION, buckets.COMPACTED)
-    )
     return compacted, max(newest, compacted, 1)
-
-
-def _key_of(value: bytes, path: Path) -> bytes:
-    try:
-        return KeyValue.FromString(value).key
-    except DecodeError as error:
-        raise SnapshotCorruptError(path, 0, f"cannot decode a record ({error})") from error

@@ -449,8 +449,7 @@ def _reset_cluster_state(
 
     The new members have new IDs, so the old members' history is irrelevant.
     """
-    txn = store.write()
-    try:
+    with closing(store.write()) as txn:
         for table in (MEMBERS, REMOVED, ALARMS):
             for key in [key for key, _ in txn.scan(table)]:
                 txn.delete(table, key)
@@ -461,5 +460,3 @@ def _reset_cluster_state(
         if bump:
             bump_revision(txn, bump)
         txn.commit()
-    finally:
-        txn.close()
