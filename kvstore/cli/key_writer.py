@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Final
@@ -86,7 +87,8 @@ def write(
 ) -> Iterator[tuple[Copy, str]]:
     """Writes copies in one transaction, or in several if that exceeds a limit or keeps conflicting.
 
-    Yields each copy with the reason why it was not written, which is empty if it was.
+    Yields each copy with the reason why it was not written, which is empty if it was. A written
+    copy has the lease that its rule attached.
 
     After a conflict, the rules are evaluated again. A single copy is tried `attempts` times, by
     default until it succeeds. The keys in `failed` are not tried again as prerequisites.
@@ -129,7 +131,8 @@ def _stage(pending: PendingWrites, copy: Copy) -> tuple[Copy, str]:
         reason = "" if (live.mod_revision if live else 0) == copy.expected_revision else CHANGED
     if not reason:
         copy.rule.write(pending, copy)
-    return copy, reason
+    written = pending.writes.get(copy.key)
+    return copy._replace(lease=written.lease) if written and not reason else copy, reason
 
 
 def _commit(cluster: client.Client, pending: PendingWrites) -> bool:
@@ -140,7 +143,17 @@ def _commit(cluster: client.Client, pending: PendingWrites) -> bool:
         txn.when(current < revision + 1 if prefix else current == revision)
     for key, kv in pending.writes.items():
         txn.then(client.Delete(key) if kv is None else client.Put(key, kv.value, lease=kv.lease))
-    return txn.commit().succeeded
+    succeeded = False
+    try:
+        for lease, ttl_s in pending.grants.items():
+            cluster.lease_grant(ttl_s, lease_id=lease)
+        return (succeeded := txn.commit().succeeded)
+    finally:
+        # An instance's lease can last for a month. After an error, it still expires eventually.
+        with suppress(client.KvError):
+            for lease in pending.released if succeeded else pending.grants:
+                if not cluster.lease_time_to_live(lease, keys=True).keys:
+                    cluster.lease_revoke(lease)
 
 
 def _exceeds_limit(error: client.KvError) -> bool:

@@ -7,10 +7,11 @@ Without the extensions, an unknown key under /kvstore/ may be one of theirs, so 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from operator import attrgetter
+from typing import Any, Final
 
 from kvstore import client
 from kvstore.base.extension import installed, prefix_flags
@@ -18,7 +19,7 @@ from kvstore.cli.context import as_bytes
 from kvstore.cli.exits import CliError
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.model import names
-from kvstore.model.instances import decode
+from kvstore.model.instances import MIRRORED, Instance, decode, encode_stored
 from kvstore.model.key_copies import (
     AS_IS,
     INTERNAL_PREFIX,
@@ -30,10 +31,16 @@ from kvstore.model.key_copies import (
     Rule,
 )
 from kvstore.pb.diagnostics_pb2 import ReportRequest
+from kvstore.pb.kv_pb2 import KeyValue
 
 _SECRETS: Final = INTERNAL_PREFIX + b"secrets/"
 _NO_OWNER: Final = Rule(lambda _pending, _copy: "belongs to an extension that is not installed")
 """Not `Excluded`, which would also reject a selection of /kvstore/ as a whole."""
+_STATE: Final[Mapping[str, Any]] = dict.fromkeys(
+    ("lease", "registered_ms", "changed_ms", "reason", "reported", "check", "silent", "stale")
+)
+"""Blanks the fields that describe an instance's history and health, rather than its definition."""
+_timing: Final = attrgetter("ttl_s", "grace_s", "silent")
 
 
 class OwnedKeys:
@@ -57,7 +64,11 @@ class OwnedKeys:
             if each.prefix_flag in guessed
         )
         rows = [
-            Row.of(names.SERVICES_PREFIX, Rule(self._check_instance)),
+            Row(
+                names.SERVICES_PREFIX,
+                _Instances(self.owners, is_mirror=False),
+                _Instances(self.owners, is_mirror=True),
+            ),
             Row.of(names.NAMESPACES_PREFIX, AS_IS),
             Row.of(names.SETTINGS_PREFIX, AS_IS),
             Row.of(_SECRETS, Rule(_check_secret), _SECRETS),
@@ -98,18 +109,72 @@ class OwnedKeys:
             )
         return cls(flags, () if reported else given.keys() - flags.keys(), side)
 
-    def _check_instance(self, pending: PendingWrites, copy: Copy) -> str:
+
+class _Instances(Rule):
+    """Copies a service instance. One that the registry tracks gets a lease of its own, so that the
+    destination accepts its heartbeats, runs its checks and notices when it fails."""
+
+    def __init__(self, owners: Sequence[KeyOwner], *, is_mirror: bool) -> None:
+        super().__init__()
+        self._owners = owners
+        self._is_mirror = is_mirror
+
+    def heartbeat_s(self, original: KeyValue) -> int | None:
+        instance = _tracked(original)
+        return None if instance is None else 0 if instance.silent else instance.ttl_s
+
+    def has_client(self, original: KeyValue) -> bool:
+        return not instance.checks if (instance := _tracked(original)) else bool(original.lease)
+
+    def differs(self, pending: PendingWrites, copy: Copy) -> bool:
+        live, original = _tracked(pending.get(copy.key)), _tracked(copy.original)
+        if live is None or original is None:
+            return super().differs(pending, copy)
+        return live._replace(**_STATE) != original._replace(**_STATE)
+
+    def skip_reason(self, pending: PendingWrites, copy: Copy) -> str:
         """Skips an instance that an application or an extension relies on."""
         live = pending.get(copy.key)
-        for kv in filter(None, (live, copy.original)):
-            with suppress(names.ValidationError):
-                instance = decode(kv.value, names.split_key(copy.key))
-                if kv is live and kv.lease and kv.lease == instance.lease:
-                    return "registered by a running application"
-                for owner in self.owners:
-                    if reason := owner.check_instance(pending, instance, kv is live):
-                        return reason
-        return ""
+        own = _tracked(live)
+        if own and MIRRORED not in own.extra and (self._is_mirror or not own.checks):
+            return "registered by a running application"
+        reasons = (
+            owner.check_instance(pending, instance, kv is live)
+            for kv in (live, copy.original)
+            if (instance := _instance(copy.key, kv))
+            for owner in self._owners
+        )
+        return next(filter(None, reasons), "")
+
+    def write(self, pending: PendingWrites, copy: Copy) -> None:
+        live, original = _tracked(pending.get(copy.key)), _tracked(copy.original)
+        # The leader takes `silent` from the value only for a lease that it does not track yet.
+        lease = live.lease if live and original and _timing(live) == _timing(original) else 0
+        pending.released |= {live.lease} if live and not lease else set()
+        if original is None:
+            super().write(pending, copy)
+            return
+        instance = original._replace(
+            lease=lease or pending.grant(original.ttl_s + original.grace_s),
+            stale=False,
+            extra={**original.extra, MIRRORED: True} if self._is_mirror else original.extra,
+        )
+        for owner in self._owners:
+            owner.write_with_instance(pending, instance)
+        pending.write(copy.key, encode_stored(instance), instance.lease)
+
+
+def _instance(key: bytes, kv: KeyValue | None) -> Instance | None:
+    """Parses a value as the instance with this key. Returns None if it is missing or invalid."""
+    with suppress(names.ValidationError):
+        return None if kv is None else decode(kv.value, names.split_key(key))
+    return None
+
+
+def _tracked(kv: KeyValue | None) -> Instance | None:
+    """Returns the instance in a key if the registry granted its lease."""
+    instance = _instance(kv.key, kv) if kv and kv.lease else None
+    return instance if kv and instance and instance.lease == kv.lease else None
 
 
 def _reject_misplaced(

@@ -131,13 +131,15 @@ def compare(
             return "exists, and --only-missing is set"
         if reason := copy.rule.skip_reason(pending, copy):
             return reason
-        if any(kv and kv.lease for kv in (old, live)) and not options.with_leased_keys:
+        is_leased = (live and live.lease) or (old and copy.rule.has_client(old))
+        if is_leased and not options.with_leased_keys:
             return "has a lease; see --with-leased-keys"
         return _LEASE_ENDED if copy.lease and not lease_exists(copy.lease) else ""
 
     def copy_of(key: bytes) -> Copy:
         rule, old = selection.owned.row(key).restore, saved.get(key)
-        return Copy(key, old, rule, key, rule, saved.get, old.lease if old else 0)
+        lease = old.lease if old and rule.heartbeat_s(old) is None else 0
+        return Copy(key, old, rule, key, rule, saved.get, lease)
 
     current: dict[bytes, KeyValue | None] = dict.fromkeys(filter(selection.contains, saved))
     for kv in (each for each in _scan(cluster, selection.prefix) if selection.contains(each.key)):

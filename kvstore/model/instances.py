@@ -38,6 +38,7 @@ __all__ = (
     "EDS_HEALTH",
     "FIELDS",
     "ISSUERS",
+    "MIRRORED",
     "REGISTERED",
     "ROUTABLE",
     "TLS_CHECKS",
@@ -50,6 +51,7 @@ __all__ = (
     "consul_status",
     "decode",
     "encode",
+    "encode_stored",
     "eureka_status",
     "is_routable",
     "ports_in_order",
@@ -214,6 +216,11 @@ ISSUERS: Final = "keys of issuers"
 verify. Only its output matters; its status is always UP."""
 
 
+MIRRORED: Final = "mirrored"
+"""Key in `extra` that marks a copy that `make-mirror` renews and updates. It is removed when the
+instance registers or sends a heartbeat in this cluster."""
+
+
 class CheckResult(NamedTuple):
     """The latest result of a health check."""
 
@@ -261,6 +268,11 @@ def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
     if len(value) > limit:
         raise ValidationError(f"instance is too large: {len(value)} bytes (limit {limit})")
     return value
+
+
+def encode_stored(instance: Instance) -> bytes:
+    """Like `encode` for an instance that has been stored, and may have missed a heartbeat since."""
+    return encode(instance, limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES)
 
 
 _quoted: Final = json.encoder.encode_basestring

@@ -38,6 +38,10 @@ class PendingWrites:
         """The keys and prefixes (True) read for the current copy, with their `mod_revision`."""
         self.conditions: dict[tuple[bytes, bool], int] = {}
         """The reads that led to a write. They must not change before the commit."""
+        self.grants: dict[int, int] = {}
+        """The leases to grant before the commit, with their TTLs."""
+        self.released: set[int] = set()
+        """The leases to revoke after the commit, unless they still have keys."""
 
     def get(self, key: bytes) -> KeyValue | None:
         """Returns a key, or None if it does not exist."""
@@ -61,6 +65,11 @@ class PendingWrites:
         self.conditions |= self.reads
         kv = KeyValue(key=key, value=value, lease=lease, mod_revision=COMMIT_REVISION)
         self.writes[key] = None if value is None else kv
+
+    def grant(self, ttl_s: int) -> int:
+        """Returns the ID of a new lease for a write."""
+        self.grants[lease := int.from_bytes(os.urandom(8)) >> 1] = ttl_s
+        return lease
 
 
 class Copy(NamedTuple):
@@ -100,6 +109,15 @@ class Rule:
     def related(self, key: bytes) -> Sequence[bytes]:
         """Returns the keys that copying a key usually reads, to read them together."""
         return (key,)
+
+    def heartbeat_s(self, original: KeyValue) -> int | None:
+        """Returns None, unless `write` gives the key a lease of its own. Then it returns the
+        maximum time between renewals, or 0 if the original's owner has stopped renewing it."""
+        return None
+
+    def has_client(self, original: KeyValue) -> bool:
+        """Returns whether the key exists only while a client renews its lease."""
+        return bool(original.lease)
 
     def prerequisites(self, pending: PendingWrites, copy: Copy) -> Sequence[Copy]:
         """Returns the missing keys that must be copied first, in order."""
@@ -182,6 +200,9 @@ class KeyOwner:
         """Returns why a service instance must not be written, or an empty string. It is the one at
         the destination if `is_live` is true, and otherwise the original."""
         return ""
+
+    def write_with_instance(self, pending: PendingWrites, instance: Instance) -> None:
+        """Writes the keys that a service instance with a lease needs to stay healthy."""
 
     def recognize(self, value: bytes) -> str:
         """Returns what a value belongs to, if only this extension writes such values."""

@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from kvstore.errors import Code, EtcdError
-from kvstore.model.names import InstanceName
+from kvstore.model.instances import MIRRORED, encode_stored
+from kvstore.model.names import InstanceName, ValidationError, instance_key
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.errors import not_written
 from kvstore.registry.limits import HEARTBEAT_CHUNK
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.users import MEMBER, Principal
+from kvstore.store.statemachine import BatchAction, BatchItem
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -61,6 +63,7 @@ class Heartbeats:
             if ttls is not None and 0 in ttls[len(leases) :]:
                 self._catch_up_and_beat(leases, names, done, permitted)
             else:
+                self._claim(names if error is None else ())
                 done(ttls, error)
 
         self._renew([*leases, *map(self._lease_of, names)], on_renewed, permitted)
@@ -109,6 +112,7 @@ class Heartbeats:
             renewals = self._node.renewals
             try:
                 if await renewals.extend(self._lease_of(name), permitted):
+                    self._claim((name,))
                     return True
                 await self._catalog.catch_up()
                 return await renewals.extend(self._lease_of(name), permitted)
@@ -117,6 +121,22 @@ class Heartbeats:
                     raise not_written(error) from None
         ttls: list[int] = await awaited(lambda done: self.process((), (name,), done, permitted))
         return ttls[0] > 0
+
+    def _claim(self, names: Sequence[InstanceName]) -> None:
+        """Takes instances that have sent a heartbeat here away from the mirror that copied them,
+        because its source will soon report them as failed. The mirror itself renews by lease ID.
+
+        If the write fails, the next heartbeat tries again.
+        """
+        for name in names:
+            entry = self._catalog.entry(name)
+            if entry is not None and entry.owned and MIRRORED in entry.valid_instance.extra:
+                extra = {k: v for k, v in entry.valid_instance.extra.items() if k != MIRRORED}
+                with suppress(ValidationError):
+                    value = encode_stored(entry.valid_instance._replace(extra=extra))
+                    put, reason = BatchAction.PUT_KEEP, "updated: heartbeats moved to this cluster"
+                    item = BatchItem(instance_key(name), entry.revision, put, value, reason=reason)
+                    self._node.write_batch([item], lambda _response, _error: None)
 
     def _lease_of(self, name: InstanceName) -> int:
         """Returns the lease that the registry granted to an instance, or 0."""

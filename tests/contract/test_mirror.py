@@ -158,6 +158,37 @@ def test_registrations_and_cluster_state(
     assert [target.etcd.get(key).value for key in own] == [b"target", b"target"]
 
 
+def test_instances_outlast_a_restart_of_the_mirror_and_a_lost_lease(
+    source: ApiMember, target: ApiMember, tmp_path: Path
+) -> None:
+    def register(member: ApiMember, id_: str, tag: str) -> None:
+        check = {"TTL": "15s", "Status": "passing"}
+        service = {"Name": "api", "ID": id_, "Port": 1, "Tags": [tag], "Check": check}
+        member.consul("PUT", "agent/service/register", service)
+
+    def tags() -> list[str]:
+        found = target.consul("GET", "health/service/api?consistent")
+        return sorted(each["Service"]["Tags"][0] for each in found)
+
+    prefix = "/kvstore/services/default/api/"
+    for id_ in ("copy", "moved"):
+        register(source, id_, "first")
+    with mirroring(source, target, tmp_path / "log"):
+        register(target, "moved", "own")
+    for id_ in ("copy", "moved"):
+        register(source, id_, "second")
+    with mirroring(source, target, tmp_path / "log"):
+        assert tags() == ["own", "second"]
+        (copy,) = (kv for kv in target.etcd.get_prefix(prefix) if b'"second"' in kv.value)
+        target.etcd.lease_revoke(copy.lease)
+
+        def is_copied_again() -> bool:
+            source.consul("PUT", "agent/check/pass/service:copy")
+            return tags() == ["own", "second"]
+
+        until(is_copied_again, "the instance is copied again")
+
+
 def test_one_level_of_a_tree(source: ApiMember, target: ApiMember, tmp_path: Path) -> None:
     item = source.zk.create("/level/queue/", sequence=True, makepath=True)
     with mirroring(source, target, tmp_path / "log", "/zookeeper/nodes/3/level/queue/"):

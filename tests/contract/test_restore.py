@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -32,7 +33,7 @@ ALSO_LOCAL = [*OPEN_ACL_UNSAFE, make_acl("ip", "127.0.0.1", read=True)]
 
 @pytest.fixture(scope="module")
 def member() -> Iterator[ApiMember]:
-    with api_member() as started:
+    with api_member("--enable-agentless-checks") as started:
         yield started
 
 
@@ -384,6 +385,43 @@ def test_a_running_instance_is_not_replaced(member: ApiMember, backup: Backup) -
     member.consul("PUT", "agent/service/register", {**service, "Port": 2})
     report = backup.restore("--prefix=/kvstore/services/default/api/", "--with-leased-keys")
     assert list(report.values()) == ["skip (registered by a running application)"]
+
+
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0), backlog=999) as listening:
+        yield listening
+
+
+def test_a_service_whose_checks_the_cluster_runs(
+    member: ApiMember, backup: Backup, listener: socket.socket
+) -> None:
+    def register(tag: str) -> None:
+        service = {"Name": "db", "ID": "checked", "Port": 1, "Tags": [tag], "Check": check}
+        member.consul("PUT", "agent/service/register", service)
+
+    def passing() -> list[list[str]]:
+        found = member.consul("GET", "health/service/db?passing&consistent")
+        return [each["Service"]["Tags"] for each in found if each["Service"]["ID"] == "checked"]
+
+    check = {"TCP": f"127.0.0.1:{listener.getsockname()[1]}", "Interval": "1s"}
+    prefix = "--prefix=/kvstore/services/default/db/"
+    until(lambda: member.etcd.get_prefix("/kvstore/checkers/").kvs, "the member runs checks")
+    register("saved")
+    backup.save()
+    member.consul("PUT", "agent/service/deregister/checked")
+    leases = set(member.etcd.leases().ids)
+    assert list(backup.restore(prefix, "--dry-run").values()) == ["create"]
+    assert set(member.etcd.leases().ids) <= leases
+    assert list(backup.restore(prefix).values()) == ["create"]
+    until(lambda: passing() == [["saved"]], "the restored check passes")
+    assert backup.restore(prefix) == {}
+
+    register("later")
+    assert list(backup.restore(prefix).values()) == ["skip (has a lease; see --with-leased-keys)"]
+    assert list(backup.restore(prefix, "--with-leased-keys").values()) == ["update"]
+    until(lambda: passing() == [["saved"]], "the former definition is back")
+    member.consul("PUT", "agent/service/deregister/checked")
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,9 @@
 """`make-mirror`: continuously replicates this cluster's keys to another cluster.
 
 Leased keys are also leased at the destination. Keys with the same TTL share one destination lease,
-because expirations at the source are replicated as deletes anyway. These leases are renewed only
-while the source responds: if it is down, the owners of its leases may be down too.
+because expirations at the source are replicated as deletes anyway. A service instance or a TTL
+check has its own, which its owner can renew after it moves. All these leases are renewed only while
+the source responds: if it is down, the owners of its leases may be down too.
 
 Each key is written by the rule that its name has at the destination (see `owned_keys`).
 """
@@ -10,12 +11,13 @@ Each key is written by the rule that its name has at the destination (see `owned
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import groupby
-from typing import Any, Final
+from itertools import groupby, zip_longest
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -32,6 +34,8 @@ _PROGRESS_INTERVAL_S = 30.0
 _TTL_CACHE_MAX: Final = 100_000
 _RENEWALS: Final = 3
 """Number of renewals per TTL."""
+_RENEWAL_INTERVAL_MAX_S: Final = 10.0
+"""Also limits the delay before a failed copy is retried."""
 _BATCH_BYTES: Final = 4 * 1024 * 1024
 """More than any revision that a client writes with the default --max-request-bytes."""
 
@@ -87,7 +91,8 @@ def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> N
     """Copy all keys to another cluster, then mirror every change until interrupted.
 
     Leased keys are also leased at the destination. After mirroring stops, they expire with their
-    TTL unless their owners write them again.
+    TTL unless their owners write them again. Service instances only need to send their heartbeats
+    to the destination.
 
     Consul and ZooKeeper sessions, their locks and ephemeral nodes are not mirrored, and those of
     the destination are not changed. The first key that is skipped for each reason is reported.
@@ -152,6 +157,14 @@ def _wait_for_owned(destination: client.Client, options: dict[str, Any]) -> Owne
             time.sleep(1.0)
 
 
+class _Lease(NamedTuple):
+    """A lease that the mirror renews."""
+
+    id: int
+    interval_s: float
+    due_at: float = 0.0
+
+
 class _Mirror:
     """Replicates keys from a source cluster to a destination cluster."""
 
@@ -178,8 +191,8 @@ class _Mirror:
         self._max_ops = max_ops
         self._leased = leased
         self._total = 0
-        self._leases: dict[int, client.Lease] = {}
-        """Destination leases by TTL in seconds."""
+        self._leases: dict[int | bytes, _Lease] = {}
+        """The destination leases to renew: shared ones by TTL in seconds, the others by key."""
         self._renew_at = 0.0
         """Monotonic time of the next renewal."""
         self._needs_recopy = False
@@ -215,10 +228,11 @@ class _Mirror:
                 self._prefix, prefix=True, start_revision=revision, prev_kv=not self._leased
             ) as changes:
                 while True:
-                    response = changes.get(self._until_renewal_s())
+                    response = changes.get(max(self._renew_at - time.monotonic(), 0.0))
                     if response is not None:
                         self._send_events(response.events)
                     self._renew()
+                    self._recopy()
         except client.WatchCompacted as error:
             raise CliError(
                 f"the mirror fell behind and revisions before {error.compact_revision} were "
@@ -262,6 +276,7 @@ class _Mirror:
                     prepared = list(self._prepared(batch, revision))
                     for copy, reason in write(self._destination, prepared, self._max_ops):
                         self._count(copy, reason)
+                        self._track(copy, reason)
                     break
                 except client.LeaseNotFoundError:
                     lost = True
@@ -277,11 +292,12 @@ class _Mirror:
             (key for copy in copies for key in copy.source_rule.related(copy.source_key)),
         )
         for copy in copies:
-            if not (copy.original and copy.original.lease) or isinstance(copy.rule, Excluded):
+            kv, rule = copy.original, copy.rule
+            if not (kv and kv.lease and rule.heartbeat_s(kv) is None) or isinstance(rule, Excluded):
                 yield copy._replace(source=source.get)
             # If the lease has expired, its delete event will follow.
-            elif (ttl_s := self._ttl_s(copy.original.lease)) > 0:
-                yield copy._replace(source=source.get, lease=self._lease(ttl_s))
+            elif (ttl_s := self._ttl_s(kv.lease)) > 0:
+                yield copy._replace(source=source.get, lease=self._shared_lease(ttl_s))
 
     def _count(self, copy: Copy, reason: str) -> None:
         """Counts a written key, or reports a skipped one."""
@@ -306,35 +322,54 @@ class _Mirror:
             self._ttls_s[lease_id] = times.granted_ttl_s
         return self._ttls_s[lease_id]
 
-    def _lease(self, ttl_s: int) -> int:
+    def _shared_lease(self, ttl_s: int) -> int:
         if ttl_s not in self._leases:
-            self._leases[ttl_s] = self._destination.lease(ttl_s, keep_alive=False)
-            self._renew_at = min(self._renew_at, time.monotonic() + ttl_s / _RENEWALS)
+            self._keep_alive(ttl_s, self._destination.lease_grant(ttl_s).id, ttl_s)
         return self._leases[ttl_s].id
 
-    def _until_renewal_s(self) -> float | None:
-        idle = not self._leases and not self._needs_recopy
-        return None if idle else max(self._renew_at - time.monotonic(), 0.0)
+    def _track(self, copy: Copy, reason: str) -> None:
+        """Renews the lease that a rule gave to a key for as long as the original is alive."""
+        if not (ttl_s := copy.original and copy.rule.heartbeat_s(copy.original)):
+            self._leases.pop(copy.key, None)
+        elif not reason:
+            self._keep_alive(copy.key, copy.lease, ttl_s)
+
+    def _keep_alive(self, name: int | bytes, lease_id: int, ttl_s: int) -> None:
+        self._leases[name] = _Lease(lease_id, ttl_s / _RENEWALS)
+        self._renew_at = min(self._renew_at, time.monotonic() + ttl_s / _RENEWALS)
 
     def _renew(self) -> None:
-        """Renews the destination leases if they are due and the source responds. Copies keys again
-        if their destination lease expired."""
-        if self._until_renewal_s() != 0.0:
+        """Renews the destination leases that are due, if the source responds."""
+        if time.monotonic() < self._renew_at:
             return
-        self._renew_at = time.monotonic() + min(self._leases, default=1) / _RENEWALS
+        intervals_s = (_RENEWAL_INTERVAL_MAX_S, *(it.interval_s for it in self._leases.values()))
+        self._renew_at = time.monotonic() + min(intervals_s)
         # Failures are retried at the next renewal.
         with contextlib.suppress(client.UnavailableError, client.DeadlineError):
             self._source.get(self._prefix or b"\0")
-            self._refresh_leases()
-            if self._needs_recopy:
-                self.copy(leased_only=True)
-                self._needs_recopy = False
+            self._refresh_leases(self._renew_at)
 
-    def _refresh_leases(self) -> None:
-        """Renews all destination leases and drops those that have expired."""
-        for ttl_s, lease in list(self._leases.items()):
-            try:
-                lease.refresh()
-            except client.LeaseNotFoundError:
-                del self._leases[ttl_s]
-                self._needs_recopy = True
+    def _refresh_leases(self, before: float = math.inf) -> None:
+        """Renews the destination leases that are due `before` a time, and drops expired ones."""
+        now = time.monotonic()
+        due = {name: lease for name, lease in self._leases.items() if lease.due_at < before}
+        ttls_s: Sequence[int] = ()
+        # One request renews all instances. It ignores other leases, and etcd does not have it.
+        with contextlib.suppress(client.NotSupportedError, client.PermissionDeniedError):
+            ttls_s = self._destination.registry.heartbeat([it.id for it in due.values()]).ttl_s
+        for (name, lease), ttl_s in zip_longest(due.items(), ttls_s):
+            if ttl_s or self._destination.keep_alive_once(lease.id).ttl_s > 0:
+                self._leases[name] = lease._replace(due_at=now + lease.interval_s)
+            else:
+                # A key that still exists has been registered at the destination.
+                self._needs_recopy |= isinstance(name, int) or not self._destination.get(name)
+                del self._leases[name]
+
+    def _recopy(self) -> None:
+        """Copies the leased keys again if one of their destination leases has expired."""
+        is_needed, self._needs_recopy = self._needs_recopy, False
+        try:
+            if is_needed:
+                self.copy(leased_only=True)
+        except (client.UnavailableError, client.DeadlineError):
+            self._needs_recopy = True

@@ -80,6 +80,13 @@ def heartbeat_check(instance: Instance, definitions: Sequence[CheckDefinition]) 
     return next((each.id for each in definitions if each.ttl_s), "")
 
 
+def leased_checks(instance: Instance) -> list[CheckDefinition]:
+    """Returns the TTL checks that have a lease of their own, which are all but the heartbeat."""
+    definitions = definitions_of(instance)
+    heartbeat = heartbeat_check(instance, definitions)
+    return [each for each in definitions if each.ttl_s and each.id != heartbeat]
+
+
 def checks_of(
     instance: Instance, definitions: Sequence[CheckDefinition] | None = None
 ) -> list[CheckState]:

@@ -6,11 +6,12 @@ holds or depends on. `kvstore.extensions.consul.model.keys` describes the keys.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
-from kvstore.extensions.consul.check_states import definitions_of
+from kvstore.extensions.consul.check_definitions import CheckDefinition
+from kvstore.extensions.consul.check_states import definitions_of, leased_checks
 from kvstore.extensions.consul.model.keys import (
     EVENTS,
     LOCKS,
@@ -24,10 +25,9 @@ from kvstore.extensions.consul.model.keys import (
     note_of,
 )
 from kvstore.extensions.consul.model.prepared_queries import stored_query
-from kvstore.extensions.consul.nodes import ALIVE
+from kvstore.extensions.consul.nodes import ALIVE, TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.model.instances import Instance, node_of
 from kvstore.model.key_copies import (
-    AS_IS,
     Copy,
     Excluded,
     KeyOwner,
@@ -36,7 +36,7 @@ from kvstore.model.key_copies import (
     Row,
     Rule,
 )
-from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
+from kvstore.model.names import NODES_PREFIX, node_of_key
 from kvstore.pb.kv_pb2 import KeyValue
 
 _IN_USE: Final = "a Consul session depends on it"
@@ -59,11 +59,9 @@ class ConsulKeyOwner(KeyOwner):
             Row.of(SESSIONS, session),
             Row.of(EVENTS, Excluded("a Consul event would be delivered again")),
             Row.of(QUERIES, Rule(check_query)),
-            Row.of(NODES_PREFIX, Rule(check_node)),
+            Row.of(NODES_PREFIX, Nodes(check_node)),
             Row(
-                CONSUL_CATALOG_PREFIX + b"ttl/",
-                Excluded("only the service can renew its TTL check"),
-                AS_IS,
+                TTL_PREFIX, Excluded("written with its service or node", derived=True), TtlChecks()
             ),
             Row(
                 prefix,
@@ -76,6 +74,40 @@ class ConsulKeyOwner(KeyOwner):
 
     def check_instance(self, pending: PendingWrites, instance: Instance, is_live: bool) -> str:
         return check_service(pending, instance) if is_live else ""
+
+    def write_with_instance(self, pending: PendingWrites, instance: Instance) -> None:
+        _start_ttls(pending, node_of(instance), leased_checks(instance))
+
+
+class Nodes(Rule):
+    """Copies a node, and starts its TTL checks."""
+
+    def write(self, pending: PendingWrites, copy: Copy) -> None:
+        super().write(pending, copy)
+        if copy.original is not None:
+            node = ConsulNode.decode(node_of_key(copy.key), copy.original.value, 0, 0)
+            _start_ttls(pending, node.name, (each.definition for each in node.checks))
+
+
+def _start_ttls(pending: PendingWrites, node: str, checks: Iterable[CheckDefinition]) -> None:
+    """Gives a full TTL to the checks that have no lease, which would be critical at once."""
+    for check in checks:
+        if check.ttl_s and not pending.get(key := ttl_key(node, check.id)):
+            pending.write(key, b"%d" % check.ttl_s, pending.grant(check.ttl_s))
+
+
+class TtlChecks(Rule):
+    """Mirrors a TTL check on its own lease, so that updates of another check do not renew it.
+
+    It is never deleted, because its updates may go to the destination by now. If not, it expires.
+    """
+
+    def heartbeat_s(self, original: KeyValue) -> int | None:
+        return int(original.value) if original.lease and original.value.isdigit() else 0
+
+    def write(self, pending: PendingWrites, copy: Copy) -> None:
+        if copy.original is not None and (ttl_s := self.heartbeat_s(copy.original)):
+            pending.write(copy.key, copy.original.value, pending.grant(ttl_s))
 
 
 class ConsulKeys(Rule):

@@ -14,12 +14,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import Final, NamedTuple
-from urllib.parse import quote, unquote
+from typing import NamedTuple
+from urllib.parse import unquote
 
 from kvstore.errors import NO_SPACE, EtcdError, detach
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.extensions.consul.nodes import TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.extensions.consul.storage import Leases, submit
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_key, node_of_key
@@ -34,8 +34,6 @@ from kvstore.registry.service import RegistryService
 from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.node import CommandKind
 from kvstore.store.node.node import Node as Member
-
-_TTL: Final = CONSUL_CATALOG_PREFIX + b"ttl/"
 
 NodeUpdate = Callable[[ConsulNode | None], ConsulNode | None]
 """Maps a node's current record to its new record. None means no record."""
@@ -149,7 +147,7 @@ class NodeKeys:
         if key.startswith(NODES_PREFIX):
             name = node_of_key(key)
             self._set(name, ConsulNode.decode(name, value, created, revision), revision)
-        elif key.startswith(_TTL) and lease:
+        elif key.startswith(TTL_PREFIX) and lease:
             ttl_s = int(value) if value.isdigit() and len(value) < 10 else 0
             self._leases[_names(key)] = _Lease(lease, ttl_s)
 
@@ -158,7 +156,7 @@ class NodeKeys:
             return
         if key.startswith(NODES_PREFIX):
             self._set(node_of_key(key), None, revision)
-        elif key.startswith(_TTL):
+        elif key.startswith(TTL_PREFIX):
             self._leases.pop(_names(key), None)
             self.expired[_names(key)] = None
             self.expired_event.set()
@@ -224,7 +222,7 @@ class NodeKeys:
 
         A check that is already `registered` can recover even while the store is full.
         """
-        key = _TTL + _quote(node) + b"/" + _quote(check_id)
+        key = ttl_key(node, check_id)
         current = self._leases.get((node, check_id))
         if current is None:
             permit_key(self._member, key)
@@ -284,12 +282,8 @@ def _is_health_change(before: ConsulNode | None, after: ConsulNode) -> bool:
 
 def _names(key: bytes) -> tuple[str, str]:
     """Extracts the node name and check ID from a TTL check's key."""
-    name, _, check_id = key.removeprefix(_TTL).partition(b"/")
+    name, _, check_id = key.removeprefix(TTL_PREFIX).partition(b"/")
     return _unquote(name), _unquote(check_id)
-
-
-def _quote(name: str) -> bytes:
-    return quote(name, safe="", errors="surrogateescape").encode()
 
 
 def _unquote(name: bytes) -> str:

@@ -11,17 +11,25 @@ import math
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote
 
 from kvstore.base.go_values import json_object
 from kvstore.extensions.consul.check_definitions import STATUSES, CheckDefinition, CheckRequest
 from kvstore.extensions.consul.check_states import CheckState, after_node_check, with_maintenance
 from kvstore.model.instances import Instance
 from kvstore.model.limits import DURATION_MAX_S, VALUE_BYTES_MAX
-from kvstore.model.names import ValidationError
+from kvstore.model.names import CONSUL_CATALOG_PREFIX, ValidationError
 
 ALIVE: Final = "serfHealth"
 """The check that every agent node has. Nodes registered directly in the catalog lack it."""
 MAINTENANCE: Final = "_node_maintenance"
+TTL_PREFIX: Final = CONSUL_CATALOG_PREFIX + b"ttl/"
+
+
+def ttl_key(node: str, check_id: str) -> bytes:
+    """Returns the key that exists until a TTL check expires (see `node_keys`)."""
+    parts = (quote(each, safe="", errors="surrogateescape") for each in (node, check_id))
+    return TTL_PREFIX + "/".join(parts).encode()
 
 
 class NodeCheck(NamedTuple):

@@ -32,6 +32,7 @@ from kvstore.extensions.consul.check_states import (
     definitions_of,
     heartbeat_check,
     in_service_maintenance,
+    leased_checks,
     with_check,
     with_checks,
     with_maintenance,
@@ -307,9 +308,7 @@ class Registrar:
         permit_key(self._member, instance_key(new.name))
         revision = self._registry.catalog.revision_of(new.name)
         node = node_of(new)
-        definitions = definitions_of(new)
-        heartbeat = heartbeat_check(new, definitions)
-        own = {each.id: each for each in definitions if each.ttl_s and each.id != heartbeat}
+        own = {each.id: each for each in leased_checks(new)}
         try:
             for each in own.values():
                 await self._keys.report_once(node, each.id, each.ttl_s, renewed)

@@ -18,6 +18,7 @@ from kvstore.extensions.consul.check_states import (
     after_check_update,
     definitions_of,
     heartbeat_check,
+    leased_checks,
 )
 from kvstore.extensions.consul.model.keys import LOCKS, NOTES, ConsulEntry, key_text, note_of
 from kvstore.extensions.consul.model.prepared_queries import stored_query
@@ -34,8 +35,7 @@ from kvstore.extensions.consul.storage import kv_prefix, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import Instance, Reason, encode, node_of
-from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
+from kvstore.model.instances import Instance, Reason, encode_stored, node_of
 from kvstore.model.names import ValidationError, instance_key
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
@@ -122,7 +122,7 @@ class Restore:
             )
         if record.kind == SERVICE:
             instance = self._restored(instance_in(record))
-            stored_value(instance)
+            encode_stored(instance)
             if instance.checks and not self._catalog.checkers:
                 raise NO_CHECKERS
 
@@ -193,10 +193,11 @@ class Restore:
                 self.skipped += not change.delete
                 return
             if not change.delete:
-                await self._restart_service_ttls(saved)
+                for check in leased_checks(saved):
+                    await self._node_keys.report(node_of(saved), check.id, check.ttl_s)
                 written = await replace_entry(self._node, entry, self._restored(saved))
             elif entry is not None:
-                written = await remove_entry(self._node, entry, _REMOVED)
+                written = await _submit(self._node, _deletion(entry, _REMOVED))
             else:
                 return
             await self._catalog.catch_up()
@@ -204,14 +205,6 @@ class Restore:
                 raise ConflictError
 
         await self._writes.run((instance_key(saved.name),), attempt)
-
-    async def _restart_service_ttls(self, instance: Instance) -> None:
-        """Restarts the TTL checks that have a lease of their own."""
-        definitions = definitions_of(instance)
-        heartbeat = heartbeat_check(instance, definitions)
-        for each in definitions:
-            if each.ttl_s and each.id != heartbeat:
-                await self._node_keys.report(node_of(instance), each.id, each.ttl_s)
 
     def _restored(self, saved: Instance) -> Instance:
         """Returns the instance to store, with a new lease."""
@@ -245,11 +238,6 @@ def _query_name(record: Record) -> str:
 # as a registration does.
 
 
-def stored_value(instance: Instance) -> bytes:
-    """Encodes an instance that has been stored before. Raises `ValidationError`."""
-    return encode(instance, VALUE_BYTES_MAX + HEARTBEAT_STATE_BYTES)
-
-
 async def replace_entry(node: Node, entry: CatalogEntry | None, instance: Instance) -> bool:
     """Replaces `entry` and its lease in one revision, granting the instance's lease if it has one.
     Returns False if the stored instance is no longer `entry`."""
@@ -257,7 +245,7 @@ async def replace_entry(node: Node, entry: CatalogEntry | None, instance: Instan
         instance_key(instance.name),
         ABSENT if entry is None else entry.revision,
         BatchAction.PUT_NEW_LEASE if instance.lease else BatchAction.PUT_KEEP,
-        stored_value(instance),
+        encode_stored(instance),
         instance.lease,
         instance.ttl_s + instance.grace_s,
         instance.reason.line,
@@ -266,11 +254,6 @@ async def replace_entry(node: Node, entry: CatalogEntry | None, instance: Instan
         create = put._replace(expected_mod=ABSENT)
         return await _submit(node, _deletion(entry, instance.reason), create)
     return await _submit(node, put)
-
-
-async def remove_entry(node: Node, entry: CatalogEntry, reason: Reason) -> bool:
-    """Removes an instance. Returns False if it is no longer `entry`."""
-    return await _submit(node, _deletion(entry, reason))
 
 
 def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
