@@ -1,7 +1,8 @@
 """What every API must do, derived from the extensions' declarations.
 
 `declarations` lists the listeners, routes, RPCs and owned prefixes, and `members` starts members
-that serve all of them. `drivers` has the only part that a new extension adds by hand: how to write
-and read one record. Each test module starts with the cases that run for every driver or
-declaration, and continues with those that need the details of a protocol.
+that serve all of them. `drivers` and `tenants` have the only parts that a new extension adds by
+hand: how to write and read one record, and how to keep one alive. Each test module starts with the
+cases that run for every driver or declaration, and continues with those that need the details of a
+protocol.
 """

@@ -52,6 +52,7 @@ class Member:
         self._channels: dict[Path | None, grpc.Channel] = {}
         self._contexts: dict[Path, ssl.SSLContext] = {}
         self._log_offset = 0
+        server.directory.mkdir(exist_ok=True)
         (keys := server.directory / "secrets.keys").touch(0o600)
         keys.write_bytes(base64.b64encode(b"the same key for all the members"))
         server.extra += (f"--secrets-key-file={keys}",)

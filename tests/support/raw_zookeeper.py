@@ -24,13 +24,17 @@ class RawZooKeeper:
     """A new or resumed session. Methods raise ConnectionError once the server has disconnected."""
 
     def __init__(
-        self, port: int, tls: ssl.SSLContext | None = None, resume: frames.Connected | None = None
+        self,
+        port: int,
+        tls: ssl.SSLContext | None = None,
+        resume: frames.Connected | None = None,
+        timeout_ms: int = 40_000,
     ) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), within_s(15))
         try:
             if tls is not None:
                 self.socket = tls.wrap_socket(self.socket, server_hostname="127.0.0.1")
-            self.socket.sendall(frames.connect(40_000, *(resume[1:] if resume else ())))
+            self.socket.sendall(frames.connect(timeout_ms, *(resume[1:] if resume else ())))
             self.session = frames.Connected.parse(self._frame())
         except OSError:
             self.socket.close()
