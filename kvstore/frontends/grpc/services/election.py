@@ -29,7 +29,7 @@ class ElectionService(GrpcService):
 
     @rpc("Campaign")
     async def campaign(self, request: pb.CampaignRequest, call: Call) -> pb.CampaignResponse:
-        """Waits until the candidate is elected."""
+        """Waits until the candidate is elected. Fails if its key was deleted meanwhile."""
         store = AsyncKV(self._node, call)
         lease = await store.session(request.lease)
         key = queue.participant(request.name, lease)
@@ -40,7 +40,7 @@ class ElectionService(GrpcService):
         with position.dequeue_on_error():
             if position.before is not None and position.before.value != request.value:
                 header = await _proclaim(store, leader, request.value)
-            await queue.wait_until_first(store, request.name + b"/", position.revision)
+            await position.wait_until_owner(request.name + b"/")
         return pb.CampaignResponse(header=header, leader=leader)
 
     @rpc("Proclaim")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.errors import MUTEX_SESSION_EXPIRED, EtcdError
+from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.encoding import serialize
@@ -38,11 +38,7 @@ class LockService(GrpcService):
         if not owner or owner[0].create_revision == position.revision:
             return pb.LockResponse(header=position.response.header, key=key)
         with position.dequeue_on_error():
-            await queue.wait_until_first(store, prefix, position.revision)
-            held = await store.range(rpc_pb2.RangeRequest(key=key))
-        if not held.kvs:
-            raise MUTEX_SESSION_EXPIRED
-        return pb.LockResponse(header=held.header, key=key)
+            return pb.LockResponse(header=await position.wait_until_owner(prefix), key=key)
 
     def unlock(self, call: Call) -> None:
         """Deletes the lock key without checking ownership. A missing key is not an error."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 
-from kvstore.errors import COMPACTED, EtcdError
+from kvstore.errors import COMPACTED, MUTEX_SESSION_EXPIRED, EtcdError
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, prefix_end
 from kvstore.pb import kv_pb2, rpc_pb2
 
@@ -80,6 +80,18 @@ class QueuePosition:
         except BaseException:
             self._store.submit_undo(dequeue_txn(self._key, self.revision))
             raise
+
+    async def wait_until_owner(self, prefix: bytes) -> rpc_pb2.ResponseHeader:
+        """Waits until the key is the oldest, and returns the header of the confirming read.
+
+        Raises MUTEX_SESSION_EXPIRED if it was deleted meanwhile. A key that was created again does
+        not count, because it is at the back of the queue.
+        """
+        await wait_until_first(self._store, prefix, self.revision)
+        own = await self._store.range(rpc_pb2.RangeRequest(key=self._key))
+        if not own.kvs or own.kvs[0].create_revision != self.revision:
+            raise MUTEX_SESSION_EXPIRED
+        return own.header
 
 
 async def enqueue(

@@ -286,6 +286,20 @@ def test_wait_is_interrupted_when_lease_is_lost(
             waiting.result(30)
 
 
+@each_kind(*KINDS)
+def test_waiter_does_not_acquire_before_it_notices_its_lost_lease(
+    kind: str, client: Any, other: Any, spawn: Spawn, name: str
+) -> None:
+    blocker = "write_lock" if kind == "read_lock" else kind
+    with other.lease(600) as mine:
+        with make(client, blocker, name, ttl=30):
+            waiting = spawn(make(other, kind, name, lease=mine).acquire)
+            until(lambda: len(client.lease_time_to_live(mine.id, keys=True).keys) == 1)
+            client.lease_revoke(mine.id)
+        with pytest.raises(LeaseLostError):
+            waiting.result(30)
+
+
 def test_wait_is_interrupted_when_client_closes(
     client: Any, make_client: MakeClient, spawn: Spawn, name: str
 ) -> None:

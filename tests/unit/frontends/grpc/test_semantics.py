@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import grpc
@@ -456,6 +457,37 @@ def test_lock_is_lost_with_its_lease(client: Client, base: bytes) -> None:
     client.revoke(first)
     waiter.join(5)
     assert outcome == [errors.MUTEX_SESSION_EXPIRED.message]
+
+
+@pytest.mark.parametrize("method", ["Lock", "Campaign"])
+@pytest.mark.parametrize("queued_again", [False, True])
+def test_waiter_that_lost_its_key_does_not_become_the_owner(
+    client: Client, base: bytes, method: str, queued_again: bool
+) -> None:
+    name = base[:-1]
+    first, second, third = (client.grant(60).ID for _ in range(3))
+
+    def acquire(lease_id: int) -> Any:
+        if method == "Lock":
+            return client.lock(name, lease_id)
+        return client.election("Campaign", name=name, lease=lease_id).leader
+
+    acquire(first)
+    with ThreadPoolExecutor(2) as pool:
+        lost = pool.submit(acquire, second)
+        until(lambda: client.range(base, end(base)).count == 2, "the second is queued")
+        alive = pool.submit(acquire, third)
+        until(lambda: client.range(base, end(base)).count == 3, "the third is queued")
+        if queued_again:
+            client.unlock(base + b"%x" % second)
+            client.put(base + b"%x" % second, b"", lease=second)
+        else:
+            client.revoke(second)
+        client.revoke(first)
+        assert alive.result().key == base + b"%x" % third
+        with raises(errors.MUTEX_SESSION_EXPIRED):
+            lost.result()
+    assert client.range(base, end(base)).count == 1 + queued_again
 
 
 def test_lock_without_lease_gets_a_60_second_lease(client: Client, base: bytes) -> None:
