@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from kvstore.security.tokens import Tokens, digest_of, index_of, new_letters, new_secret
+import tracemalloc
+
+from kvstore.security.tokens import (
+    _PER_USER_MAX,
+    Tokens,
+    digest_of,
+    index_of,
+    new_letters,
+    new_secret,
+)
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 
 
 class Clock:
@@ -48,6 +58,23 @@ def test_per_user_limit_evicts_no_token(monkeypatch) -> None:
     clock.now_s += 6
     assert not tokens.is_full("al")
     assert len(tokens) == 1
+
+
+def test_large_fleet_shares_a_user_within_the_documented_memory() -> None:
+    hosts, tokens = 5000, Tokens(10.0, Clock())
+    tracemalloc.start()
+    try:
+        for index in range(hosts):
+            assert not tokens.is_full("host")
+            tokens.add(
+                "host", digest_of(f"t{index}"), index, Principal(AuthMethod.LOGIN, "host", 1)
+            )
+        size_bytes = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert all(tokens.find(f"t{index}.{index}") for index in range(hosts))
+    assert _PER_USER_MAX == 100_000
+    assert size_bytes / hosts * _PER_USER_MAX < 50e6
 
 
 def test_only_simple_tokens_have_an_index() -> None:
