@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from types import CellType
 from typing import Self, Unpack
 
@@ -21,6 +22,11 @@ except ModuleNotFoundError as error:
     ) from error
 
 __all__ = ("Service", "ServiceMiddleware")
+
+_lost: ContextVar[tuple[CellType, ClientRequest, Exception] | None] = ContextVar(
+    "kvstore_lost_request", default=None
+)
+"""The task's latest request if the session may send it again, with its timeouts and its error."""
 
 
 class ServiceMiddleware:
@@ -71,7 +77,10 @@ async def _send_to_service(
 ) -> ClientResponse:
     url = request.url
     cell = _timeout_cell(handler)
-    timeout = cell.cell_contents
+    timeout, lost = cell.cell_contents, _lost.get()
+    _lost.set(None)
+    if lost and lost[0] is cell and lost[1] is not request:
+        raise lost[2]  # the session's own retry would double the attempts
     replayable = isinstance(request.body, bytes | aiohttp.BytesPayload)
     exchange: Exchange[ClientResponse] = Exchange(
         route,
@@ -113,6 +122,7 @@ async def _send_to_service(
             return await exchange.run_async(send, _release)
     except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
         resent = request.method in IDEMPOTENT_METHODS and _classify(error) is not Failure.NOT_SENT
+        _lost.set((cell, request, error) if resent else None)
         if replayable or not resent:
             raise
         # After these two exceptions, the session would send the request again. aiohttp 3.13 does

@@ -137,16 +137,11 @@ class Weighted(Balancer):
         if len(self._credit) > len(instances):
             present = {each.id for each in instances}
             self._credit = {id: left for id, left in self._credit.items() if id in present}
-        credit, total = self._credit, 0
-        chosen: Instance | None = None
+        credit = self._credit
         for each in allowed:
-            weight = each.weight or 1
-            total += weight
-            credit[each.id] = credit.get(each.id, 0) + weight
-            if chosen is None or credit[each.id] > credit[chosen.id]:
-                chosen = each
-        if chosen is not None:
-            credit[chosen.id] -= total
+            credit[each.id] = credit.get(each.id, 0) + (each.weight or 1)
+        chosen = max(allowed, key=lambda each: credit[each.id])
+        credit[chosen.id] -= sum(each.weight or 1 for each in allowed)
         return chosen
 
 

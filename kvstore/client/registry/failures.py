@@ -79,6 +79,13 @@ _NEVER_CALLED = (
     *(NoInstanceError, CircuitOpenError, BulkheadFullError, RateLimitedError),
     *(ConnectError, socket.gaierror),
 )
+_INTERRUPTED = (
+    ConnectionError,
+    TimeoutError,
+    http.client.HTTPException,
+    EOFError,
+    UnavailableError,
+)
 _GRPC_CONNECTION_LOST = re.compile(
     "failed to connect|socket closed|connection reset|broken pipe|recvmsg|sendmsg|stream removed"
     "|end of tcp stream|goaway|ping timeout",
@@ -125,9 +132,7 @@ def judge(error: BaseException) -> Failure:
             return Failure.NOT_SENT
         if isinstance(each, OSError) and each.errno in _NO_CONNECTION:
             return Failure.NOT_SENT
-        if isinstance(each, (ConnectionError, TimeoutError, http.client.HTTPException, EOFError)):
-            failure = Failure.INSTANCE
-        if isinstance(each, UnavailableError):
+        if isinstance(each, _INTERRUPTED):
             failure = Failure.INSTANCE
     return failure
 
@@ -140,7 +145,8 @@ def status_of(error: Any) -> int | None:
     if not (isinstance(error, grpc.RpcError) and hasattr(error, "code")):
         return _http_status(error)
     if error.code() is grpc.StatusCode.UNAVAILABLE:
-        return None if _GRPC_CONNECTION_LOST.search(error.details() or "") else 503
+        lost = _GRPC_CONNECTION_LOST.search(error.details() or "") and not _is_from_server(error)
+        return None if lost else 503
     return None if timed_out(error) else 500
 
 
@@ -157,9 +163,14 @@ def _of_grpc(error: Any) -> Failure:
         return Failure.CALLER
     number = code.value[0]
     mapped = from_status(number, error.details() or "", write=True)
-    if isinstance(mapped, ConnectError):
+    if isinstance(mapped, ConnectError) and not _is_from_server(error):
         return Failure.NOT_SENT
     return Failure.INSTANCE if Code(number) in _INSTANCE_CODES else Failure.CALLER
+
+
+def _is_from_server(error: Any) -> bool:
+    """Returns whether a service channel found that a server passed on this connection error."""
+    return bool(getattr(error, "_kvstore_from_server", False))
 
 
 def _http_status(error: BaseException) -> int | None:

@@ -22,6 +22,7 @@ __all__ = (
     "LINGER_S",
     "PROBE_INTERVAL_MAX_S",
     "PROBE_INTERVAL_S",
+    "PROBE_RESERVE_S",
     "PROBE_TIMEOUT_MAX_S",
     "PROBE_TIMEOUT_MIN_S",
     "READY_TIMEOUT_S",
@@ -83,9 +84,9 @@ LINGER_S = 0.1
 """How long to keep serving after the last acknowledgment, for requests that are already in
 flight."""
 
-FAILOVER_SENDS_MAX = 10
-"""Failover ends once this many instances may have received the request, in case it is the request
-that crashes or stalls them."""
+FAILOVER_SENDS_MAX = 3
+"""Failover ends once this many attempts may have reached a server, in case it is the request that
+crashes or stalls them."""
 
 CONNECTION_FAILURES_MAX = 2
 """An instance is down after this many consecutive refused or lost connections, or one timeout. A
@@ -110,10 +111,14 @@ PROBE_INTERVAL_S = 1.0
 PROBE_INTERVAL_MAX_S = 10.0
 PROBE_TIMEOUT_MIN_S = 0.05
 PROBE_TIMEOUT_MAX_S = 1.0
-"""Limits of the timeout for probing an instance that timed out. Slow services get more time."""
+"""Limits of the timeout for the first probe of an instance that timed out. Every second probe gets
+twice as long, every fourth four times as long, and so on."""
+
+PROBE_RESERVE_S = 0.1
+"""The part of a call's time that a probe leaves for a retry, in addition to the latency."""
 
 UNLIMITED_PROBE_PERIOD = 30
-"""One in this many probes ignores earlier timeouts, which may have been unusually short."""
+"""One in this many probes ignores earlier cancellations, which may have been unusually early."""
 
 CHANNEL_LINGER_S = 30.0
 """Delay before the channel to a removed instance is closed."""

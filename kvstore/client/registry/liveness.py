@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from kvstore.client.forks import reset_in_child
@@ -17,6 +17,7 @@ from kvstore.client.registry.limits import (
     CONNECTION_FAILURES_MAX,
     PROBE_INTERVAL_MAX_S,
     PROBE_INTERVAL_S,
+    PROBE_RESERVE_S,
     PROBE_TIMEOUT_MAX_S,
     PROBE_TIMEOUT_MIN_S,
     STALL_MIN_S,
@@ -37,13 +38,17 @@ class _Record:
     failed_at: float = 0.0
     """The time of the latest failure or probe."""
     probes: int = 0
-    stall_s: float = 0.0
-    """The longest time after which an attempt has timed out."""
+    stalled: bool = False
+    """Whether an attempt has timed out."""
+    canceled_s: float = 0.0
+    """The longest time after which a caller has canceled an attempt."""
+    excused: bool = False
+    """Whether the latest failure is attributed to its request."""
 
     @property
     def down(self) -> bool:
         limit = CONNECTION_FAILURES_MAX if self.unresponsive else UNAVAILABLE_RESPONSES_MAX
-        return self.stall_s > 0 or self.failures >= limit
+        return not self.excused and (self.stalled or self.failures >= limit)
 
 
 class Liveness:
@@ -85,7 +90,9 @@ class Liveness:
             self._latency_of[id] = waited_s
             self._responded_at[id] = self._clock()
 
-    def failed(self, id: str, stall_s: float, *, unresponsive: bool) -> bool:
+    def failed(
+        self, id: str, stall_s: float, *, unresponsive: bool, canceled: bool = False
+    ) -> bool:
         """Records a failed attempt. Returns whether the instance is down because of it.
 
         `stall_s` is the time after which it timed out, or 0 for other failures. If the instance
@@ -100,8 +107,16 @@ class Liveness:
             record.failures += 1
             record.unresponsive = unresponsive
             record.failed_at = now
-            record.stall_s = max(record.stall_s, stall_s)
+            record.stalled |= stall_s > 0
+            record.canceled_s = max(record.canceled_s, stall_s if canceled else 0.0)
+            record.excused = False
             return record.down and not was_down
+
+    def set_excused(self, ids: Iterable[str], excused: bool) -> None:
+        """Sets whether the instances stay in use in spite of their latest failure."""
+        with self._lock:
+            for id in self._failing.keys() & ids:
+                self._failing[id].excused = excused
 
     def is_stall(self, id: str, waited_s: float) -> bool:
         """Returns whether a response should have arrived within `waited_s` seconds.
@@ -147,8 +162,9 @@ class Liveness:
     def begin_probe(self, id: str, remaining_s: float, *, retryable: bool) -> float:
         """Starts a probe if one is due for `id`. Returns the attempt's timeout, or infinity.
 
-        The timeout leaves time for another instance. The caller's own timeout is not visible here,
-        so the time after which an earlier attempt was abandoned stands in for it.
+        The timeout leaves time for another instance. A cancellation is not known in advance, so the
+        time of an earlier one stands in for it. Most probes are short, so that a hung instance
+        delays few calls, but some are ever longer, so that a slow instance passes.
         """
         with self._lock:
             record = self._failing.get(id)
@@ -158,22 +174,27 @@ class Liveness:
             record.failed_at = self._clock()
             if not retryable or self.all_failing():
                 return math.inf
-            if record.stall_s and record.probes % UNLIMITED_PROBE_PERIOD:
-                remaining_s = min(remaining_s, record.stall_s, 2 * PROBE_TIMEOUT_MAX_S)
-            return max(remaining_s / 2, 2 * self._latency_s, PROBE_TIMEOUT_MIN_S)
+            scale = record.probes & -record.probes  # 1, 2, 1, 4, 1, 2, 1, 8, ...
+            limit_s = math.inf
+            if record.stalled and record.probes % UNLIMITED_PROBE_PERIOD:
+                remaining_s = min(remaining_s, record.canceled_s or math.inf)
+                limit_s = max(scale * PROBE_TIMEOUT_MAX_S, 2 * self._latency_of.get(id, 0.0))
+            spare_s = remaining_s - PROBE_RESERVE_S - 2 * self._latency_s
+            share_s = max(remaining_s / 2, min(remaining_s * (1 - 0.5 / scale), spare_s))
+            return max(min(limit_s, share_s), 2 * self._latency_s, PROBE_TIMEOUT_MIN_S)
 
     def _probes_due(self, retryable: bool) -> set[str]:
         """Instances that time out take turns, so that their probes delay few requests in total.
 
         Requests that cannot be retried wait twice as long, so they probe only if no other does.
         """
-        now, stalled = self._clock(), sum(each.stall_s > 0 for each in self._failing.values())
+        now, stalled = self._clock(), sum(each.stalled for each in self._failing.values())
         return {
             id
             for id, each in self._failing.items()
             if each.down
             and now - each.failed_at
             >= min(PROBE_INTERVAL_S * (each.probes + 1), PROBE_INTERVAL_MAX_S)
-            * (stalled if each.stall_s else 1)
+            * (stalled if each.stalled else 1)
             * (1 if retryable else 2)
         }

@@ -244,33 +244,37 @@ class ResolverBase:
         """
         self._record(instance, error, 0.0)
 
-    def _record(self, instance: Instance, error: BaseException | None, waited_s: float) -> None:
-        """Like `ended`, for a request that took `waited_s` seconds, or 0 if that is unknown."""
+    def _record(self, instance: Instance, error: BaseException | None, waited_s: float) -> bool:
+        """Like `ended`, for a request that took `waited_s` seconds, or 0 if that is unknown.
+
+        Returns whether the instance is down because of this request.
+        """
         options, liveness = self._options, self._liveness
         with self._balancer_lock:
             options.balancer.ended(instance.id)
-        if error is not None and not isinstance(error, Exception):
+        if canceled := error is not None and not isinstance(error, Exception):
             # The caller's own timeout arrives as a cancellation, but so does a change of mind.
             if not (options.skip_down and liveness.is_stall(instance.id, waited_s)):
-                return
+                return False
             error = TimeoutError(f"canceled after {waited_s:.2f} s without a response")
         if error is None or options.judge(error) is Failure.CALLER:
             if not isinstance(error, ClassifiedError):  # which reports a local error
                 liveness.responded(instance.id, waited_s)
                 options.outliers.succeeded(instance.id)
-            return
+            return False
         status = status_of(error)
         if status is None or status in UNAVAILABLE_STATUSES:
-            if liveness.failed(
-                instance.id, waited_s if timed_out(error) else 0.0, unresponsive=not status
-            ):
+            stall_s = waited_s if timed_out(error) else 0.0
+            down = liveness.failed(instance.id, stall_s, unresponsive=not status, canceled=canceled)
+            if down:
                 logger.warning("%s appears to be down: %r", instance.name, error)
             if options.skip_down:
-                return
+                return down
         else:
             liveness.responded(instance.id, waited_s)
         if options.outliers.failed(instance.id):
             logger.warning("%s ejected after consecutive failures: %s", instance.name, error)
+        return False
 
     def _no_instance_message(self, view: View) -> str:
         service = f"{self.namespace}/{self.service}"
@@ -385,6 +389,8 @@ class CallPlan:
         "_retry",
         "_retry_if",
         "_sends",
+        "_stalled",
+        "_stalls",
         "_tried",
         "_untried",
     )
@@ -406,6 +412,9 @@ class CallPlan:
         self._retry_if = retry_if
         self._failures = 0
         self._sends = 0
+        self._stalls = 0
+        self._stalled: set[str] = set()
+        """The IDs of the instances that are down only because this call timed out on them."""
         self._tried: set[str] = set()
         self._untried = ""
         """The ID of the latest attempt's instance, if that was the call's first attempt on it."""
@@ -432,9 +441,26 @@ class CallPlan:
         return Attempt(instance, min(self._deadline, now + limit_s), now)
 
     def done(self, attempt: Attempt, error: BaseException | None = None) -> None:
-        """Records the result of an attempt."""
-        waited_s = max(self._resolver._options.clock() - attempt.began_at, 0.0)
-        self._resolver._record(attempt.instance, error, waited_s)
+        """Records the result of an attempt.
+
+        If several attempts time out, the request is the likelier cause, so its instances stay in
+        use unless another one then responds to it.
+        """
+        resolver = self._resolver
+        waited_s = max(resolver._options.clock() - attempt.began_at, 0.0)
+        down = resolver._record(attempt.instance, error, waited_s)
+        if error is not None and self._is_stall(error):
+            self._stalls += 1
+            if down:
+                self._stalled.add(attempt.instance.id)
+        if self._stalls > 1:
+            resolver._liveness.set_excused(self._stalled, error is not None)
+
+    def _is_stall(self, error: BaseException) -> bool:
+        """Returns whether an attempt was abandoned while a server may have been working on it."""
+        if not isinstance(error, Exception):
+            return True
+        return timed_out(error) and self._resolver._options.judge(error) is Failure.INSTANCE
 
     def backoff_s(self, error: Exception) -> float | None:
         """Returns the backoff before the next attempt, or None if `error` should be raised."""

@@ -22,8 +22,8 @@ class RetryPolicy:
     """The number of attempts and the backoff between them."""
 
     attempts: int = _DefaultAttempts(3)
-    """The maximum number of attempts, including the first. Unless it is set explicitly, a call also
-    fails over from each instance that does not respond to one that it has not tried."""
+    """The maximum number of attempts, including the first. Unless it is set explicitly, attempts
+    that could not connect do not count while there is an instance that the call has not tried."""
     first_s: float = 0.025
     """The upper limit of the first backoff (full jitter). The limit doubles with each attempt."""
     max_s: float = 1.0

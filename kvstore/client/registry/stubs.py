@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Self
 
 import grpc
@@ -22,6 +23,7 @@ import grpc
 from kvstore.client.forks import no_fork, track_stream, yield_to_fork
 from kvstore.client.registry.channels import AsyncChannelPool, ChannelPool
 from kvstore.client.registry.deadlines import timeout_s
+from kvstore.client.registry.failures import Failure, judge
 from kvstore.client.registry.limits import READY_TIMEOUT_S
 from kvstore.client.registry.retries import NO_RETRY
 from kvstore.client.registry.values import Instance
@@ -72,27 +74,18 @@ class _ServiceChannel:
         """Returns a callable that obtains a single response through the resolver's `call`."""
 
         def call(request: Any, timeout: float | None = None, **options: Any) -> Any:
-            channels: list[Any] = []
-
             @no_fork()
             def send(instance: Instance) -> Any:
                 channel = self._pool.channel(instance)
-                channels.clear()
 
                 def start() -> Any:
-                    channels.append(channel)
                     method = getattr(channel, kind)(*args, **kwargs)
-                    return method(request, timeout=timeout_s(), **options)
+                    return self._invoke(channel, method, request, timeout=timeout_s(), **options)
 
                 limit_s = self._resolver._connect_timeout_s(instance, call_options.get("retry"))
                 return self._once_connected(channel, limit_s, start) if limit_s else start()
 
-            return self._resolver.call(
-                send,
-                retry_if=lambda _: self._idempotent or not any(map(_is_connected, channels)),
-                timeout=timeout,
-                **call_options,
-            )
+            return self._resolver.call(send, timeout=timeout, **call_options)
 
         return call
 
@@ -119,6 +112,11 @@ class _ServiceChannel:
         picked: Instance = self._resolver.pick()
         return picked
 
+    def _invoke(self, channel: Any, method: Any, request: Any, **options: Any) -> Any:
+        """Sends one request and returns its response."""
+        with _marking_server_errors(channel):
+            return method(request, **options)
+
     def _once_connected(self, channel: Any, limit_s: float, start: Callable[[], Any]) -> Any:
         """Calls `start`, unless the channel is still connecting after `limit_s` seconds."""
         core, until = _core(channel), time.monotonic() + limit_s
@@ -134,12 +132,18 @@ class _ServiceChannel:
         raise AssertionError(f"{type(self).__name__} must override this method")
 
 
-def _is_connected(channel: Any) -> bool:
-    """Returns whether a channel is ready, in which case a connection error is not its own.
+@contextmanager
+def _marking_server_errors(channel: Any) -> Iterator[None]:
+    """Marks a failure to connect as the server's status if the channel is ready.
 
     A server that passes on the status of its own failed call has executed the request.
     """
-    return bool(_state(_core(channel)) == grpc.ChannelConnectivity.READY.value[0])
+    try:
+        yield
+    except grpc.RpcError as error:
+        ready = _state(_core(channel)) == grpc.ChannelConnectivity.READY.value[0]
+        error._kvstore_from_server = ready and judge(error) is Failure.NOT_SENT
+        raise
 
 
 def _core(channel: Any) -> Any:
@@ -190,6 +194,10 @@ class AsyncServiceChannel(_ServiceChannel):
     """An asyncio gRPC channel to a service. Close it when done."""
 
     _pool_of = AsyncChannelPool
+
+    async def _invoke(self, channel: Any, method: Any, request: Any, **options: Any) -> Any:
+        with _marking_server_errors(channel):
+            return await method(request, **options)
 
     async def _once_connected(self, channel: Any, limit_s: float, start: Callable[[], Any]) -> Any:
         try:

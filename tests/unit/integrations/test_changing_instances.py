@@ -79,6 +79,11 @@ def dead(site: Site, backends: list[Backend], index: int, death: str) -> Iterato
     backends[index].received[:0] = backend.received
 
 
+def mostly(death: str) -> tuple[str, ...]:
+    """Returns four deaths. A request is sent three times, so only two instances may accept it."""
+    return (death, death, *(("refuse" if death in ("reset", "hang") else death,) * 2))
+
+
 class WaitsForStuck(RoundRobin):
     """Lets time pass only during attempts on the instances in `stuck`."""
 
@@ -126,7 +131,7 @@ class Traffic:
 @mainly(Httpx, Aiohttp)
 @pytest.mark.parametrize(
     "deaths",
-    [DEATHS, *(pytest.param((each,) * 4, marks=pytest.mark.slow) for each in DEATHS)],
+    [DEATHS, *(pytest.param(mostly(each), marks=pytest.mark.slow) for each in DEATHS)],
     ids=["mixed", *DEATHS],
 )
 def test_no_retryable_request_fails_while_one_instance_is_alive(
@@ -278,6 +283,87 @@ def test_one_timeout_is_enough_to_skip_an_instance(site: Site, clock: Clock, lib
     with clock.expiring(1, once=lambda: first.received), pytest.raises(library.timed_out):
         caller.send("POST", URL, timeout=1)
     assert caller.send("POST", URL).status == 200
+
+
+@every_library
+def test_slow_request_is_sent_three_times_and_all_instances_stay_in_use(
+    site: Site, clock: Clock, library
+) -> None:
+    backends = [site.add("hang") for _ in range(5)]
+    caller = site.open(library)
+    for each in backends:
+        each.on_stall = lambda: clock.expire(1)
+    with pytest.raises(library.timed_out):
+        caller.send("GET", URL, timeout=1)
+    assert sum(len(each.received) for each in backends) == 3
+    for each in backends:
+        each.behavior = 200
+    assert len({caller.send("GET", URL).text for _ in backends}) == 5
+
+
+@every_library
+def test_request_that_crashes_its_handler_is_sent_three_times(site: Site, library) -> None:
+    backends = [site.add("drop") for _ in range(5)]
+    caller = site.open(library)
+
+    async def twice() -> None:  # in one task, as an application's own retry
+        for _ in range(2):
+            with pytest.raises(library.dropped):
+                await caller.asend("GET", URL)
+
+    if library is Aiohttp:
+        caller.runner.run(twice())
+    else:
+        for _ in range(2):
+            with pytest.raises(library.dropped):
+                caller.send("GET", URL)
+    assert sum(len(each.received) for each in backends) == 6
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+@pytest.mark.parametrize(
+    "status",
+    [
+        (grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"),
+        (grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses"),
+    ],
+    ids=["timeout", "passed on"],
+)
+def test_idempotent_rpc_is_sent_three_times(site: Site, asynchronous: bool, status) -> None:
+    received: list[bytes] = []
+
+    def fail(request: bytes, context) -> None:
+        received.append(request)
+        context.abort(*status)
+
+    handler = grpc.unary_unary_rpc_method_handler(fail)
+    threads = site.stack.enter_context(ThreadPoolExecutor(1))
+    server = grpc.server(threads, [grpc.method_handlers_generic_handler("s", {"Fail": handler})])
+    for _ in range(5):
+        site.register("127.0.0.1", port=server.add_insecure_port("127.0.0.1:0"))
+    server.start()
+    site.stack.callback(server.stop, None)
+
+    async def main() -> None:
+        async with (
+            AsyncClient(site.endpoint) as client,
+            client.registry.resolver("payment") as resolver,
+            resolver.channel(idempotent=True) as channel,
+        ):
+            with pytest.raises(grpc.RpcError):
+                await channel.unary_unary("/s/Fail")(b"", timeout=30)
+
+    if asynchronous:
+        with asyncio.Runner(loop_factory=site.clock.new_loop) as runner:
+            runner.run(main())
+    else:
+        with (
+            site.client.registry.resolver("payment") as resolver,
+            resolver.channel(idempotent=True) as channel,
+            pytest.raises(grpc.RpcError),
+        ):
+            channel.unary_unary("/s/Fail")(b"", timeout=30)
+    assert len(received) == 3
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])

@@ -18,9 +18,10 @@ from kvstore.client.registry import (
     Outliers,
     RetryBudget,
     RetryPolicy,
+    deadline,
 )
 from kvstore.client.registry.failures import status_of
-from kvstore.client.registry.limits import FAILOVER_SENDS_MAX, PROBE_INTERVAL_MAX_S
+from kvstore.client.registry.limits import PROBE_INTERVAL_MAX_S
 from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
 from kvstore.pb import mesh_pb2
 from tests.support.clock import Clock
@@ -34,7 +35,10 @@ LOST = Rpc(grpc.StatusCode.UNAVAILABLE, "recvmsg:Connection reset by peer")
 
 
 class Service:
-    """Instances that respond after `latency_s`, or as `faults` says: an error, or "hang"."""
+    """Instances that respond after `latency_s`, or as `faults` says: an error, or "hang".
+
+    `slow_s` has the latencies of single instances.
+    """
 
     def __init__(self, count: int, **options: Any) -> None:
         self.clock = Clock()
@@ -44,21 +48,31 @@ class Service:
         set_instances(self.resolver, *map(instance, self.ids))
         self.faults: dict[str, Any] = {}
         self.latency_s = 0.01
+        self.slow_s: dict[str, float] = {}
         self.attempts: Counter[str] = Counter()
 
     def kill_all_but_last(self, fault: Any) -> None:
         self.faults = dict.fromkeys(self.ids[:-1], fault)
 
-    def call(self, *, idempotent: bool = True, cancel_after_s: float = math.inf) -> bool:
-        """Returns whether the call succeeds. Each attempt has a timeout of five seconds."""
-        plan = self.resolver._plan("", None, idempotent)
+    def call(
+        self,
+        *,
+        idempotent: bool = True,
+        cancel_after_s: float = math.inf,
+        attempt_s: float = 5,
+        total_s: float | None = None,
+    ) -> bool:
+        """Returns whether the call succeeds."""
+        with deadline(total_s, clock=self.clock):
+            plan = self.resolver._plan("", None, idempotent)
         cancel_at = self.clock.now + cancel_after_s
         while True:
             attempt = plan.begin()
             self.attempts[attempt.instance.id] += 1
             error = self.faults.get(attempt.instance.id)
-            end = self.clock.now + (math.inf if error == "hang" else self.latency_s)
-            self.clock.now = min(end, attempt.deadline, self.clock.now + 5, cancel_at)
+            latency_s = self.slow_s.get(attempt.instance.id, self.latency_s)
+            end = self.clock.now + (math.inf if error == "hang" else latency_s)
+            self.clock.now = min(end, attempt.deadline, self.clock.now + attempt_s, cancel_at)
             if self.clock.now == cancel_at:
                 plan.done(attempt, asyncio.CancelledError())
                 return False
@@ -77,6 +91,9 @@ class Service:
 def test_no_call_fails_and_instances_return(count: int, fault: Any, calls: int) -> None:
     service = Service(count)
     service.kill_all_but_last(fault)
+    if fault is not REFUSED:  # each call discovers at most three instances that accept requests
+        discoveries = (count - 1) // 3
+        assert service.failures(discoveries) == discoveries
     assert service.failures(calls) == 0
     assert service.attempts.total() < calls + 30 * count
     service.faults = {}
@@ -164,7 +181,7 @@ def test_outage_of_all_instances_causes_no_retry_storm(fault: Any, calls: int) -
     service = Service(20, retry=RetryPolicy(attempt_s=0.02))
     service.faults = dict.fromkeys(service.ids, fault)
     service.call()
-    assert service.attempts.total() <= FAILOVER_SENDS_MAX
+    assert service.attempts.total() == 3
     assert service.failures(calls) == calls
     assert service.attempts.total() < 1.3 * calls + 100
 
@@ -244,3 +261,82 @@ def test_share_of_a_dead_version_goes_to_the_others() -> None:
 def test_grpc_server_that_reports_overload_has_responded() -> None:
     assert status_of(Rpc(grpc.StatusCode.UNAVAILABLE, "too busy")) == 503
     assert status_of(Rpc(grpc.StatusCode.DEADLINE_EXCEEDED)) is None
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 4, 12])
+@pytest.mark.parametrize("idempotent", [True, False], ids=["then reads", "then writes"])
+@pytest.mark.parametrize("cancel_after_s", [math.inf, 7])
+def test_slow_request_is_sent_three_times_and_ejects_no_instance(
+    count: int, idempotent: bool, cancel_after_s: float
+) -> None:
+    service = Service(count)
+    for _ in range(3):
+        service.latency_s = 60
+        service.attempts.clear()
+        assert not service.call(cancel_after_s=cancel_after_s)
+        assert service.attempts.total() == (3 if cancel_after_s == math.inf else 2)
+        service.latency_s = 0.01
+        service.attempts.clear()
+        assert service.failures(2 * count, idempotent=idempotent) == 0
+        assert service.attempts == dict.fromkeys(service.ids, 2)
+
+
+def test_instances_are_skipped_if_another_responds_to_their_request() -> None:
+    service = Service(3)
+    service.kill_all_but_last("hang")
+    assert service.call(attempt_s=0.5)
+    assert service.failures(30, idempotent=False) == 0
+
+
+def test_slow_request_does_not_bring_back_an_instance_that_was_down() -> None:
+    service = Service(2)
+    service.kill_all_but_last("hang")
+    assert service.call()
+    service.latency_s = 60
+    assert not service.call(attempt_s=0.1)
+    service.latency_s = 0.01
+    assert service.failures(30, idempotent=False) == 0
+
+
+def test_refused_connections_do_not_count_as_sends() -> None:
+    service = Service(12)
+    service.faults = {id: RESET if int(id) % 3 == 2 else REFUSED for id in service.ids}
+    assert not service.call()
+    assert sorted(service.attempts) == service.ids[:9]
+
+
+@pytest.mark.parametrize(
+    ("slow_s", "first", "later"),
+    [
+        (0.4, {"attempt_s": 0.1}, {}),
+        (0.4, {"attempt_s": 0.5}, {"attempt_s": 0.5}),
+        (1.5, {}, {}),
+        (3.5, {}, {}),
+        (1.4, {"total_s": 2}, {"total_s": 2}),
+        (1.7, {"total_s": 2}, {"total_s": 2}),
+        (0.7, {"cancel_after_s": 1}, {"cancel_after_s": 1}),
+    ],
+    ids=repr,
+)
+def test_slow_instance_passes_a_probe(slow_s: float, first: Any, later: Any) -> None:
+    service = Service(3)
+    service.faults = {"00": "hang"}
+    service.call(**first)
+    service.faults, service.slow_s = {}, {"00": slow_s}
+    until = service.clock.now + 15
+    while service.clock.now < until:
+        assert service.call(**later)
+        service.clock.now += 0.1
+    service.attempts.clear()
+    assert service.failures(9, **later) == 0
+    assert service.attempts == dict.fromkeys(service.ids, 3)
+
+
+def test_probes_of_a_hung_instance_take_little_time_and_fail_no_call() -> None:
+    for limits in ({"attempt_s": 30}, {"total_s": 2}):
+        service = Service(2)
+        service.kill_all_but_last("hang")
+        service.call(**limits)
+        service.latency_s, started = 0.25, service.clock.now
+        assert service.failures(2000, **limits) == 0
+        assert service.clock.now - started < 1.4 * 500
