@@ -3,6 +3,10 @@
 gRPC's fork handler runs pending work in the child before it closes the inherited sockets. A read
 there takes bytes out of the parent's stream, and a write sends bytes twice. During a fork, gRPC's
 file descriptors therefore refer to placeholders that are neither readable nor writable.
+
+grpcio before 1.80 closes the sockets first, and its handlers would wait forever for a write to a
+placeholder. However, it skips them while a thread is inside gRPC. The child then shares the
+parent's poller, and must leave it, or the parent crashes on the child's events.
 """
 
 from __future__ import annotations
@@ -14,7 +18,14 @@ import select
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-__all__ = ("Placeholder", "grpc_sockets", "ignore_system_errors")
+__all__ = (
+    "Placeholder",
+    "Poller",
+    "grpc_sockets",
+    "ignore_system_errors",
+    "leave_poller",
+    "mark_pollers",
+)
 
 # The epoll masks with which gRPC registers its wakeup descriptor and its sockets.
 _WAKEUP_EVENTS = "80000019"
@@ -22,6 +33,9 @@ _SOCKET_EVENTS = "8000001d"
 _EPOLL_ENTRY = r"tfd: +(\d+) events: +(\w+) .* ino:(\w+)"
 _TCP_NOTSENT_LOWAT = 25
 """Linux's value. Python builds for old C libraries, such as conda-forge's, lack the constant."""
+
+Poller = tuple[int, list[tuple[int, int]]]
+"""The file descriptor of a poller, and the file descriptor and the inode of each of its sockets."""
 
 
 @contextmanager
@@ -36,15 +50,39 @@ def ignore_system_errors() -> Iterator[None]:
 
 def grpc_sockets() -> Iterator[tuple[int, int]]:
     """Yields the file descriptor and the inode of each socket that gRPC polls."""
-    for name in os.listdir("/proc/self/fd"):
-        entries = _epoll_entries(name)
-        if [events for _, events, _ in entries if events != _SOCKET_EVENTS] == [_WAKEUP_EVENTS]:
-            for fd, events, inode in entries:
-                if events == _SOCKET_EVENTS:
-                    yield int(fd), int(inode, 16)
+    return (each for _, sockets in _pollers() for each in sockets)
 
 
-def _epoll_entries(fd: str) -> list[tuple[str, str, str]]:
+def mark_pollers() -> list[Poller]:
+    """Returns gRPC's pollers, after setting a flag that has no effect and that a new one lacks."""
+    pollers = list(_pollers())
+    for fd, _ in pollers:
+        os.set_blocking(fd, False)
+    return pollers
+
+
+def leave_poller(poller: int, sockets: list[tuple[int, int]]) -> bool:
+    """Cuts a child off from a marked poller and its sockets. Returns whether it was still shared.
+
+    Closed sockets are replaced too, because gRPC would write to whatever reuses their numbers.
+    """
+    shared = bool(_epoll_entries(poller)) and not os.get_blocking(poller)
+    inert = os.open(os.devnull, os.O_RDONLY)  # stays open: it may have such a number itself
+    stale = [fd for fd, inode in sockets if _inode_of(fd) in (None, inode)]
+    for fd in [poller, *stale] if shared else stale:
+        os.dup2(inert, fd, inheritable=False)
+    return shared
+
+
+def _pollers() -> Iterator[Poller]:
+    for poller in map(int, os.listdir("/proc/self/fd")):
+        entries = _epoll_entries(poller)
+        if [mask for _, mask, _ in entries if mask != _SOCKET_EVENTS] == [_WAKEUP_EVENTS]:
+            sockets = (each for each in entries if each[1] == _SOCKET_EVENTS)
+            yield poller, [(int(fd), int(inode, 16)) for fd, _, inode in sockets]
+
+
+def _epoll_entries(fd: int) -> list[tuple[str, str, str]]:
     with suppress(FileNotFoundError):
         if os.readlink(f"/proc/self/fd/{fd}") == "anon_inode:[eventpoll]":
             with open(f"/proc/self/fdinfo/{fd}", "rb") as info:

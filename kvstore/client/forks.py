@@ -31,7 +31,14 @@ from operator import methodcaller
 from types import FrameType
 from typing import Any, TypeVar
 
-from kvstore.client.fork_sockets import Placeholder, grpc_sockets, ignore_system_errors
+from kvstore.client.fork_sockets import (
+    Placeholder,
+    Poller,
+    grpc_sockets,
+    ignore_system_errors,
+    leave_poller,
+    mark_pollers,
+)
 from kvstore.client.limits import FORK_WAIT_S
 
 __all__ = (
@@ -58,8 +65,10 @@ _ATTEMPTS = 20
 """How often a hook starts over after an exception."""
 _WAKEUP = object()
 _HEADERS_SENT = object()
-_READY = 2
-"""The connectivity state of a connected channel."""
+_READY, _FAILED = 2, 3
+"""The connectivity states of a channel that is connected, and of one that failed to connect."""
+_IDLE_S = 0.05
+"""The time between calls in which a server may have restarted."""
 _SPARE_THREADS = 20
 """More than gRPC's fork handlers start in the child: up to 16 workers and their supervisor."""
 
@@ -73,6 +82,10 @@ _DISABLED = f"gRPC was running at the fork with GRPC_ENABLE_FORK_SUPPORT off; un
 _ASYNCIO = (
     "grpc.aio was running at the fork; close every AsyncClient and grpc.aio channel before "
     f"forking, use the blocking Client in the child, {_SPAWN}"
+)
+_OLD_GRPCIO = (
+    "a thread was inside gRPC at the fork, which needs grpcio 1.80; upgrade grpcio, close every "
+    f"AsyncClient and grpc.aio channel before forking, {_SPAWN}"
 )
 
 _busy: dict[int, object] = {}
@@ -200,11 +213,14 @@ class _Wrapper:
 class _Channel(_Wrapper):
     """Wraps a blocking channel, so that forks can pause its calls."""
 
+    _used_at = 0.0
+
     def segregated_call(self, *args: Any) -> _Call:
         """Starts a blocking call. gRPC gets a unary request only when it has a connection for it.
 
         gRPC also connects in a child, and would send a queued request a second time.
         """
+        self._catch_up()
         batches = args[6]
         if len(batches) > 1 or self._core.check_connectivity_state(False) == _READY:
             return _Call(self._core.segregated_call(*args))
@@ -213,7 +229,22 @@ class _Channel(_Wrapper):
         return _Call(self._core.segregated_call(*args[:6], batches, *args[7:]), (message, end))
 
     def integrated_call(self, *args: Any) -> _Stream:
+        self._catch_up()
         return _Stream(self._core.integrated_call(*args))
+
+    def _catch_up(self) -> None:
+        """Lets grpcio before 1.80, which does I/O only while a thread waits in it, see its sockets.
+
+        Otherwise it sends a call on a connection that the server has closed, and fails each call at
+        once without ever completing a new connection.
+        """
+        if _has_io_threads():
+            return
+        state = self._core.check_connectivity_state(False)
+        if state == _FAILED or (state == _READY and time.monotonic() - self._used_at > _IDLE_S):
+            wait_s = _POLL_MAX_S if state == _FAILED else _POLL_S
+            self._core.watch_connectivity_state(state, time.time() + wait_s)
+        self._used_at = time.monotonic()
 
     def cancel_calls_on_fork(self, *_: Any) -> None:
         """Does nothing. With fork support on, a child would wait forever for paused calls."""
@@ -287,6 +318,8 @@ class _Fork:
         self.aio_running = False
         self.abandoned = False
         self.channels_paused = False
+        self.pollers: list[Poller] = []
+        """The pollers that the child must leave, unless gRPC's handlers replace them."""
         self._ending = False
         self._woken: set[_Call] = set()
         self._requested: set[int] = set()
@@ -428,6 +461,9 @@ class _Fork:
 
     def _hide_connections(self) -> None:
         with ignore_system_errors():  # there may be no /proc
+            if not _has_io_threads():
+                self.pollers = mark_pollers()
+                return
             for fd, inode in grpc_sockets():
                 self._placeholders.setdefault(inode, Placeholder(fd, inode))
         self._each_placeholder(Placeholder.insert)
@@ -536,6 +572,8 @@ def _stop_idle_threads(stop: SimpleQueue[None]) -> None:
 
 
 def _in_child() -> None:
+    fork = _forking.get(None)
+    shared = [each for each in fork.pollers if leave_poller(*each)] if fork else []
     if not is_patched():  # greenlets survive a fork
         for lock in _locks:
             if lock.acquire(False):
@@ -548,13 +586,15 @@ def _in_child() -> None:
         threads.clear()
     for inherited in (_started, _channels, _aio_channels):
         inherited.clear()
-    if fork := _forking.get(None):
+    if fork:
         fork.release()
         if fork.problem or fork.abandoned:
             _unusable[False] = _unusable[True] = fork.problem or _BUSY
         if fork.aio_running:
             _unusable[True] = _ASYNCIO
             _retain_aio()
+        if shared and not (fork.problem or fork.abandoned):
+            _unusable[False] = _unusable[True] = _OLD_GRPCIO
     _forking.clear()
     _Hook.pid = os.getpid()
 
@@ -599,6 +639,14 @@ def _wait_for_shutdown() -> None:
     if "engine" in _started and not (_channels or _aio_running()):
         _started.remove("engine")
         _wait(lambda: not _engine_running())
+
+
+@cache
+def _has_io_threads() -> bool:
+    """Returns whether grpcio polls its sockets in the background."""
+    import grpc
+
+    return tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 80)
 
 
 def _aio_running() -> bool:

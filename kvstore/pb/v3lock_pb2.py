@@ -5,15 +5,6 @@
 # Protobuf Python Version: 6.30.0
 """Generated protocol buffer code."""
 from kvstore.pb import pool as _descriptor_pool
-from google.protobuf import runtime_version as _runtime_version
-_runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC,
-    6,
-    30,
-    0,
-    '',
-    'v3lock.proto'
-)
 # @@protoc_insertion_point(imports)
 
 

@@ -6,8 +6,10 @@ etcd. The client's TLS and token tests always run against etcd.
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -22,6 +24,8 @@ from tests.support.tools import require
 
 SERVER = list(KVSTORE)
 ETCD = ["etcd"]
+CLIENT_PYTHON = os.environ.get("KVSTORE_TEST_CLIENT_PYTHON", sys.executable)
+"""The interpreter for the fork and restart tests' clients, which may have older dependencies."""
 HEARTBEAT_MS, ELECTION_MS = 50, 500
 """Timing of a single-member cluster, which allows short leases. Larger clusters use etcd's
 defaults, so that a brief host stall does not cost them their leader."""

@@ -16,6 +16,9 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 
 import kvstore
 from kvstore.security import certificates
@@ -27,15 +30,21 @@ pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 PROJECT = ROOT / "packaging" / "client"
 APP = Path(__file__).with_name("client_app.py")
+_METADATA = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]
+REQUIRED = {each.name: each.specifier for each in map(Requirement, _METADATA["dependencies"])}
 
 
-def run(*command: str | Path, cwd: Path | None = None) -> str:
+def oldest(versions: SpecifierSet) -> str:
+    return next(each.version for each in versions if each.operator == ">=")
+
+
+def run(*command: str | Path, cwd: Path | None = None, **more: str) -> str:
     """Runs a command that cannot import from the checkout, and returns its output."""
     variables = {**os.environ, "PYTHONPATH": "", "PYTHONSAFEPATH": "", "KVSTORE_COMPILE": "0"}
     done = subprocess.run(
         command,
         cwd=cwd or "/",
-        env=variables,
+        env=variables | more,
         text=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -89,14 +98,27 @@ def test_dependencies_match_those_of_the_server() -> None:
     assert client["build-system"]["requires"] == server["build-system"]["requires"]
     client, server = client["project"], server["project"]
     assert client["requires-python"] == server["requires-python"]
-    assert len(client["dependencies"]) == 2
+    required = {each.name: each.specifier for each in map(Requirement, server["dependencies"])}
+    assert REQUIRED.keys() == {"grpcio", "protobuf"}
+    for name, accepted in REQUIRED.items():
+        assert oldest(required[name]) in accepted
+        assert {each for each in accepted if each.operator != ">="} <= set(required[name])
     extras = client["optional-dependencies"]
-    assert {*client["dependencies"], *extras["tls-diagnostics"]} <= set(server["dependencies"])
+    assert set(extras["tls-diagnostics"]) <= set(server["dependencies"])
     for name in ("httpx", "requests"):
         assert extras[name] == server["optional-dependencies"][name]
     # An index could resolve either name to an unrelated package.
     assert "kvstore" not in repr([client["dependencies"], extras, server["dependencies"]])
     assert "kvstore-client" not in repr(server["optional-dependencies"])
+
+
+def test_generated_code_accepts_the_oldest_protobuf() -> None:
+    """TensorFlow 2.19 and Streamlit 1.44 need protobuf 5, which newer generated code rejects."""
+    assert "5.26.1" in REQUIRED["protobuf"]
+    for path in (ROOT / "kvstore" / "pb").glob("*_pb2.py"):
+        assert "google.protobuf" not in path.read_text(), path.name
+        descriptor = importlib.import_module(f"kvstore.pb.{path.stem}").DESCRIPTOR
+        assert FileDescriptorProto.FromString(descriptor.serialized_pb).syntax == "proto3"
 
 
 # ---- real installations --------------------------------------------------------------------------
@@ -168,6 +190,23 @@ def test_installed_client_works(
     assert list(package.parent.glob("kvstore_client-*/licenses/LICENSE"))
     run(python, "-I", APP, endpoints)
     run(python, "-I", APP, "--windows", endpoints)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(
+    "grpcio", [f"=={oldest(REQUIRED['grpcio'])}", "<1.80"], ids=["oldest", "last with workarounds"]
+)
+def test_client_works_with_old_dependencies(
+    grpcio: str, built: dict[str, str], python: Path, endpoints: str
+) -> None:
+    old = (f"grpcio{grpcio}", f"protobuf=={oldest(REQUIRED['protobuf'])}")
+    pip(python, "install", built["wheel"] + "[aiohttp,httpx,requests]", "gevent", *old)
+    for implementation in ("upb", "python"):
+        run(python, "-I", APP, endpoints, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=implementation)
+    files = [f"tests/process/test_{name}.py" for name in ("fork", "client_restart")]
+    tests = (sys.executable, "-m", "pytest", "-q", "-m", "not nightly", *files)
+    run(*tests, cwd=ROOT, KVSTORE_TEST_CLIENT_PYTHON=str(python))
 
 
 @pytest.mark.slow

@@ -9,7 +9,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -18,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.client_cluster import Cluster, cluster_fixture
+from tests.process.client_cluster import CLIENT_PYTHON, Cluster, cluster_fixture
 from tests.support.builds import environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
@@ -162,7 +161,7 @@ def run(cluster: Cluster, preloaders: list[subprocess.Popen[str]], tmp_path: Pat
         is_fresh = bool(first or variables)
         if is_fresh or not preloaders:
             process = subprocess.Popen(
-                [sys.executable, "-c", first + PRELOADER],
+                [CLIENT_PYTHON, "-c", first + PRELOADER],
                 env=environment(**variables),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -286,7 +285,8 @@ succeeds(child)
 def test_fork_while_an_async_client_is_open(run: Run, times: int) -> None:
     script = """
 def work():
-    use_client()
+    with contextlib.nullcontext() if forks._has_io_threads() else raises("upgrade grpcio"):
+        use_client()
     with raises("close every AsyncClient"):
         asyncio.run(use_async_client())
 
@@ -431,6 +431,7 @@ asyncio.run(main())
 
 
 def test_grpc_can_neither_read_nor_write_during_a_fork(run: Run) -> None:
+    """Before 1.80, grpcio does neither in the child, and only the request must survive the fork."""
     script = """
 client, others = Client(ENDPOINT), sockets()
 watch = client.watch(NAME)
@@ -442,7 +443,8 @@ responses = []
 def use_the_connection():
     for use in (lambda: os.read(fd, 1), lambda: os.write(fd, b"x")):
         with contextlib.suppress(BlockingIOError):
-            raise AssertionError(use())
+            if forks._has_io_threads():
+                raise AssertionError(use())
     responses.append(channel.unary_unary(STATUS).future(b"", timeout=30))
     time.sleep(0.05)  # lets gRPC try to send the request
 
@@ -575,7 +577,7 @@ def traced_fork():
     succeeds(-1)
 
 traced_fork()
-assert len(lines) > 100
+assert len(lines) > (100 if forks._has_io_threads() else 50)
 connections = sockets()
 for target in list(lines)[::TIMES]:
     raised, caught = [], []
@@ -677,6 +679,8 @@ def test_fork_support_turned_on(run: Run) -> None:
     script = """
 succeeds(fork(use_both_clients, normal_exit=True))
 check_parent()
+if not forks._has_io_threads():
+    sys.exit()  # before 1.80, grpcio's own handler waits in the child for calls in flight
 with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as pool:
     endpoints = [f"127.0.0.1:{silent.getsockname()[1]}", ENDPOINT]
     with Client(endpoints, shuffle=False, timeout=100, connect_timeout=100) as slow:
