@@ -215,6 +215,7 @@ class _Channel(_Wrapper):
 
     _used_at = 0.0
 
+    @no_fork()
     def segregated_call(self, *args: Any) -> _Call:
         """Starts a blocking call. gRPC gets a unary request only when it has a connection for it.
 
