@@ -30,7 +30,7 @@ class ElectionService(GrpcService):
 
     @rpc("Campaign")
     async def campaign(self, request: pb.CampaignRequest, call: Call) -> pb.CampaignResponse:
-        """Waits until the candidate is elected."""
+        """Waits until the candidate is elected. Fails if its key was deleted meanwhile."""
         store = AsyncKV(self._node, call)
         lease = await store.session(request.lease)
         key = queue.participant(request.name, lease)
@@ -38,9 +38,7 @@ class ElectionService(GrpcService):
         position = await queue.enqueue(store, put)
         leader = pb.LeaderKey(name=request.name, key=key, rev=position.revision, lease=lease)
         with position.dequeue_on_error():
-            await queue.wait_until_first(
-                store, request.name + b"/", position.revision, self._interceptors.monitor
-            )
+            await position.wait_until_owner(request.name + b"/", self._interceptors.monitor)
         return pb.CampaignResponse(header=position.response.header, leader=leader)
 
     @rpc("Proclaim")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 
-from kvstore.errors import COMPACTED, EtcdError
+from kvstore.errors import COMPACTED, MUTEX_SESSION_EXPIRED, EtcdError
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, prefix_end, unchanged
 from kvstore.frontends.grpc.leadership import LeaderMonitor, until_lost
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -86,6 +86,20 @@ class QueuePosition:
         except BaseException:
             self._store.submit_undo(_undo_txn(self._key, self.response))
             raise
+
+    async def wait_until_owner(
+        self, prefix: bytes, monitor: LeaderMonitor
+    ) -> rpc_pb2.ResponseHeader:
+        """Waits until the key is the oldest, and returns the header of the confirming read.
+
+        Raises MUTEX_SESSION_EXPIRED if it was deleted meanwhile. A key that was created again does
+        not count, because it is at the back of the queue.
+        """
+        await wait_until_first(self._store, prefix, self.revision, monitor)
+        own = await self._store.range(rpc_pb2.RangeRequest(key=self._key))
+        if not own.kvs or own.kvs[0].create_revision != self.revision:
+            raise MUTEX_SESSION_EXPIRED
+        return own.header
 
 
 async def enqueue(
