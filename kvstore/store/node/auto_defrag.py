@@ -71,8 +71,10 @@ class AutoDefrag:
         runtime = self._runtime
         total, in_use = runtime.opened.files.store_sizes()
         quota = max(runtime.config.quota_bytes, 0) or DEFAULT_QUOTA_BYTES
+        packed = in_use - (runtime.core.machine.sparse_bytes or 0)
         return (
-            total - in_use + (runtime.core.machine.sparse_bytes or 0) >= quota // 4
+            # A store far above the quota must gain more, or the copy would leave its gaps.
+            total - packed >= max(quota, packed) // 4
             and (total >= quota * 0.9 or in_use <= total // 4)
             and runtime.core.machine.swept
             and runtime.disk_monitor.free_bytes > 2 * in_use + ENOUGH_FREE_DISK_BYTES

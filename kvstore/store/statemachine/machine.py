@@ -212,7 +212,7 @@ class StateMachine:
             for count, (key, kv) in enumerate(txn.scan(REVISIONS, position)):
                 if count == SLICE_RECORDS or size_bytes > limit:
                     return size_bytes, key
-                size_bytes += packed_bytes(len(key) + len(kv), page_bytes)
+                size_bytes = packed_bytes(size_bytes, len(key) + len(kv), page_bytes)
             self.sparse_bytes = max(txn.size_bytes(REVISIONS) - size_bytes, 0)
         return size_bytes, None
 

@@ -15,6 +15,7 @@ PUT_OVERHEAD_BYTES: Final = 256
 VERSION_OVERHEAD_BYTES: Final = 72
 """The size of a stored version, apart from its KeyValue and the key in the index."""
 _RECORD_OVERHEAD_BYTES: Final = 16
+_OVERFLOW_LINK_BYTES: Final = 40
 LEASE_GRANT_COST_BYTES: Final = 64
 RESERVE_BYTES_MIN: Final = 16 * 1024**2
 
@@ -32,11 +33,17 @@ def records_limit_bytes(quota_bytes: int, compacts_by_size: bool) -> int:
     return quota_bytes // (8 if compacts_by_size else 2)
 
 
-def packed_bytes(record_bytes: int, page_bytes: int) -> int:
-    """Returns the space that a record takes in full pages of such records, rounded up."""
-    size = record_bytes + _RECORD_OVERHEAD_BYTES
-    per_page = (page_bytes - 2 * _RECORD_OVERHEAD_BYTES) // size
-    return -(-page_bytes // per_page) if per_page > 1 else size + -size % page_bytes + 64
+def packed_bytes(size_bytes: int, record_bytes: int, page_bytes: int) -> int:
+    """Returns at least the size of packed pages of `size_bytes` after a record is appended.
+
+    A record that does not fit starts a new page, and no defragmentation frees the gap before it.
+    """
+    size, capacity = record_bytes + _RECORD_OVERHEAD_BYTES, page_bytes - _RECORD_OVERHEAD_BYTES
+    if size > capacity // 2:  # The value has pages of its own.
+        size_bytes, size = size_bytes + size + -size % page_bytes, _OVERFLOW_LINK_BYTES
+    if size_bytes % page_bytes + size > capacity:
+        size_bytes += -size_bytes % page_bytes
+    return size_bytes + size
 
 
 def put_cost(request: PutRequest) -> int:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +66,38 @@ async def test_only_member(tmp_path: Path, obstacle: str) -> None:
         await fragment(node)
         await asyncio.sleep(12)
         assert is_compact(node) == (not obstacle)
+
+
+@pytest.mark.parametrize("sizes", [(100, 1950), (1400, 1400, 1300), (1990, 2100, 10)])
+@on_loop
+async def test_gaps_that_cannot_be_closed_cause_no_defragmentation(
+    tmp_path: Path, sizes: tuple[int, ...], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    async with running(tmp_path, "a", **{**MANUAL, "quota_bytes": QUOTA // 2}) as nodes:
+        node, numbers = nodes.by_name["a"], count()
+        while node.status().db_in_use < QUOTA // 2 * 0.92:
+            await asyncio.gather(*(put(node, b"%d" % next(numbers), bytes(n)) for n in sizes * 5))
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(20)
+        assert "defragmented" not in caplog.text
+
+
+@on_loop
+async def test_a_store_far_above_its_quota_is_not_defragmented_in_vain(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    async with running(tmp_path, "a", **{**MANUAL, "quota_bytes": 8 * QUOTA}) as nodes:
+        node = nodes.by_name["a"]
+        keys = [key for n in range(200) for key in (b"%d" % n, b"hot", b"hotter")]
+        await asyncio.gather(*(put(node, key, bytes(400)) for key in keys))
+        await asyncio.gather(*(put(node, b"big/%d" % n, bytes(QUOTA // 4)) for n in range(6)))
+        await compact(node)
+        await node.stop()
+        await nodes.start("a", nodes.urls("a"), **{**MANUAL, "quota_bytes": QUOTA // 8})
+        await asyncio.sleep(20)
+        assert caplog.text.count("defragmented") <= 1
 
 
 @pytest.mark.parametrize("entries", [5, 1_000])
