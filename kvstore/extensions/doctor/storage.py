@@ -66,7 +66,7 @@ def quota(cluster: ClusterObservation) -> Findings:
     if not known:
         yield Finding("unknown", "", "cannot read the alarms, which needs a quorum and a login")
     remedies = {
-        "NOSPACE": f"{_DELETE} The alarm then clears itself, unless an operator raised it."
+        "NOSPACE": f"{_DELETE} If the alarm does not then clear itself, run `kvstore alarm disarm`."
         if all(map(_history_percent, cluster.responding))
         else f"{_RECLAIM} Then run `kvstore alarm disarm`.",
         "CORRUPT": "Find the corrupt member with `kvstore endpoint hashkv --cluster`, "

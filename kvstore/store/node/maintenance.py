@@ -174,7 +174,12 @@ class BackgroundTasks:
             else:
                 self._spawn(self._compact_by_time, "compaction")
         space = SpaceManager(
-            self._node, self.quota, self.features, self._compact, self._is_store_usable
+            self._node,
+            self.quota,
+            self.features,
+            self._compact,
+            self._is_store_usable,
+            self._is_down,
         )
         self._spawn(space.run, "space")
         measure = partial(measure_sparse_bytes, self._runtime.core)
@@ -333,6 +338,10 @@ class BackgroundTasks:
         node = self._node
         return bool(node.leader_id) and not (node.fenced or self._runtime.core.jobs.paused)
 
+    def _is_down(self, member_id: int) -> bool:
+        is_connected = member_id in self._node.connected_members
+        return not is_connected or self._runtime.disk_monitor.has_problem(member_id)
+
     async def _compact(self, revision: int) -> None:
         if revision <= max(self._node.machine.compact_revision, 0):
             return
@@ -398,8 +407,8 @@ class BackgroundTasks:
         request = rpc_pb2.AlarmRequest(
             action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=alarm
         )
-        clears_itself = alarm == rpc_pb2.NOSPACE and node.config.auto_compaction_quota_percent
-        payload = automatic(request) if clears_itself else request.SerializeToString()
+        # Only compaction by size clears such an alarm, but an operator may yet enable that.
+        payload = automatic(request) if alarm == rpc_pb2.NOSPACE else request.SerializeToString()
         await node.write_async(CommandKind.ALARM, payload, MEMBER)
 
     # ---- corruption check ------------------------------------------------------------------

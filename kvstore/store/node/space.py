@@ -76,10 +76,12 @@ class SpaceManager:
         features: FeatureNegotiator,
         compact: Callable[[int], Awaitable[None]],
         is_usable: Callable[[], bool],
+        is_down: Callable[[int], bool],
     ) -> None:
-        """`is_usable` returns whether the store is open and follows the leader."""
+        """`is_usable` returns whether the store is open and follows the leader, and `is_down`
+        whether another member is disconnected or has a disk problem."""
         self._node, self._quota, self._features = node, quota, features
-        self._compact, self._is_usable = compact, is_usable
+        self._compact, self._is_usable, self._is_down = compact, is_usable, is_down
         config = node.config
         self._quota_bytes = config.quota_bytes if config.quota_bytes > 0 else DEFAULT_QUOTA_BYTES
         self._by_size = config.auto_compaction_quota_percent > 0
@@ -190,8 +192,7 @@ class SpaceManager:
             return
         for member_id in await node.read_async(StateView.automatic_alarms, linearizable=False):
             # A member that is down or removed cannot clear its alarm. It can raise it again.
-            is_absent = node.is_leader and member_id not in node.connected_members
-            if member_id == node.member_id or is_absent:
+            if member_id == node.member_id or (node.is_leader and self._is_down(member_id)):
                 _LOG.warning("there is room again; clearing alarm NOSPACE of member %x", member_id)
                 request = AlarmRequest(
                     action=AlarmRequest.DEACTIVATE, memberID=member_id, alarm=NOSPACE

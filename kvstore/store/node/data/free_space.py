@@ -208,6 +208,10 @@ class DiskMonitor:
         """Returns whether another member reports that it cannot take part in a quorum."""
         return (DISK_HANGS, member_id) in self._peer_problems
 
+    def has_problem(self, member_id: int) -> bool:
+        """Returns whether another member reports that its disk is nearly full or stalled."""
+        return any((problem, member_id) in self._peer_problems for problem in _PROBLEMS)
+
     def others_without(self, *problems: str) -> list[int]:
         """Returns the other connected voters whose disks have none of the given problems."""
         runtime = self._runtime

@@ -209,6 +209,37 @@ async def test_the_leader_clears_the_alarm_of_a_member_that_is_down(tmp_path: Pa
 
 
 @pytest.mark.integration
+@on_loop
+async def test_the_leader_clears_the_alarm_of_a_fenced_member(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c", **BY_SIZE) as nodes:
+        await nodes.have_lead(leader := nodes.by_name["a"])
+        fenced = nodes.by_name["c"]
+        await fill(leader, 10 * SIZE, 0)
+        await until_async(lambda: len(leader.alarms()) == 3)
+        fenced.runtime.free_disk_bytes = lambda: 0
+        await until_async(lambda: fenced.fenced)
+        await asyncio.sleep(2)
+        assert len(leader.alarms()) == 3
+        await delete_all(leader)
+        await until_async(lambda: not leader.alarms())
+        await write(leader, b"k")
+
+
+@on_loop
+async def test_enabling_compaction_by_size_clears_an_earlier_alarm(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", **MANUAL) as nodes:
+        node = nodes.by_name["a"]
+        await node.background_tasks.features.demand(SPACE_MANAGEMENT)
+        await fill(node)
+        await delete_all(node)
+        await asyncio.sleep(5)
+        assert node.alarms()
+        await node.stop()
+        node = await nodes.start("a", nodes.urls("a"), **BY_SIZE)
+        await until_async(lambda: not node.alarms())
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize(("settings", "share"), [(BY_SIZE, 8), (MANUAL, 2)])
 @on_loop
 async def test_the_service_history_has_a_limit_in_bytes(
