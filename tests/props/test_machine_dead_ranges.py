@@ -28,7 +28,9 @@ pytestmark = pytest.mark.integration
 _KEYS = sorted([b"%02d" % n for n in range(30)] + [b"\0", b"07\0", b"07\0\xff", b"1" * 40, b"\xff"])
 
 
-def _write(rng: random.Random, bench: Bench, live: set[bytes]) -> None:
+def _write(
+    rng: random.Random, bench: Bench, live: set[bytes], states: dict[int, set[bytes]]
+) -> None:
     """Applies a transaction, which may be abandoned first, or held."""
     low, high = sorted(rng.sample(_KEYS, 2))
     doomed = [key for key in _KEYS if low <= key < high] if rng.random() < 0.3 else []
@@ -42,9 +44,12 @@ def _write(rng: random.Random, bench: Bench, live: set[bytes]) -> None:
     entries = [bench.entry(TxnRequest(success=ops))]
     if rng.random() < 0.3:
         batch = bench.machine.begin(entries)
-        for _ in range(rng.randrange(20)):
+        for _ in range(rng.randrange(30)):
             batch.apply(1)
-        batch.abandon()
+        with bench.machine.view() as view:
+            _check(rng, view, states)
+            batch.abandon()
+            _check(rng, view, states)
     finish(bench.machine.begin(entries, hold=rng.random() < 0.3))
     live.difference_update(doomed)
     live.update(added)
@@ -74,6 +79,7 @@ def test_skipping_deleted_keys_changes_no_result(seed: int, length: int) -> None
         "dead_ranges.DEAD_RECENT": rng.choice((3, 100)),
         "dead_ranges.DEAD_BOUND_BYTES": 30,
         "dead_ranges.DEAD_SCAN_MIN": rng.choice((1, 30)),
+        "write_txn.DEAD_STEP_KEYS": rng.choice((1, 1000)),
     }
     bench = Bench(MemoryStore(StateMachine.TABLES))
     machine, live, states = bench.machine, set(), {1: set()}
@@ -83,7 +89,7 @@ def test_skipping_deleted_keys_changes_no_result(seed: int, length: int) -> None
             stack.enter_context(patch(f"kvstore.store.statemachine.{name}", value))
         pinned = stack.enter_context(machine.view())
         for _ in range(length):
-            _write(rng, bench, live)
+            _write(rng, bench, live, states)
             states[machine.revision] = set(live)
             for _ in range(rng.randrange(4)):
                 machine.index_deleted_keys()

@@ -179,7 +179,7 @@ class ApplyBatch:
         pending, results = self._pending, self.results
         entries = self._entries
         while len(results) < len(entries):
-            if max_ops <= 0:
+            if max_ops <= 0 or (self._job is None and pending.index_passed_keys()):
                 return False
             entry = entries[len(results)]
             max_ops -= 1
@@ -191,7 +191,7 @@ class ApplyBatch:
             max_ops -= pending.sub
             pending.finish_entry(entry.index, entry.term)
             results.append(result)
-        return True
+        return not pending.index_passed_keys()
 
     def _open(self, entry: Entry) -> ApplyResult | None:
         """Starts applying an entry. Returns None if it yielded."""

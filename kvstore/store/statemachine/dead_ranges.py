@@ -4,7 +4,8 @@ A deleted key stays in `keys` until it is compacted, so a busy lock leaves a mil
 one live key. The index changes only the cost of a scan, never its result.
 
 - A background scan finds the ranges. It covers the whole table at startup and after many deletions,
-  and otherwise the place where requests have passed deleted keys.
+  and otherwise the place where requests have passed deleted keys. It cannot run during a batch, so
+  a batch that passes deleted keys continues it between its entries.
 - Writes maintain them. Creating a key splits its range, and deleting it joins the parts again.
 - A scan at an earlier revision also visits the keys that were deleted since, if those are few.
 
@@ -49,22 +50,32 @@ class DeadRanges:
         self._misses = 0
         """The deleted keys that requests have passed since `_missed_at`."""
         self._missed_at = b""
+        self._batch_txn: object = None
+        self.missed_in_batch = 0
+        """The deleted keys that the open batch has passed, less those that it has indexed. Reads do
+        not count, because they could keep it open forever."""
         self._position: bytes | None = b""
         """Where the background scan continues, or None."""
         self._is_complete_scan = True
         self._runs: list[bytes] | None = None
         """During a step of that scan, a position in each long run of deleted keys."""
 
-    def begin_batch(self, may_abandon: bool) -> None:
+    def begin_batch(self, txn: object, may_abandon: bool) -> None:
         """Starts the writes of a batch."""
         self._must_save, self._saved = may_abandon, None
+        self._batch_txn, self.missed_in_batch = txn, 0
+
+    def save(self) -> None:
+        """Must precede a change that depends on the writes of the open batch."""
+        if self._must_save and self._saved is None:
+            self._saved = self._starts[:], self._ends[:], self._since[:]
 
     def abandon_batch(self) -> None:
         """Undoes the batch's deletions. The splits for its new keys are harmless."""
         if self._saved is not None:
             self._starts, self._ends, self._since = self._saved
 
-    def skip(self, ordered: bytes, floor: bytes) -> bytes | None:
+    def skip(self, txn: object, ordered: bytes, floor: bytes) -> bytes | None:
         """Returns where a scan at `floor` may continue after a run of deleted keys, if known."""
         at = bisect_right(self._starts, ordered) - 1
         is_known = at >= 0 and ordered < self._ends[at]
@@ -73,6 +84,7 @@ class DeadRanges:
         elif not is_known:
             self._missed_at = self._missed_at if self._misses else ordered
             self._misses += STALE_RUN
+            self.missed_in_batch += STALE_RUN if txn is self._batch_txn else 0
         if not is_known or floor > max(self._since[at], self._recent_since):
             return None
         end = self._ends[at]
@@ -108,8 +120,7 @@ class DeadRanges:
             del self._recent[:count]
         at = bisect_left(self._starts, after)
         if (at and self._ends[at - 1] == ordered) or self._starts[at : at + 1] == [after]:
-            if self._must_save and self._saved is None:
-                self._saved = self._starts[:], self._ends[:], self._since[:]
+            self.save()
             self._insert(at, [(ordered, after)], floor)
         else:
             self._deletions += 1

@@ -42,6 +42,8 @@ DEAD_SCAN_MIN = 1_000
 DEAD_SCAN_DIVISOR = 4
 """Deleted keys outside those ranges cause a background scan once there are this many, plus the live
 keys divided by this, or once requests have passed that many."""
+DEAD_STEP_KEYS = SLICE_RECORDS // 2
+"""The number of deleted keys that one step of that scan covers, at two versions each."""
 
 VERSION_CACHE_ENTRIES = 16_384
 VERSION_KEY_BYTES = 256

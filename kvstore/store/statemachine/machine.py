@@ -309,7 +309,7 @@ class StateMachine:
             txn = self._store.write(long=long)
             if hold:
                 self._held = txn
-        self._dead.begin_batch(not hold)
+        self._dead.begin_batch(txn, not hold)
         pending = PendingState(
             txn, self._state, self._leases, self.config, self._versions, self._dead
         )

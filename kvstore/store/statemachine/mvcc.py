@@ -137,7 +137,7 @@ def _scan_run(
 
 def _skip(txn: ReadTxn, ordered: bytes, floor: bytes) -> bytes | None:
     dead = txn.index
-    return dead.skip(ordered, floor) if isinstance(dead, DeadRanges) else None
+    return dead.skip(txn, ordered, floor) if isinstance(dead, DeadRanges) else None
 
 
 def _within(position: bytes, stop: bytes | None) -> bytes | None:

@@ -24,12 +24,13 @@ from kvstore.store.statemachine.dead_ranges import DeadRanges
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     CHANGES_MAX,
+    DEAD_STEP_KEYS,
     SLICE_DELETES,
     VERSION_CACHE_ENTRIES,
     VERSION_KEY_BYTES,
 )
 from kvstore.store.statemachine.membership import Member
-from kvstore.store.statemachine.mvcc import fetch, newest, stored, walk
+from kvstore.store.statemachine.mvcc import fetch, index_deleted_keys, newest, stored, walk
 from kvstore.store.statemachine.ranges import RangeReader
 from kvstore.store.statemachine.results import DELETE, PUT, Change, Login, new_change
 from kvstore.store.statemachine.tables import (
@@ -193,6 +194,16 @@ class PendingState:
         if self.sub:
             self.revision += 1
             self.sub = 0
+
+    def index_passed_keys(self) -> bool:
+        """Between entries, indexes about as many deleted keys as the batch has passed. Returns
+        whether it has used a time slice."""
+        dead = self._dead
+        if dead.missed_in_batch < DEAD_STEP_KEYS:
+            return False
+        dead.missed_in_batch -= DEAD_STEP_KEYS
+        dead.save()
+        return index_deleted_keys(self.txn, dead, self.revision)
 
     def finish_entry(self, index: int, term: int) -> None:
         """Marks an entry as applied."""

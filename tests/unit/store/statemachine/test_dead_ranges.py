@@ -108,3 +108,43 @@ def test_requests_cause_a_scan_of_what_they_pass(scanned: list[bytes]) -> None:
     scanned.clear()
     assert len(bench.range(b"lock/", b"lock0", keys_only=True).kvs) == HOLDERS
     assert len(scanned) < 100
+
+
+@pytest.mark.parametrize("batch_entries", [1, 30])
+def test_writes_that_leave_no_idle_time_build_the_index(
+    batch_entries: int, scanned: list[bytes]
+) -> None:
+    """After a restart, a member catches up with entries that each scan the former keys."""
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    churn(bench, NAMES["ascending"], range(2_500))
+    bench.reopen()
+    scanned.clear()
+    for _ in range(30 // batch_entries):
+        request = DeleteRangeRequest(key=b"lock/", range_end=b"lock0")
+        bench.apply_all([request] * batch_entries)
+    assert len(scanned) < 10 * 2 * 2_500  # what ten of the requests would scan without it
+    assert bench.range(key=b"lock/", range_end=b"lock0").count == 0
+
+
+def test_a_batch_that_builds_the_index_hides_no_key_before_it_commits() -> None:
+    bench, span = Bench(MemoryStore(StateMachine.TABLES)), {"key": b"lock/", "range_end": b"lock0"}
+    churn(bench, NAMES["descending"], range(2_500))
+    churn(bench, NAMES["ascending"], range(500))
+    bench.reopen()
+    batch = bench.machine.begin([bench.entry(DeleteRangeRequest(**span))])
+    while not batch.apply(1):
+        pass
+    assert len(bench.range(**span).kvs) == 2 * HOLDERS
+    batch.abandon()
+    assert bench.delete(**span).error is None
+    assert len(bench.last.changes) == 2 * HOLDERS
+
+
+def test_reads_do_not_keep_a_batch_open() -> None:
+    """Long keys are never indexed, so every read passes them."""
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    churn(bench, lambda number: NAMES["ascending"](number).ljust(600), range(2_500))
+    batch = bench.machine.begin([bench.entry(PutRequest(key=b"k"))])
+    with bench.machine.view() as view:
+        run(view.keys(b"lock/"))
+    assert batch.step()
