@@ -293,18 +293,17 @@ class LockDelays:
     def _start_delays(self, events: list[Event]) -> None:
         """Starts a delay for each lock that was deleted in the same revision as its session."""
         loop = asyncio.get_running_loop()
-        for deletion in events:
-            if not deletion.kv.key.startswith(SESSIONS):
-                continue
-            session = Session.read(deletion.prev_kv.value) or Session("")
-            delay_s = min(session.lock_delay_ns / 1e9, limits.LOCK_DELAY_MAX_S)
-            if delay_s <= 0:
-                continue
-            for event in events:
-                if event.kv.key.startswith(LOCKS):
-                    key = event.kv.key[len(LOCKS) :]
-                    self._until[key] = loop.time() + delay_s
-                    loop.call_later(delay_s + 1, self._expire, key)
+        delays_ns = (
+            (Session.read(each.prev_kv.value) or Session("")).lock_delay_ns
+            for each in events
+            if each.kv.key.startswith(SESSIONS)
+        )
+        delay_s = min(max(delays_ns, default=0) / 1e9, limits.LOCK_DELAY_MAX_S)
+        for event in events:
+            if delay_s > 0 and event.kv.key.startswith(LOCKS):
+                key = event.kv.key[len(LOCKS) :]
+                self._until[key] = loop.time() + delay_s
+                loop.call_later(delay_s + 1, self._expire, key)
 
     def _expire(self, key: bytes) -> None:
         if self._until.get(key, 0.0) <= asyncio.get_running_loop().time():

@@ -9,7 +9,11 @@ from typing import Any
 import pytest
 
 from kvstore.extensions.consul.app import make_app
+from kvstore.extensions.consul.key_watches import LockDelays
+from kvstore.extensions.consul.model.keys import ROOT, prefix_end
 from kvstore.extensions.consul.storage import Leases
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, http_frontends
 from tests.support.time_limits import until_async
@@ -140,6 +144,26 @@ async def test_lost_lock_has_lock_delay(tmp_path: Path) -> None:
         assert not await write(frontends, f"other?acquire={two}")
         await asyncio.sleep(60.1)
         assert await write(frontends, f"other?acquire={two}")
+
+
+@on_loop
+async def test_deleting_all_sessions_starts_one_delay_per_lock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expired = []
+    monkeypatch.setattr(LockDelays, "_expire", lambda _, key: expired.append(key))
+    async with http_frontends(tmp_path, make_app) as frontends:
+        for number in range(5):
+            holder = await session(frontends, LockDelay=f"{number}s")
+            assert await write(frontends, f"{number}?acquire={holder}")
+        request = DeleteRangeRequest(key=ROOT, range_end=prefix_end(ROOT))
+        node = frontends.world.registries["a"].node
+        await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
+        await asyncio.sleep(3.5)
+        assert not await write(frontends, f"4?acquire={await session(frontends)}")
+        await asyncio.sleep(2)
+        assert await write(frontends, f"4?acquire={await session(frontends)}")
+        assert len(expired) == 5
 
 
 @on_loop
