@@ -29,8 +29,7 @@ P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 _RETRY_S: Final = 1.0
 """The age at which a new caller starts a lookup again, because the name may be back."""
-_ATTEMPTS_MAX: Final = 4
-"""The number of threads that work on one lookup."""
+THREADS_PER_LOOKUP: Final = 4
 
 
 @dataclass
@@ -62,7 +61,7 @@ class LookupExecutor(Executor):
                 if len(self._lookups) >= self._names_max:
                     raise socket.gaierror(socket.EAI_AGAIN, "too many lookups are in flight")
                 lookup.result.set_running_or_notify_cancel()  # no caller can cancel it for others
-            if lookup.attempts < _ATTEMPTS_MAX and time.monotonic() >= lookup.retry_at:
+            if lookup.attempts < THREADS_PER_LOOKUP and time.monotonic() >= lookup.retry_at:
                 try:
                     threading.Thread(
                         target=self._run, args=(key, lookup), name="kvstore-lookup", daemon=True

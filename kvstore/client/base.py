@@ -21,6 +21,7 @@ from kvstore.client.errors import (
     ClientClosedError,
     ConnectError,
     KvError,
+    NoLeaderError,
     Outcome,
     TlsError,
     from_status,
@@ -33,6 +34,7 @@ from kvstore.client.limits import (
     PING_INTERVAL_S,
     PING_TIMEOUT_S,
     RECONNECT_MAX_S,
+    SPARE_CHANNELS,
     TLS_DIAGNOSIS_INTERVAL_S,
     WATCH_BACKOFF_MAX_S,
 )
@@ -67,6 +69,7 @@ _LEASE_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 
 """None on Windows, which has no `clock_gettime`."""
 
 _RETIRED_PREFIX = "before "
+_RANDOM_ADDRESS = '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'
 _UNRESOLVED_MARKERS = ("resolution", "errors resolving")
 _UNREACHABLE_MARKERS = (
     "refused",
@@ -111,6 +114,8 @@ class ConnectionBase(ABC):
         self._channels: dict[str, Any] = {}
         self._callables: dict[tuple[str, str], Any] = {}
         self._pinned: dict[str, Endpoint] = {}
+        self._changes = 0
+        """How often `_change_connection` has moved to another channel."""
         self._looked_up_at: dict[str, float] = {}
         self._addresses: dict[str, set[str]] = {}
         """The last addresses of the named endpoints that have been unreachable."""
@@ -190,7 +195,25 @@ class ConnectionBase(ABC):
         error = self.failure_of(status.code().value[0], status.details() or "", endpoint, effect)
         if isinstance(error, ConnectError) and not self.threads_gone:
             self._check_name(endpoint, error)
+        elif isinstance(error, NoLeaderError) and not self.threads_gone:
+            self._change_connection(endpoint)
         return error
+
+    def _change_connection(self, endpoint: Endpoint) -> None:
+        """Moves to another channel if the only endpoint is a name, which may have several members.
+
+        A few channels take turns, so that a cluster without a quorum does not get ever more.
+        """
+        from kvstore.base.name_lookups import is_name
+
+        if len(self.rotation.all) == 1 and endpoint.host and is_name(endpoint.host):
+            with no_fork(), self.lock:
+                self._changes += 1
+                self._callables.clear()
+                names = (endpoint.text, f"spare {self._changes % SPARE_CHANNELS} {endpoint.text}")
+                channels = [self._channels.pop(each, None) for each in reversed(names)]
+                swapped = zip(names, channels, strict=True)
+                self._channels.update((name, channel) for name, channel in swapped if channel)
 
     def _check_name(self, endpoint: Endpoint, error: ConnectError) -> None:
         """Replaces an unreachable endpoint's channel if its name is back or has other addresses.
@@ -229,6 +252,8 @@ class ConnectionBase(ABC):
             options.setdefault(
                 "grpc.dns_ares_query_timeout", options["grpc.min_reconnect_backoff_ms"]
             )
+        if self._changes:
+            options.setdefault("grpc.service_config", _RANDOM_ADDRESS)
         return list(options.items())
 
     def failure_of(self, code: int, message: str, endpoint: Endpoint, effect: Effect) -> KvError:

@@ -30,6 +30,7 @@ __all__ = (
     "RECONNECT_MAX_S",
     "SCAN_PAGE",
     "SESSION_TTL_S",
+    "SPARE_CHANNELS",
     "TLS_DIAGNOSIS_INTERVAL_S",
     "WATCH_BACKOFF_MAX_S",
     "WATCH_BUFFER",
@@ -91,6 +92,8 @@ BACKOFF_MAX_S = 0.5
 BACKOFF_JITTER = 0.1
 """Random variation of each backoff, as a ± fraction."""
 
+SPARE_CHANNELS = 7
+"""The further connections to one name through which a client looks for a member with a leader."""
 LEADERLESS_STREAM_S = 3.0
 """How long a new stream reads from a member without a leader before it tries the others again."""
 

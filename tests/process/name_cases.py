@@ -24,7 +24,7 @@ import uvloop
 
 from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
 from kvstore.agent.kubernetes.api import Api, ApiAccess
-from kvstore.client import AsyncClient, Client, KvError
+from kvstore.client import AsyncClient, Client, KvError, NoLeaderError
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.insecure_tls import Tunnels
 from kvstore.client.tls import Tls
@@ -73,11 +73,12 @@ class NameServer:
             self.queried.add(name)
             if name.startswith("hang") or name.endswith(".arpa"):
                 continue
-            address, answer = self.addresses.get(name), b""
-            if address and query[end + 2] == 1:  # type A, with a TTL of 0
-                answer = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4" + socket.inet_aton(address)
-            flags = 0x8180 if address else 0x8183
-            header = query[:2] + struct.pack("!5H", flags, 1, len(answer) > 0, 0, 0)
+            addresses = self.addresses.get(name, "").split()
+            flags = 0x8180 if addresses else 0x8183
+            addresses = addresses if query[end + 2] == 1 else []  # type A, with a TTL of 0
+            record = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4"
+            answer = b"".join(record + socket.inet_aton(each) for each in addresses)
+            header = query[:2] + struct.pack("!5H", flags, 1, len(addresses), 0, 0)
             send = partial(self._socket.sendto, header + query[12 : end + 5] + answer, client)
             timer = threading.Timer(self.delay_s, send)
             timer.daemon = True
@@ -362,6 +363,36 @@ def test_clients_find_a_new_address(store, names, member, is_unknown_meanwhile):
         names.addresses["store.test"] = NEW
         with closing(Host(NEW, member.client_port)):
             until(lambda: responds(client), timeout_s=SOON_S)
+
+
+def test_clients_leave_a_leaderless_member_behind_one_name(names, member, tmp_path):
+    """The first address is that of a member without a quorum."""
+
+    def rejects(client):
+        try:
+            with client.watch("moved", require_leader=True):
+                return False
+        except NoLeaderError:
+            return True
+
+    others = [f"127.0.0.{number}" for number in range(3, 9)]
+    names.addresses["store.test"] = " ".join((OLD, *others))
+    with make_cluster(tmp_path, size=2) as cluster, ExitStack() as stack:
+        alone, other = cluster.servers
+        other.kill()
+        direct = stack.enter_context(Client(alone.endpoint))
+        until(lambda: rejects(direct))
+        first = stack.enter_context(closing(Host(OLD, alone.client_port)))
+        client = stack.enter_context(Client(STORE))
+        assert all(rejects(client) for _ in range(20))
+        assert first.contacts == 8
+        for address in others:
+            stack.enter_context(closing(Host(address, member.client_port)))
+        client = stack.enter_context(Client(STORE))
+        changes = stack.enter_context(client.watch("moved"))
+        with Client(member.endpoint) as healthy:
+            until(lambda: healthy.put("moved", "x") and changes.get(0.1))
+        assert first.contacts > 8
 
 
 # ---- nightly ------------------------------------------------------------------------------------

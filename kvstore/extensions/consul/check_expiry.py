@@ -55,7 +55,7 @@ class CheckReaper:
         self._view = view
         self._keys = view.keys
         self._registrar = registrar
-        self._ages = Ages(context.node)
+        self._ages = CriticalTimer(context.node)
         self._missing: set[tuple[str, str]] = set()
         """Checks that had no lease in the previous sweep. One miss is not enough, because this
         member may not yet have seen a new service's lease."""
@@ -103,7 +103,7 @@ class CheckReaper:
             entry = self._registry.catalog.entry(name)
             if entry is None or entry.instance is None:
                 continue
-            if self._is_overdue(entry.instance):
+            if self._ages.is_overdue(entry.instance):
                 await self._registry.deregister(name, CRITICAL_TOO_LONG, only_at=entry.revision)
                 continue
             expired = self._expired_checks(entry.instance)
@@ -177,10 +177,14 @@ class CheckReaper:
             due_ms < self._member.wall_ms() and due_ms < await earliest_clock_ms(self._member)
         )
 
-    def _is_overdue(self, instance: Instance) -> bool:
+
+class CriticalTimer(Ages):
+    """Tracks how long checks have been critical, as observed by one member."""
+
+    def is_overdue(self, instance: Instance) -> bool:
         """Returns whether a check has been critical for longer than its deregistration timeout."""
         return any(
-            self._ages.age_s((instance.name, check.id), since_ms) > check.after_s
+            self.age_s((instance.name, check.id), since_ms) > check.after_s
             for check in definitions_of(instance)
             if check.after_s and (since_ms := critical_since_ms(instance, check)) is not None
         )

@@ -17,10 +17,10 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.errors import EtcdError, detach
+from kvstore.extensions.consul.limits import LOCK_DELAY_MAX_S
 from kvstore.extensions.consul.model.keys import LOCKS, StoredValue
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine.features import LOCK_DELAYS
-from kvstore.store.statemachine.limits import LOCK_DELAY_MAX_NS
 from kvstore.store.statemachine.write_txn import LostLock
 
 _LOG = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ class LockDelays:
         """Returns whether a key's lock delay is still running."""
         if record is not None:
             is_valid = record.value[:20].isdigit()
-            delay_ns = min(int(record.value[:20]), LOCK_DELAY_MAX_NS) if is_valid else 0
+            delay_ns = min(int(record.value[:20]), int(LOCK_DELAY_MAX_S * 1e9)) if is_valid else 0
             self._start(LostLock(key, record.modified, delay_ns, True))
         if (timer := self._timers.get(key)) is None:
             return False
@@ -80,7 +80,7 @@ class LockDelays:
         if lost.key not in self._timers or self._timers[lost.key][0].revision < lost.revision:
             self._timers[lost.key] = lost, self._node.clock() + lost.delay_ns / 1e9
             # A record that outlives its timer would start another.
-            retain_s = (lost.delay_ns + LOCK_DELAY_MAX_NS) / 1e9
+            retain_s = lost.delay_ns / 1e9 + LOCK_DELAY_MAX_S
             asyncio.get_running_loop().call_later(retain_s, self._discard, lost)
 
     def _discard(self, lost: LostLock) -> None:

@@ -50,5 +50,13 @@ async def bind(target: str) -> dict[str, socket.socket]:
     return {_join(*each.getsockname()[:2]): each for each in sockets}
 
 
+async def resolve(target: str) -> list[str]:
+    """Returns the addresses that `bind` can use, without keeping them. Raises ListenError."""
+    bound = await bind(target)
+    for each in bound.values():
+        each.close()
+    return list(bound)
+
+
 def _join(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
