@@ -321,7 +321,7 @@ class Applier:
         for entry in entries:
             named = 1
             if entry.data[:1] != _PUT or entry.kind != EntryKind.NORMAL:
-                named = keys_named(entry, self._is_cheap_read)
+                named = keys_named(entry, self._is_cheap_read, self.machine.is_indexing)
             changes += named
             if not named or changes > HELD_BATCH_ENTRIES:
                 return False

@@ -54,7 +54,7 @@ class DeadRanges:
         self.missed_in_batch = 0
         """The deleted keys that the open batch has passed, less those that it has indexed. Reads do
         not count, because they could keep it open forever."""
-        self._position: bytes | None = b""
+        self.position: bytes | None = b""
         """Where the background scan continues, or None."""
         self._is_complete_scan = True
         self._runs: list[bytes] | None = None
@@ -127,23 +127,23 @@ class DeadRanges:
 
     def begin_step(self) -> bytes | None:
         """Returns where the background scan continues, or None if none is due."""
-        if self._position is None:
+        if self.position is None:
             if self._deletions >= DEAD_SCAN_MIN + self._live_keys // DEAD_SCAN_DIVISOR:
-                self._position, self._is_complete_scan = b"", True
+                self.position, self._is_complete_scan = b"", True
                 self._deletions = self._live_keys = 0
             elif self._misses >= DEAD_SCAN_MIN:
-                self._position, self._is_complete_scan = self._missed_at, False
+                self.position, self._is_complete_scan = self._missed_at, False
             else:
                 return None
             self._misses = 0
         self._runs = []
-        return self._position
+        return self.position
 
     def end_step(self, records: list[bytes], stop: bytes, revision: int, is_last: bool) -> None:
         """Replaces the ranges up to `stop`, given the live `records` there at `revision`."""
-        start, runs = self._position or b"", self._runs or []
+        start, runs = self.position or b"", self._runs or []
         self._runs = None
-        self._position = None if is_last or not (runs or self._is_complete_scan) else stop
+        self.position = None if is_last or not (runs or self._is_complete_scan) else stop
         self._live_keys += len(records) * self._is_complete_scan
         if stop <= start:
             return

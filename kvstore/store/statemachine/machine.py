@@ -395,6 +395,11 @@ class StateMachine:
             return view.index_deleted_keys(self._dead)
 
     @property
+    def is_indexing(self) -> bool:
+        """Whether that scan has begun and needs more slices."""
+        return bool(self._dead.position)
+
+    @property
     def swept(self) -> bool:
         """Whether all versions made unreadable by the last compaction have been deleted."""
         revision = self._state.compact_revision

@@ -93,12 +93,17 @@ def predict(entry: Entry, revision: int, auth: AuthState | None = None) -> Predi
     return Prediction(request_id, revision + 1, not put.prev_kv)
 
 
-def keys_named(entry: Entry, is_cheap: Callable[[int, bytes, bytes], bool] | None = None) -> int:
+def keys_named(
+    entry: Entry,
+    is_cheap: Callable[[int, bytes, bytes], bool] | None = None,
+    is_indexing: bool = False,
+) -> int:
     """Returns an upper bound on the keys that an entry changes, if it lists them individually.
 
     The entry must affect nothing but those keys and their own leases. Otherwise the result is 0:
     the entry does not operate on keys, or it has ranges or very many keys and may be slow. A
-    transaction may read a range if `is_cheap` accepts the request ID, key and range end.
+    transaction may read a range if `is_cheap` accepts the request ID, key and range end. While
+    the member `is_indexing` deleted keys, deleting a znode may have to pass its former children.
     """
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
     if command is None:
@@ -111,7 +116,7 @@ def keys_named(entry: Entry, is_cheap: Callable[[int, bytes, bytes], bool] | Non
     if kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH):
         return batch_length(payload)
     if kind == CommandKind.ZNODES:
-        return payload[0] if payload else 0
+        return payload[0] if payload and not is_indexing else 0
     try:
         if kind == CommandKind.DELETE_RANGE:
             return 0 if DeleteRangeRequest.FromString(payload).range_end else 1

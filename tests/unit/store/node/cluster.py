@@ -323,7 +323,8 @@ class Cluster:
 
     def command(self, peer: Peer, kind: CommandKind, request: Any) -> Outcome:
         outcome = Outcome()
-        peer.core.write(kind, request.SerializeToString(), outcome)
+        payload = request if isinstance(request, bytes) else request.SerializeToString()
+        peer.core.write(kind, payload, outcome)
         return outcome
 
     def get(self, peer: Peer, key: bytes, *, linearizable: bool = True) -> Outcome:

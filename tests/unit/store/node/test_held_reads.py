@@ -20,7 +20,8 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.node.limits import UNPINNED_READS
 from kvstore.store.node.read_queue import Read, ReadJobs
-from kvstore.store.statemachine import CommandKind
+from kvstore.store.statemachine import CommandKind, znodes
+from kvstore.store.statemachine.features import KNOWN, ZOOKEEPER, features_payload
 from kvstore.store.statemachine.limits import SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
@@ -71,6 +72,35 @@ def test_transaction_is_held_unless_the_member_must_read_a_large_range(
     for peer in cluster.peers.values():
         assert peer.core.machine.revision == outcome.value.revision
         assert peer.core.machine.holds == (is_small or peer is not leader)
+
+
+def test_znode_writes_are_sliced_until_deleted_keys_are_indexed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A held batch does not yield, and a delete scans the node's former children."""
+    monkeypatch.setattr("kvstore.store.statemachine.mvcc.SLICE_RECORDS", 10)
+    cluster = Cluster()
+    leader = cluster.elect()
+    machine = leader.core.machine
+
+    def create_is_held(path: str) -> bool:
+        operation = znodes.Create(path, b"", (znodes.Acl(31, "world", "anyone"),), 0)
+        payload = znodes.write_payload(b"/zookeeper/", 0, 0, (), [operation])
+        outcome = cluster.command(leader, CommandKind.ZNODES, payload)
+        cluster.settle()
+        assert not znodes.read_outcome(outcome.value.body).code
+        return machine.holds
+
+    features = features_payload({ZOOKEEPER: KNOWN[ZOOKEEPER]}, list(machine.members))
+    cluster.command(leader, CommandKind.FEATURES, features)
+    puts = [{"request_put": {"key": b"%d" % number}} for number in range(30)]
+    cluster.command(leader, CommandKind.TXN, TxnRequest(success=puts))
+    cluster.settle()
+    assert machine.index_deleted_keys()
+    assert not create_is_held("/a")
+    while machine.index_deleted_keys():
+        pass
+    assert create_is_held("/b")
 
 
 def test_short_reads_match_a_model_even_if_their_callbacks_commit(tmp_path: Path) -> None:
