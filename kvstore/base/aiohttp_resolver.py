@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from ssl import SSLContext
 from typing import Any
 
 import aiohttp
@@ -12,9 +13,13 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from kvstore.base.name_lookups import resolve_async
 
 
-def tcp_connector(addresses: Sequence[str] = (), **options: Any) -> aiohttp.TCPConnector:
+def tcp_connector(
+    addresses: Sequence[str] = (), *, ssl: SSLContext | bool, **options: Any
+) -> aiohttp.TCPConnector:
     """Returns a connector that resolves the name for each connection, or uses `addresses`."""
-    return aiohttp.TCPConnector(resolver=_Resolver(addresses), use_dns_cache=False, **options)
+    return aiohttp.TCPConnector(
+        resolver=_Resolver(addresses), use_dns_cache=False, ssl=ssl, **options
+    )
 
 
 class _Resolver(AbstractResolver):

@@ -236,8 +236,8 @@ class _Channel(_Wrapper):
     def _catch_up(self) -> None:
         """Lets grpcio before 1.80, which does I/O only while a thread waits in it, see its sockets.
 
-        Otherwise it sends a call on a connection that the server has closed, and fails each call at
-        once without ever completing a new connection.
+        Otherwise it sends a call on a connection that the server has closed, and fails each call
+        immediately without ever completing a new connection.
         """
         if _has_io_threads():
             return

@@ -446,19 +446,18 @@ class ExpiryManager:
     # ---- writing ---------------------------------------------------------------------------
 
     async def _lead(self) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._keep_log_time())
-            await self._run()
+        await asyncio.gather(self._run(), self._keep_log_time(), return_exceptions=True)
 
     async def _keep_log_time(self) -> None:
         while True:
+            delay_s = limits.EXPIRY_TICK_S
             try:
                 if not self._preparing:  # `_resume` needs the previous leader's time.
                     await _update_log_time(self._node, self._node.term)
             except Exception as error:  # No failure may stop the expiry of instances.
                 _LOG.warning("cannot update the time of the service history: %s; retrying", error)
-                await asyncio.sleep(limits.CLOCK_STEP_S)
-            await asyncio.sleep(limits.EXPIRY_TICK_S)
+                delay_s = limits.CLOCK_STEP_S
+            await asyncio.sleep(delay_s)
 
     async def _run(self) -> None:
         """Runs the reconciliation loop until this member loses leadership."""

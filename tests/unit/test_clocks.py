@@ -43,6 +43,7 @@ ALLOWED = {
     "kvstore/extensions/doctor/collection.py": 1,
     "kvstore/extensions/doctor/probe.py": 4,
     # grpcio takes the deadline for connecting as a time of day.
+    "kvstore/client/forks.py": 1,
     "kvstore/client/registry/stubs.py": 1,
     # HTTP responses have a Date header.
     "kvstore/frontends/http/messages.py": 1,
