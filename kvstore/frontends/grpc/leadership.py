@@ -89,6 +89,7 @@ async def until_lost(
         if not errors:
             raise
     finally:
+        waiting = None  # A canceled task refers to this frame, so this would be a reference cycle.
         monitor.remove(ticket)
         if (close := getattr(messages, "aclose", None)) is not None:
             await close()
