@@ -187,7 +187,8 @@ def run_while_held(
             kill_timer.start()
 
         lease.on_lost(terminate)
-        code = process.wait()
+        # With a timeout, this polls. A blocking wait misses signals that another thread receives.
+        code = process.wait(float("inf"))
         lease.off_lost(terminate)
         kill_timer.cancel()
     if lost.is_set():

@@ -251,6 +251,7 @@ async def test_peer_that_starts_late_causes_no_warning_at_first(
 async def test_a_new_address_is_used(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         await two.peers.stop()
+        await until_async(lambda: one.peers.active_since(2) is None)
         moved = PeerHarness(2, tmp_path)
         await moved.peers.start()
         add_peers(one, moved)
