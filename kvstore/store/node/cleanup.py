@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
-from statistics import median_low
+from statistics import median_high, median_low
 from typing import Final
 
 from kvstore.errors import EtcdError
@@ -66,9 +66,11 @@ async def _clocks_ms(node: Node) -> list[int]:
     return [*times, node.wall_ms()]
 
 
-async def median_clock_ms(node: Node) -> int:
-    """Returns the median of `_clocks_ms`, which is right if a majority of them is."""
-    return median_low(await _clocks_ms(node))
+async def median_clock_ms(node: Node, near_ms: int = 0) -> int:
+    """Returns the median of `_clocks_ms`, which is right if a majority of them is. Of two middle
+    values, it returns the one that is closer to `near_ms`."""
+    times = await _clocks_ms(node)
+    return min(median_low(times), median_high(times), key=lambda each: abs(each - near_ms))
 
 
 async def earliest_clock_ms(node: Node) -> int:

@@ -92,6 +92,35 @@ async def test_one_wrong_clock_of_three_does_not_move_log_time(tmp_path):
 
 
 @on_loop
+async def test_leader_whose_clock_stays_ahead_corrects_log_time(tmp_path):
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+        leader, follower = await cluster.leader(), await cluster.follower()
+        for registry in cluster.registries.values():
+            set_clock(registry)
+        await add(follower, 0)
+        set_clock(leader, YEAR_MS)
+        await add(leader, 1)
+        await asyncio.sleep(12)
+        await add(follower, 2)
+        assert await error_ms(follower) < 12_000
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+@on_loop
+async def test_one_clock_of_two_that_is_behind_does_not_move_log_time(tmp_path, is_leader):
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
+        right, wrong = await cluster.leader(), await cluster.follower()
+        right, wrong = (wrong, right) if is_leader else (right, wrong)
+        set_clock(right)
+        set_clock(wrong, -YEAR_MS)
+        await add(right, 0)
+        await asyncio.sleep(12)
+        await add(right, 1)
+        assert await error_ms(right) < 12_000
+        assert CLOCK_CORRECTION not in right.node.machine.features
+
+
+@on_loop
 async def test_query_fails_while_log_time_cannot_be_corrected(tmp_path):
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
