@@ -316,6 +316,21 @@ async def test_ttl_nodes_expire_on_time_after_a_clock_jump(tmp_path, ahead_ms):
 
 
 @on_loop
+async def test_owners_of_ttl_nodes_can_reconnect_after_an_outage(tmp_path):
+    ttls_ms = {"/alive": 25_000, "/dead": 25_000, "/long": 3_600_000}
+    async with zookeeper.serving(tmp_path, "a") as (_, (server,)):
+        await asyncio.sleep(1)
+        nodes = [Create(path, flags=CreateMode.TTL, ttl_ms=ttl) for path, ttl in ttls_ms.items()]
+        await server.tree.write(nodes, time_ms=server.tree.node.wall_ms() - YEAR_MS)
+    async with zookeeper.serving(tmp_path, "a") as (_, (server,)):
+        for left in (ttls_ms, ("/alive", "/long"), ("/alive", "/long"), ("/alive",)):
+            await asyncio.sleep(18)
+            await server.tree.write([SetData("/alive", b"")])
+            found = await server.tree.read(lambda view: set(filter(view.get, ttls_ms)))
+            assert found == set(left)
+
+
+@on_loop
 async def test_clock_that_is_ahead_deletes_no_token(tmp_path):
     async with consul(tmp_path, secured) as (api, leader, follower):
         token = json_of(await api.request("PUT", "acl/token", {"ExpirationTTL": "1h"}))

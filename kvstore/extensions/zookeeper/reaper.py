@@ -23,6 +23,7 @@ _LOG = logging.getLogger(__name__)
 
 SCAN_INTERVAL_S: Final = 10.0
 _FOLLOWER_DELAY_S: Final = 0.1
+_START_GRACE_S: Final = 60.0
 _RETRY_S: Final = 0.5
 _CONCURRENT_COMMANDS: Final = 128
 _MAX_ENDED_SESSIONS: Final = 10_000
@@ -47,6 +48,7 @@ class Reaper:
         self._ended: set[int] = set()
         self._scan_at = 0.0
         self._ages = Ages(tree.node, trusted_s=2 * interval_s)
+        self._started_at = tree.node.clock()
         self._wake = asyncio.Event()
 
     def session_ended(self, session_id: int) -> None:
@@ -109,11 +111,17 @@ class Reaper:
         await self._yield_to_leader()
         next_at = tree.node.clock() + self._interval_s
         async with self._ages.sweeping():
-            due = await tree.scan(lambda view: view.reapable(self._ages.age_s), linearizable=True)
+            due = await tree.scan(lambda view: view.reapable(self._age_s), linearizable=True)
         for start in range(0, len(due), _CONCURRENT_COMMANDS):
             chunk = due[start : start + _CONCURRENT_COMMANDS]
             await asyncio.gather(*[tree.write([Reap(path)], time_ms=at) for path, at in chunk])
         await asyncio.sleep(next_at - tree.node.clock())
+
+    def _age_s(self, path: str, modified_ms: int) -> float:
+        """After an outage or a restore, a TTL node's owner gets time to reconnect and modify it."""
+        age_s = self._ages.age_s(path, modified_ms)
+        running_s = self._tree.node.clock() - self._started_at
+        return min(age_s, running_s) if running_s < _START_GRACE_S else age_s
 
     async def _yield_to_leader(self) -> None:
         if not self._tree.node.is_leader:
