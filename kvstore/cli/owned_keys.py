@@ -138,6 +138,9 @@ class _Instances(Rule):
         own = _tracked(live)
         if own and MIRRORED not in own.extra and (self._is_mirror or not own.checks):
             return "registered by a running application"
+        found = _instance(copy.key, live) if self._is_mirror else None
+        if found and any(owner.is_maintained(pending, found) for owner in self._owners):
+            return "registered by a running agent"
         reasons = (
             owner.check_instance(pending, instance, kv is live)
             for kv in (live, copy.original)

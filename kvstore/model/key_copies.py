@@ -201,6 +201,10 @@ class KeyOwner:
         the destination if `is_live` is true, and otherwise the original."""
         return ""
 
+    def is_maintained(self, pending: PendingWrites, instance: Instance) -> bool:
+        """Returns whether an agent keeps an instance at the destination up to date."""
+        return False
+
     def write_with_instance(self, pending: PendingWrites, instance: Instance) -> None:
         """Writes the keys that a service instance with a lease needs to stay healthy."""
 

@@ -10,6 +10,7 @@ from uuid import uuid4
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
+from kvstore.extensions.consul.nodes import ttl_key
 from tests.support.api_data import COMMAND, ApiMember, api_member, mirroring
 from tests.support.builds import ROOT
 from tests.support.time_limits import until, within_s
@@ -187,6 +188,59 @@ def test_instances_outlast_a_restart_of_the_mirror_and_a_lost_lease(
             return tags() == ["own", "second"]
 
         until(is_copied_again, "the instance is copied again")
+
+
+def register_agent(member: ApiMember, node: str, **fields: object) -> None:
+    body = {"Node": node, "Address": "10.0.0.1", "AgentTTL": "10m", **fields}
+    member.consul("PUT", "catalog/register", body)
+
+
+def expire_agent(member: ApiMember, node: str) -> None:
+    member.etcd.lease_revoke(member.etcd.get(ttl_key(node, "serfHealth")).lease)
+    until(lambda: not is_up(member, node), "the agent has failed")
+
+
+def is_up(member: ApiMember, service: str) -> bool:
+    """Asks the registry too, which has its own copy of the node's health."""
+    (instance,) = member.etcd.get_prefix(f"/kvstore/services/default/{service}/")
+    found = member.consul("GET", f"health/service/{service}?passing&consistent")
+    return bool(found) and b"critical" not in instance.value
+
+
+def test_an_agent_that_has_moved_does_not_fail_with_its_original(
+    source: ApiMember, target: ApiMember, tmp_path: Path
+) -> None:
+    nodes = "moved-host", "dead-host"
+    for node in nodes:
+        register_agent(source, node, Service={"Service": node})
+    with mirroring(source, target, tmp_path / "log") as caught_up:
+        register_agent(target, "moved-host")
+        for node in nodes:
+            expire_agent(source, node)
+        caught_up()
+        assert [is_up(target, node) for node in nodes] == [True, False]
+        register_agent(source, "dead-host")
+        until(lambda: is_up(target, "dead-host"), "the agent has recovered")
+        expire_agent(target, "moved-host")
+
+
+def test_a_mirror_that_resumes_takes_over_its_copies(
+    source: ApiMember, target: ApiMember, tmp_path: Path
+) -> None:
+    lease = source.etcd.lease_grant(600).id
+    source.etcd.put("resumed/copied", "", lease=lease)
+    for node in ("late-host", "kept-host"):
+        register_agent(source, node, Service={"Service": node})
+    with mirroring(source, target, tmp_path / "log"):
+        keys = b"resumed/copied", ttl_key("kept-host", "serfHealth")
+        abandoned = [target.etcd.get(key).lease for key in keys]
+    expire_agent(target, "late-host")
+    revision = source.etcd.put("resumed/skipped", "", lease=lease).header.revision
+    with mirroring(source, target, tmp_path / "log", revision=revision + 1):
+        assert not {target.etcd.get(key).lease for key in keys} & {0, *abandoned}
+        assert abandoned[1] not in target.etcd.leases().ids
+        assert is_up(target, "late-host")
+        assert not target.etcd.get("resumed/skipped")
 
 
 def test_one_level_of_a_tree(source: ApiMember, target: ApiMember, tmp_path: Path) -> None:

@@ -121,12 +121,17 @@ class Backup:
 
 @contextmanager
 def mirroring(
-    source: Copied, target: Copied, log: Path, prefix: str = "", renamed: str | None = None
+    source: Copied,
+    target: Copied,
+    log: Path,
+    prefix: str = "",
+    renamed: str | None = None,
+    revision: int = 0,
 ) -> Iterator[Callable[[], None]]:
     """Yields a function that waits until the mirror has caught up."""
     renamed = prefix if renamed is None else renamed
     command = [*COMMAND, f"--endpoints={source.endpoints}", "make-mirror", target.endpoints]
-    command += [f"--prefix={prefix}", f"--dest-prefix={renamed}"]
+    command += [f"--prefix={prefix}", f"--dest-prefix={renamed}", f"--rev={revision}"]
 
     def caught_up() -> None:
         token = uuid4().hex.encode()

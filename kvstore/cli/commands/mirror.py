@@ -24,14 +24,16 @@ import click
 from kvstore import client
 from kvstore.cli.context import Session, as_bytes, single_argument
 from kvstore.cli.exits import INTERRUPTED, CliError, bad_args
-from kvstore.cli.key_writer import TOO_LARGE, batches, load, message_of, write
+from kvstore.cli.key_writer import TOO_LARGE, batches, load, message_of, pending_writes, write
 from kvstore.cli.options import CleanUpCommand, prefix_options
 from kvstore.cli.owned_keys import OwnedKeys
 from kvstore.cli.passwords import split_user
 from kvstore.model.key_copies import Copy, Excluded, PendingWrites
+from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX
 
 _PROGRESS_INTERVAL_S = 30.0
 _TTL_CACHE_MAX: Final = 100_000
+_TTL: Final = CONSUL_CATALOG_PREFIX + b"ttl/"
 _RENEWALS: Final = 3
 """Number of renewals per TTL."""
 _RENEWAL_INTERVAL_MAX_S: Final = 10.0
@@ -125,6 +127,8 @@ def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> N
         counter = threading.Thread(target=mirror.print_progress, daemon=True)
         counter.start()
         try:
+            if options["rev"] and not options["without_leased_keys"]:
+                mirror.copy(leased_only=True, resume_at=options["rev"])
             revision = options["rev"] or mirror.copy() + 1
             mirror.sync_updates(revision)
         finally:
@@ -155,6 +159,10 @@ def _wait_for_owned(destination: client.Client, options: dict[str, Any]) -> Owne
         except (client.UnavailableError, client.DeadlineError) as error:
             click.echo(f"Waiting for the destination: {error}", err=True)
             time.sleep(1.0)
+
+
+def _is_node(kv: client.KeyValue) -> bool:
+    return kv.key.startswith(NODES_PREFIX)
 
 
 class _Lease(NamedTuple):
@@ -206,8 +214,12 @@ class _Mirror:
         while not self.stop.wait(_PROGRESS_INTERVAL_S):
             click.echo(str(self._total))
 
-    def copy(self, *, leased_only: bool = False) -> int:
-        """Copies all keys at a single revision and returns that revision."""
+    def copy(self, *, leased_only: bool = False, resume_at: int = 0) -> int:
+        """Copies all keys at a single revision and returns that revision.
+
+        `leased_only` includes Consul's nodes, which record the expiry of their checks' leases.
+        With `resume_at`, it only takes over the copies of keys that are older than that revision.
+        """
         start, end = self._prefix or b"\0", client.prefix_end(self._prefix)
         revision = 0
         while True:
@@ -215,8 +227,17 @@ class _Mirror:
                 start, range_end=end, revision=revision, limit=client.limits.SCAN_PAGE
             )
             revision = revision or page.header.revision
-            selected = (kv for kv in page.kvs if (self._leased if kv.lease else not leased_only))
-            self._send([self._copy(kv.key, kv) for kv in selected], revision)
+            copies = [
+                self._copy(kv.key, kv)
+                for kv in page.kvs
+                if (self._leased if kv.lease else not leased_only or _is_node(kv))
+                and not 0 < resume_at <= kv.mod_revision
+            ]
+            if resume_at:
+                live = pending_writes(self._destination, copies)
+                # A TTL check may have expired since the last mirror stopped.
+                copies = [it for it in copies if live.get(it.key) or it.key.startswith(_TTL)]
+            self._send(copies, revision)
             if not page.more:
                 return revision
             start = page.kvs[-1].key + b"\0"

@@ -27,7 +27,7 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.extensions.consul.nodes import ALIVE, TTL_PREFIX, ConsulNode, ttl_key
-from kvstore.model.instances import Instance, node_of
+from kvstore.model.instances import Instance, consul_data, node_of
 from kvstore.model.key_copies import (
     Copy,
     Excluded,
@@ -41,6 +41,9 @@ from kvstore.model.names import NODES_PREFIX, node_of_key
 from kvstore.pb.kv_pb2 import KeyValue
 
 _IN_USE: Final = "a Consul session depends on it"
+_COPIED_TTL: Final = b"%010d"
+"""The value of a copied TTL check. A member takes ten digits for an unknown TTL, and therefore
+replaces them at the check's first update."""
 _SEMAPHORE: Final = 0xE0F69A2BAA414DE0
 """The flags of a semaphore's keys. One of them lists the holders, and no session holds it."""
 
@@ -61,7 +64,7 @@ class ConsulKeyOwner(KeyOwner):
             Row.of(SESSIONS, session),
             Row.of(EVENTS, Excluded("a Consul event would be delivered again")),
             Row.of(QUERIES, Rule(check_query)),
-            Row.of(NODES_PREFIX, Nodes(check_node)),
+            Row(NODES_PREFIX, Nodes(check_node), Nodes(check_node, _check_moved)),
             Row(
                 TTL_PREFIX, Excluded("written with its service or node", derived=True), TtlChecks()
             ),
@@ -76,6 +79,10 @@ class ConsulKeyOwner(KeyOwner):
 
     def check_instance(self, pending: PendingWrites, instance: Instance, is_live: bool) -> str:
         return check_service(pending, instance) if is_live else ""
+
+    def is_maintained(self, pending: PendingWrites, instance: Instance) -> bool:
+        is_in_catalog = not instance.lease and "node" in consul_data(instance)
+        return is_in_catalog and _is_updated(pending, ttl_key(node_of(instance), ALIVE))
 
     def write_with_instance(self, pending: PendingWrites, instance: Instance) -> None:
         _start_ttls(pending, node_of(instance), leased_checks(instance))
@@ -95,7 +102,21 @@ def _start_ttls(pending: PendingWrites, node: str, checks: Iterable[CheckDefinit
     """Gives a full TTL to the checks that have no lease, which would be critical at once."""
     for check in checks:
         if check.ttl_s and not pending.get(key := ttl_key(node, check.id)):
-            pending.write(key, b"%d" % check.ttl_s, pending.grant(check.ttl_s))
+            pending.write(key, _COPIED_TTL % check.ttl_s, pending.grant(check.ttl_s))
+
+
+def _is_updated(pending: PendingWrites, key: bytes) -> bool:
+    """Returns whether a TTL check gets its updates at the destination."""
+    return (kv := pending.get(key)) is not None and len(kv.value) < len(_COPIED_TTL % 0)
+
+
+def _check_moved(pending: PendingWrites, copy: Copy) -> str:
+    """Skips a node with a TTL check that the source misses because its updates have moved."""
+    live, name = pending.get(copy.key), node_of_key(copy.key)
+    checks = ConsulNode.decode(name, live.value, 0, 0).checks if live else ()
+    keys = (ttl_key(name, each.definition.id) for each in checks if each.definition.ttl_s)
+    has_moved = any(_is_updated(pending, key) and not copy.source(key) for key in keys)
+    return "its checks are updated at the destination" if has_moved else ""
 
 
 class TtlChecks(Rule):
@@ -109,7 +130,8 @@ class TtlChecks(Rule):
 
     def write(self, pending: PendingWrites, copy: Copy) -> None:
         if copy.original is not None and (ttl_s := self.heartbeat_s(copy.original)):
-            pending.write(copy.key, copy.original.value, pending.grant(ttl_s))
+            pending.released |= {live.lease} if (live := pending.get(copy.key)) else set()
+            pending.write(copy.key, _COPIED_TTL % ttl_s, pending.grant(ttl_s))
 
 
 class ConsulKeys(Rule):
