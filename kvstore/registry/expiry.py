@@ -675,9 +675,8 @@ async def _update_log_time(node: Node, term: int) -> None:
     features, step_ms = node.background_tasks.features, limits.CLOCK_STEP_S * 1000
     is_enabled = CLOCK_CORRECTION in node.machine.features
     behind_ms = node.wall_ms() - node.machine.clock_ms
-    has_history = features.has_instances() or node.machine.journal_records
     is_jump = is_enabled and behind_ms > JOURNAL_STEP_MAX_MS
-    is_step = behind_ms >= step_ms and has_history and not is_jump
+    is_step = behind_ms >= step_ms and (features.has_instances() or node.machine.journal_records)
     if is_step or is_jump or behind_ms < -JOURNAL_STEP_MAX_MS:
         # Log time may have followed this member's own clock, so every step asks the others.
         median_ms = await median_clock_ms(node, node.machine.clock_ms)
@@ -685,7 +684,7 @@ async def _update_log_time(node: Node, term: int) -> None:
         if behind_ms < -JOURNAL_STEP_MAX_MS or (is_enabled and behind_ms >= step_ms):
             await features.demand(CLOCK_CORRECTION)
             await awaited(partial(node.write, CommandKind.SET_CLOCK, payload, term=term))
-        elif is_step:
+        elif is_step and not is_jump:
             await node.write_batch_async([], if_term=term)
         else:  # Only this member's clock is wrong.
             await asyncio.sleep(limits.EXPIRY_RETRY_S)

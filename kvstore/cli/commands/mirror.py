@@ -124,13 +124,11 @@ def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> N
             max_ops=options["max_txn_ops"],
             leased=not options["without_leased_keys"],
         )
-        counter = threading.Thread(target=mirror.print_progress, daemon=True)
-        counter.start()
+        threading.Thread(target=mirror.print_progress, daemon=True).start()
         try:
             if options["rev"] and not options["without_leased_keys"]:
                 mirror.copy(leased_only=True, resume_at=options["rev"])
-            revision = options["rev"] or mirror.copy() + 1
-            mirror.sync_updates(revision)
+            mirror.sync_updates(options["rev"] or mirror.copy() + 1)
         finally:
             mirror.stop.set()
 
@@ -159,10 +157,6 @@ def _wait_for_owned(destination: client.Client, options: dict[str, Any]) -> Owne
         except (client.UnavailableError, client.DeadlineError) as error:
             click.echo(f"Waiting for the destination: {error}", err=True)
             time.sleep(1.0)
-
-
-def _is_node(kv: client.KeyValue) -> bool:
-    return kv.key.startswith(NODES_PREFIX)
 
 
 class _Lease(NamedTuple):
@@ -221,7 +215,7 @@ class _Mirror:
         With `resume_at`, it only takes over the copies of keys that are older than that revision.
         """
         start, end = self._prefix or b"\0", client.prefix_end(self._prefix)
-        revision = 0
+        revision, unleased = 0, NODES_PREFIX if leased_only else b""
         while True:
             page = self._source.range(
                 start, range_end=end, revision=revision, limit=client.limits.SCAN_PAGE
@@ -230,7 +224,7 @@ class _Mirror:
             copies = [
                 self._copy(kv.key, kv)
                 for kv in page.kvs
-                if (self._leased if kv.lease else not leased_only or _is_node(kv))
+                if (self._leased if kv.lease else kv.key.startswith(unleased))
                 and not 0 < resume_at <= kv.mod_revision
             ]
             if resume_at:

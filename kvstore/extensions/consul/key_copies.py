@@ -81,8 +81,11 @@ class ConsulKeyOwner(KeyOwner):
         return check_service(pending, instance) if is_live else ""
 
     def is_maintained(self, pending: PendingWrites, instance: Instance) -> bool:
-        is_in_catalog = not instance.lease and "node" in consul_data(instance)
-        return is_in_catalog and _is_updated(pending, ttl_key(node_of(instance), ALIVE))
+        return (
+            not instance.lease
+            and "node" in consul_data(instance)
+            and _is_updated(pending, ttl_key(node_of(instance), ALIVE))
+        )
 
     def write_with_instance(self, pending: PendingWrites, instance: Instance) -> None:
         _start_ttls(pending, node_of(instance), leased_checks(instance))
@@ -115,8 +118,11 @@ def _check_moved(pending: PendingWrites, copy: Copy) -> str:
     live, name = pending.get(copy.key), node_of_key(copy.key)
     checks = ConsulNode.decode(name, live.value, 0, 0).checks if live else ()
     keys = (ttl_key(name, each.definition.id) for each in checks if each.definition.ttl_s)
-    has_moved = any(_is_updated(pending, key) and not copy.source(key) for key in keys)
-    return "its checks are updated at the destination" if has_moved else ""
+    return (
+        "its checks are updated at the destination"
+        if any(_is_updated(pending, key) and not copy.source(key) for key in keys)
+        else ""
+    )
 
 
 class TtlChecks(Rule):
