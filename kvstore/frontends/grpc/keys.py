@@ -18,6 +18,7 @@ from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.read_queue import Caller
 from kvstore.store.node.results import Response
 from kvstore.store.node.users import MEMBER
+from kvstore.store.statemachine.features import LOCK_DELAYS
 
 SESSION_TTL_S = 60
 """TTL of the lease created for a lock or campaign that specifies none. That lease is never
@@ -164,7 +165,21 @@ class AsyncKV:
             if error is not None and error.code is Code.UNAVAILABLE and not self._node.stopped:
                 asyncio.get_running_loop().call_later(UNDO_RETRY_S, self.submit_undo, request)
 
-        self._node.write(CommandKind.TXN, serialize(request), done, MEMBER)
+        if self._node.is_isolated and not self._node.stopped:
+            self._undo = asyncio.create_task(self._undo_after_isolation(request))
+        else:
+            self._node.write(CommandKind.TXN, serialize(request), done, MEMBER)
+
+    async def _undo_after_isolation(self, request: rpc_pb2.TxnRequest) -> None:
+        """Submits the undo once there is a leader, unless a member runs 1.0.0.
+
+        Such a member may have granted the lock to the caller's retry without rewriting the key. It
+        is recognized by a feature of the next release.
+        """
+        while self._node.is_isolated and not self._node.stopped:  # noqa: ASYNC110 - no event
+            await asyncio.sleep(UNDO_RETRY_S)
+        if not await self._node.background_tasks.features.has_member_without(LOCK_DELAYS):
+            self.submit_undo(request)
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""

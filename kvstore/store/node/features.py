@@ -30,6 +30,7 @@ _METHOD: Final = "features"
 """The peer RPC that lists supported features. Older versions reject it as unknown."""
 _WARNING_INTERVAL_S: Final = 60.0
 _RETRY_S: Final = 1.0
+_QUERY_ATTEMPTS: Final = 5
 _FIRST_WARNING_S: Final = 5.0
 """The time that the other members get to start."""
 
@@ -125,6 +126,18 @@ class FeatureNegotiator:
                     )
             await self._enable({name: KNOWN[name]}, members)
             machine = self._machine()
+
+    async def has_member_without(self, name: str) -> bool:
+        """Returns whether a member reports that it lacks a feature.
+
+        Members get a few attempts, because connections return one by one after a partition.
+        """
+        for _ in range(_QUERY_ATTEMPTS):
+            reports = await asyncio.gather(*map(self._fetch_supported, self._machine().members))
+            if (is_lacking := any(each and name not in each for each in reports)) or all(reports):
+                return is_lacking
+            await asyncio.sleep(_RETRY_S)
+        return False
 
     async def _fetch_supported(
         self, member_id: int, timeout_s: float = PEER_CALL_TIMEOUT_S
