@@ -6,6 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Hashable
+from contextlib import nullcontext
 from typing import Protocol
 
 from kvstore.model.checks import limits
@@ -41,6 +42,8 @@ class Scheduler:
         """With `eager`, starting instances are probed more often (see `next_delay_s`)."""
         self._prober = prober
         self._slots = asyncio.Semaphore(concurrency)
+        self._hung_slots = asyncio.Semaphore(max(concurrency * 3 // 4, 1))
+        """The share of the checks that keep timing out, which leaves the rest to the others."""
         self._eager = eager
         self._rng = rng
         self._running: dict[Hashable, asyncio.Task[None]] = {}
@@ -96,12 +99,15 @@ class Scheduler:
     ) -> None:
         clock = asyncio.get_running_loop().time
         await asyncio.sleep(first_after_s)
+        is_hung = False
         while True:
             started = clock()
-            async with self._slots:
+            async with self._hung_slots if is_hung else nullcontext(), self._slots:
+                slow_at = clock() + check.timeout_s / 2
                 try:
                     result = await self._prober.probe(check, target)
                     tally = tally.after(check, result)
+                    is_hung = not result.good and clock() > slow_at
                     on_result(tally, result)
                 except Exception:  # a bug must not stop the checks of this instance
                     _LOG.exception("check %s raised an exception; continuing", check.title)

@@ -143,3 +143,29 @@ async def test_eager_scheduler_probes_starting_instances_more_often() -> None:
     assert patient.calls["a"] == 1
     for scheduler in schedulers:
         await scheduler.close()
+
+
+@on_loop
+async def test_hung_checks_delay_no_others_and_recover() -> None:
+    class Hanging(Prober):
+        is_back = False
+
+        async def probe(self, check: Check, target: Target) -> ProbeResult:
+            if check.name == "healthy" or self.is_back:
+                return await super().probe(check, target)
+            await asyncio.sleep(check.timeout_s)
+            return ProbeResult(ProbeVerdict.CRITICAL, "no response")
+
+    prober = Hanging(0.001)
+    scheduler = Scheduler(prober, concurrency=8, rng=lambda: 0.5)
+    for name in (*map(str, range(40)), "healthy"):
+        each = Check(TcpProbe(), name=name, interval_s=1, timeout_s=2)
+        scheduler.add(name, each, TARGET, lambda *_: None)
+    await asyncio.sleep(12)
+    prober.calls.clear()
+    await asyncio.sleep(20)
+    assert prober.calls["healthy"] >= 19
+    prober.is_back = True
+    await asyncio.sleep(3)
+    assert len(prober.calls) == 41
+    await scheduler.close()
