@@ -14,6 +14,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 import grpc
@@ -21,7 +22,7 @@ import grpc
 from kvstore.client.base import check_process
 from kvstore.client.forks import no_fork, reset_in_child, track_channel
 from kvstore.client.limits import LOOKUP_INTERVAL_S
-from kvstore.client.registry.limits import CHANNEL_LINGER_S
+from kvstore.client.registry.limits import CHANNEL_LINGER_S, SPARE_CHANNEL_S
 from kvstore.client.registry.resolving import ResolverBase
 from kvstore.client.registry.values import Instance
 from kvstore.client.registry.view import Change
@@ -38,6 +39,15 @@ _OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.dns_min_time_between_resolutions_ms", int(LOOKUP_INTERVAL_S * 1000)),
 )
+
+
+def _core(channel: Any) -> Any:
+    """Blocking channels have no public method for their state, and interceptors wrap them."""
+    return _core(channel._channel) if hasattr(channel, "_channel") else channel
+
+
+def _state(core: Any, *, connect: bool = False) -> Any:
+    return getattr(core, "check_connectivity_state", lambda _: None)(connect)
 
 
 class _Pool:
@@ -62,22 +72,40 @@ class _Pool:
         resolver.on_change(self._changed)
 
     def _channel(self, instance: Instance) -> tuple[Any, list[Any]]:
-        """Returns the instance's channel, and the evicted channels that must be closed."""
+        """Returns the instance's channel, and the evicted channels that must be closed.
+
+        After failed lookups or connections, a channel backs off for up to two minutes. Spare
+        channels therefore try meanwhile, and the first that connects replaces it.
+        """
         check_process(self._resolver._pid)
         key = self._key(instance)
         with no_fork(), self._lock:
-            now = self._clock()
+            now, spare = self._clock(), (f"spare {key[0]}", key[1], key[2])
+            is_failing = self._is_in(key, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
+            if is_failing and self._is_in(spare, grpc.ChannelConnectivity.READY):
+                self._channels[key], self._channels[spare] = (
+                    self._channels[spare],
+                    self._channels[key],
+                )
+                self._close_at[spare] = now + self._linger_s
             expired = [
                 each for each, until in self._close_at.items() if until <= now and each != key
             ]
             for each in expired:
                 del self._close_at[each]
             evicted = [self._channels.pop(each) for each in expired]
-            channel = self._channels.get(key)
-            if channel is None:
-                channel = self._make(instance.target_of(self._port))
-                self._channels[key] = track_channel(channel)
-            return channel, evicted
+            if key not in self._channels:
+                self._channels[key] = track_channel(self._make(key[1]))
+            elif is_failing and spare not in self._channels:
+                self._channels[spare] = track_channel(self._make(key[1]))
+                self._close_at[spare] = now + SPARE_CHANNEL_S
+                _state(_core(self._channels[spare]), connect=True)
+            return self._channels[key], evicted
+
+    def _is_in(self, key: _Key, state: Any) -> bool:
+        with suppress(ValueError):  # the application has closed the channel
+            return bool(_state(_core(self._channels.get(key))) == state.value[0])
+        return False
 
     def _all(self) -> list[Any]:
         if self._resolver._pid != os.getpid():

@@ -29,6 +29,7 @@ __all__ = (
     "REGISTER_RETRY_MAX_S",
     "REGISTER_TIMEOUT_S",
     "CONCURRENT_REGISTRATIONS",
+    "SPARE_CHANNEL_S",
     "STALL_MIN_S",
     "UNAVAILABLE_RESPONSES_MAX",
     "UNLIMITED_PROBE_PERIOD",
@@ -119,6 +120,9 @@ PROBE_RESERVE_S = 0.1
 
 UNLIMITED_PROBE_PERIOD = 30
 """One in this many probes ignores earlier cancellations, which may have been unusually early."""
+
+SPARE_CHANNEL_S = 5.0
+"""How long a spare channel to an unreachable instance may take to connect."""
 
 CHANNEL_LINGER_S = 30.0
 """Delay before the channel to a removed instance is closed."""

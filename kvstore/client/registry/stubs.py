@@ -21,7 +21,7 @@ from typing import Any, Self
 import grpc
 
 from kvstore.client.forks import no_fork, track_stream, yield_to_fork
-from kvstore.client.registry.channels import AsyncChannelPool, ChannelPool
+from kvstore.client.registry.channels import AsyncChannelPool, ChannelPool, _core, _state
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.failures import Failure, judge
 from kvstore.client.registry.limits import READY_TIMEOUT_S
@@ -144,15 +144,6 @@ def _marking_server_errors(channel: Any) -> Iterator[None]:
         ready = _state(_core(channel)) == grpc.ChannelConnectivity.READY.value[0]
         error._kvstore_from_server = ready and judge(error) is Failure.NOT_SENT
         raise
-
-
-def _core(channel: Any) -> Any:
-    """Blocking channels have no public method for their state, and interceptors wrap them."""
-    return _core(channel._channel) if hasattr(channel, "_channel") else channel
-
-
-def _state(core: Any, *, connect: bool = False) -> Any:
-    return getattr(core, "check_connectivity_state", lambda _: None)(connect)
 
 
 def _not_connected(limit_s: float) -> Exception:

@@ -3,6 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from inspect import isawaitable
+
+import grpc
+import pytest
 
 from kvstore.client.registry import (
     HEALTHY,
@@ -14,7 +19,9 @@ from kvstore.client.registry import (
 )
 from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
 from tests.support.clock import Clock
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
+from tests.support.ports import free_ports
+from tests.support.time_limits import within_s
 
 
 class Channel:
@@ -104,3 +111,38 @@ async def test_asyncio() -> None:
     await pool.close()
     assert second.closed
     assert not resolver._callbacks
+
+
+@pytest.mark.parametrize("kind", [ChannelPool, AsyncChannelPool])
+@in_real_time("uses grpcio")
+async def test_instance_that_returns_is_reached_despite_the_backoff(kind) -> None:
+    module = grpc if kind is ChannelPool else grpc.aio
+    backoff = ("grpc.initial_reconnect_backoff_ms", 120_000)
+    options = [backoff, ("grpc.use_local_subchannel_pool", 1)]
+    clock, (port,) = Clock(), free_ports(1)
+    one = Instance(service="s", id="a", address="127.0.0.1", ports={"grpc": port})
+    pool = kind(resolver_of(one), lambda it: module.insecure_channel(it, options), clock=clock)
+
+    async def settled(result):
+        return await result if isawaitable(result) else result
+
+    async def status():
+        await asyncio.sleep(0.05)
+        clock.now += 1
+        with pytest.raises(grpc.RpcError) as failure:
+            await settled(pool.channel(one).unary_unary("/none/None")(b""))
+        return failure.value.code()
+
+    first = pool.channel(one)
+    assert {await status() for _ in range(12)} == {grpc.StatusCode.UNAVAILABLE}
+    assert pool.channel(one) is first  # whose calls fail at once
+    server = grpc.server(ThreadPoolExecutor(1))
+    server.add_insecure_port(f"127.0.0.1:{port}")
+    server.start()
+    try:
+        async with asyncio.timeout(within_s(5)):
+            while await status() is not grpc.StatusCode.UNIMPLEMENTED:
+                pass
+    finally:
+        await settled(pool.close())
+        server.stop(0).wait()
