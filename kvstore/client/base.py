@@ -200,13 +200,11 @@ class ConnectionBase(ABC):
         return error
 
     def _change_connection(self, endpoint: Endpoint) -> None:
-        """Moves to another channel if the only endpoint is a name, which may have several members.
+        """Moves to another channel if there is only one endpoint, which may have several members.
 
         A few channels take turns, so that a cluster without a quorum does not get ever more.
         """
-        from kvstore.base.name_lookups import is_name
-
-        if len(self.rotation.all) == 1 and endpoint.host and is_name(endpoint.host):
+        if len(self.rotation.all) == 1 and endpoint.host:
             with no_fork(), self.lock:
                 self._changes += 1
                 self._callables.clear()

@@ -93,7 +93,7 @@ BACKOFF_JITTER = 0.1
 """Random variation of each backoff, as a ± fraction."""
 
 SPARE_CHANNELS = 7
-"""The further connections to one name through which a client looks for a member with a leader."""
+"""The further connections to its only endpoint with which a client looks for a leader."""
 LEADERLESS_STREAM_S = 3.0
 """How long a new stream reads from a member without a leader before it tries the others again."""
 
