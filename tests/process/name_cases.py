@@ -15,6 +15,7 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.request
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from types import SimpleNamespace
@@ -24,7 +25,7 @@ import uvloop
 
 from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
 from kvstore.agent.kubernetes.api import Api, ApiAccess
-from kvstore.client import AsyncClient, Client, KvError, NoLeaderError
+from kvstore.client import AsyncClient, Client, KvError, NoLeaderError, mesh
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.insecure_tls import Tunnels
 from kvstore.client.tls import Tls
@@ -386,13 +387,16 @@ def test_clients_leave_a_leaderless_member_behind_one_name(names, member, tmp_pa
         client = stack.enter_context(Client(STORE))
         assert all(rejects(client) for _ in range(20))
         assert first.contacts == 8
+        client = stack.enter_context(Client(f"{OLD}:{PORT}"))  # such as a load balancer's address
+        assert all(rejects(client) for _ in range(20))
+        assert first.contacts == 16
         for address in others:
             stack.enter_context(closing(Host(address, member.client_port)))
         client = stack.enter_context(Client(STORE))
         changes = stack.enter_context(client.watch("moved"))
         with Client(member.endpoint) as healthy:
             until(lambda: healthy.put("moved", "x") and changes.get(0.1))
-        assert first.contacts > 8
+        assert first.contacts > 16
 
 
 # ---- nightly ------------------------------------------------------------------------------------
@@ -501,3 +505,29 @@ def test_nightly_envoy_reaches_a_member_alongside_hanging_names(names, tmp_path)
         until(lambda: old.contacts, timeout_s=SOON_S)
         names.addresses["store.test"] = NEW
         until(lambda: new.contacts, timeout_s=10)
+
+
+def test_nightly_sidecar_reaches_upstreams_alongside_a_hanging_name(names, member, tmp_path):
+    from tests.support.agents import Agent
+
+    def entry(name):
+        ports = [{"number": 80, "name": "http", "targetPort": member.http_port}]
+        spec = {"hosts": [f"{name}.test"], "resolution": "DNS", "ports": ports}
+        kind = {"apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry"}
+        return json.dumps({**kind, "metadata": {"name": name}, "spec": spec})
+
+    def responds_to(name):
+        request = urllib.request.Request(f"http://{name}.test/version")
+        request.set_proxy(proxy.removeprefix("http://"), "http")
+        with suppress(OSError), urllib.request.urlopen(request, timeout=within_s(5)):
+            return True
+
+    names.addresses["slow.test"], names.delay_s = "127.0.0.1", 1.2
+    with Client(member.endpoint, timeout=within_s(10)) as client:
+        assert client.call(mesh.apply({f"{n}.json": entry(n) for n in ("hang", "slow")})).accepted
+    flags = ("--service=order", "--port=7001", "--sidecar-port=7002", "--mesh", "--envoy-threads=1")
+    command = ("sh", "-c", 'echo "$http_proxy"; exec sleep 600')
+    with closing(Agent(tmp_path, member.endpoint, *flags, "--", *command)) as agent:
+        proxy = until(lambda: agent.output().strip(), timeout_s=30)
+        assert not responds_to("hang")
+        assert responds_to("slow")

@@ -11,6 +11,9 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.extensions.clusters.common.dns.v3.dns_pb2 import DnsLookupFamily
 from envoy.extensions.clusters.dns.v3.dns_cluster_pb2 import DnsCluster
 from envoy.extensions.clusters.dynamic_forward_proxy.v3.cluster_pb2 import ClusterConfig
+from envoy.extensions.network.dns_resolver.cares.v3.cares_dns_resolver_pb2 import (
+    CaresDnsResolverConfig,
+)
 from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
 
 from kvstore.extensions.mesh.access import MutualTls
@@ -53,6 +56,11 @@ DNS_REFRESH_MS: Final = 5_000
 _CUSTOM_TLS_MODES: Final = (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
 _MUTUAL_TLS_MATCH: Final = struct(IN_MESH)
 _ANY: Final = struct({})
+_RESOLVER: Final = packed(
+    CaresDnsResolverConfig(query_timeout_seconds={"value": 1}, query_tries={"value": 2})
+)
+"""Envoy requests no cluster during another's first lookup, which must therefore end well within
+`ON_DEMAND_MS`."""
 _PLAINTEXT: Final = plaintext()
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 
@@ -121,6 +129,10 @@ def _look_up(cluster: Cluster, lookup: Resolution, names: ClusterLoadAssignment)
         respect_dns_ttl=True,
         dns_lookup_family=DnsLookupFamily.V4_PREFERRED,
         all_addresses_in_single_endpoint=lookup is Resolution.DNS_ROUND_ROBIN,
+        typed_dns_resolver_config={
+            "name": "envoy.network.dns_resolver.cares",
+            "typed_config": _RESOLVER,
+        },
     )
     cluster.cluster_type.name = "envoy.clusters.dns"
     cluster.cluster_type.typed_config.CopyFrom(packed(config))
