@@ -517,7 +517,7 @@ def test_nightly_sidecar_reaches_upstreams_alongside_a_hanging_name(names, membe
         return json.dumps({**kind, "metadata": {"name": name}, "spec": spec})
 
     def responds_to(name):
-        request = urllib.request.Request(f"http://{name}.test/version")
+        request = urllib.request.Request(f"http://{name}.test/livez")
         request.set_proxy(proxy.removeprefix("http://"), "http")
         with suppress(OSError), urllib.request.urlopen(request, timeout=within_s(5)):
             return True
