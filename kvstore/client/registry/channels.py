@@ -14,7 +14,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from typing import Any, TypeAlias
 
 import grpc
@@ -103,9 +102,7 @@ class _Pool:
             return self._channels[key], evicted
 
     def _is_in(self, key: _Key, state: Any) -> bool:
-        with suppress(ValueError):  # the application has closed the channel
-            return bool(_state(_core(self._channels.get(key))) == state.value[0])
-        return False
+        return bool(_state(_core(self._channels.get(key))) == state.value[0])
 
     def _all(self) -> list[Any]:
         if self._resolver._pid != os.getpid():

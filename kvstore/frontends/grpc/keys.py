@@ -18,7 +18,6 @@ from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.read_queue import Caller
 from kvstore.store.node.results import Response
 from kvstore.store.node.users import MEMBER
-from kvstore.store.statemachine.features import LOCK_DELAYS
 
 SESSION_TTL_S = 60
 """TTL of the lease created for a lock or campaign that specifies none. That lease is never
@@ -173,12 +172,11 @@ class AsyncKV:
     async def _undo_after_isolation(self, request: rpc_pb2.TxnRequest) -> None:
         """Submits the undo once there is a leader, unless a member runs 1.0.0.
 
-        Such a member may have granted the lock to the caller's retry without rewriting the key. It
-        is recognized by a feature of the next release.
+        Such a member may have granted the lock to the caller's retry without rewriting the key.
         """
         while self._node.is_isolated and not self._node.stopped:  # noqa: ASYNC110 - no event
             await asyncio.sleep(UNDO_RETRY_S)
-        if not await self._node.background_tasks.features.has_member_without(LOCK_DELAYS):
+        if not await self._node.background_tasks.features.has_member_before_1_1():
             self.submit_undo(request)
 
     async def session(self, lease_id: int) -> int:

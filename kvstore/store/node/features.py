@@ -20,6 +20,7 @@ from kvstore.store.statemachine.features import (
     HEALTH_RESERVE,
     KNOWN,
     LEASE_CHECKPOINTS,
+    LOCK_DELAYS,
     ON_DEMAND,
     features_payload,
 )
@@ -127,15 +128,15 @@ class FeatureNegotiator:
             await self._enable({name: KNOWN[name]}, members)
             machine = self._machine()
 
-    async def has_member_without(self, name: str) -> bool:
-        """Returns whether a member reports that it lacks a feature.
+    async def has_member_before_1_1(self) -> bool:
+        """Returns whether a member reports that it lacks a feature of version 1.1.0.
 
         Members get a few attempts, because connections return one by one after a partition.
         """
         for _ in range(_QUERY_ATTEMPTS):
             reports = await asyncio.gather(*map(self._fetch_supported, self._machine().members))
-            if (is_lacking := any(each and name not in each for each in reports)) or all(reports):
-                return is_lacking
+            if (is_old := any(it and LOCK_DELAYS not in it for it in reports)) or all(reports):
+                return is_old
             await asyncio.sleep(_RETRY_S)
         return False
 
