@@ -20,6 +20,7 @@ from kvstore.store.statemachine.features import (
     HEALTH_RESERVE,
     KNOWN,
     LEASE_CHECKPOINTS,
+    LOCK_DELAYS,
     ON_DEMAND,
     features_payload,
 )
@@ -30,6 +31,7 @@ _METHOD: Final = "features"
 """The peer RPC that lists supported features. Older versions reject it as unknown."""
 _WARNING_INTERVAL_S: Final = 60.0
 _RETRY_S: Final = 1.0
+_QUERY_ATTEMPTS: Final = 5
 _FIRST_WARNING_S: Final = 5.0
 """The time that the other members get to start."""
 
@@ -125,6 +127,18 @@ class FeatureNegotiator:
                     )
             await self._enable({name: KNOWN[name]}, members)
             machine = self._machine()
+
+    async def has_member_before_1_1(self) -> bool:
+        """Returns whether a member reports that it lacks a feature of version 1.1.0.
+
+        Members get a few attempts, because connections return one by one after a partition.
+        """
+        for _ in range(_QUERY_ATTEMPTS):
+            reports = await asyncio.gather(*map(self._fetch_supported, self._machine().members))
+            if (is_old := any(it and LOCK_DELAYS not in it for it in reports)) or all(reports):
+                return is_old
+            await asyncio.sleep(_RETRY_S)
+        return False
 
     async def _fetch_supported(
         self, member_id: int, timeout_s: float = PEER_CALL_TIMEOUT_S
