@@ -170,13 +170,13 @@ class AsyncKV:
             self._node.write(CommandKind.TXN, serialize(request), done, MEMBER)
 
     async def _undo_after_isolation(self, request: rpc_pb2.TxnRequest) -> None:
-        """Submits the undo once there is a leader, unless a member runs 1.0.0.
+        """Submits the undo once there is a leader, unless a member may run 1.0.0.
 
         Such a member may have granted the lock to the caller's retry without rewriting the key.
         """
         while self._node.is_isolated and not self._node.stopped:  # noqa: ASYNC110 - no event
             await asyncio.sleep(UNDO_RETRY_S)
-        if not await self._node.background_tasks.features.has_member_before_1_1():
+        if not await self._node.background_tasks.features.may_have_member_before_1_1():
             self.submit_undo(request)
 
     async def session(self, lease_id: int) -> int:

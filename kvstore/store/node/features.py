@@ -128,17 +128,19 @@ class FeatureNegotiator:
             await self._enable({name: KNOWN[name]}, members)
             machine = self._machine()
 
-    async def has_member_before_1_1(self) -> bool:
-        """Returns whether a member reports that it lacks a feature of version 1.1.0.
+    async def may_have_member_before_1_1(self) -> bool:
+        """Returns False only if every member is known to support a feature of version 1.1.0.
 
         Members get a few attempts, because connections return one by one after a partition.
         """
+        if any(KNOWN.get(name) == KNOWN[LOCK_DELAYS] for name in self._machine().features):
+            return False
         for _ in range(_QUERY_ATTEMPTS):
             reports = await asyncio.gather(*map(self._fetch_supported, self._machine().members))
             if (is_old := any(it and LOCK_DELAYS not in it for it in reports)) or all(reports):
                 return is_old
             await asyncio.sleep(_RETRY_S)
-        return False
+        return True
 
     async def _fetch_supported(
         self, member_id: int, timeout_s: float = PEER_CALL_TIMEOUT_S
