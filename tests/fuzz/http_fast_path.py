@@ -1,4 +1,7 @@
-"""A fuzz target for the HTTP server: it must respond as aiohttp does, up to the first rejection."""
+"""A fuzz target for the HTTP server: it must respond as aiohttp does, up to the first rejection.
+
+aiohttp rejects ordinary requests, so `test_http_syntax.py` judges the rejections, against Consul.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,11 @@ from tests.fuzz.registry import Feed, RejectedError, Target
 from tests.support.event_loops import SimulatedLoop
 from tests.support.fast_path import Site, get, put, serving_site
 
-__all__ = ("TARGETS",)
+__all__ = ("TARGETS", "WORDS")
 
 _VALUE = get("/value")
 _PUT = b"PUT /echo HTTP/1.1\r\nHost: ok\r\n"
+_REJECTIONS = {b"400", b"414", b"417", b"431", b"501", b"505"}
 
 
 async def _compare(site: Site, data: bytes) -> None:
@@ -23,13 +27,21 @@ async def _compare(site: Site, data: bytes) -> None:
     parts = re.split(rb"(?<=\r\n\r\n)(?!body)", data)[:12]
     chunks = [_VALUE, *parts, _VALUE, _VALUE]
     site.writes.clear()
-    expected = await site.talk(chunks, plain=True)
-    found = await site.talk(chunks)
+    expected, found = [
+        [each for each in await site.talk(chunks, plain=plain) if each[0] != b"100"]
+        for plain in (True, False)
+    ]
     for ours, theirs in zip(found, expected, strict=False):
-        if {ours[0], theirs[0]} & {b"400", b"417"}:
+        if {ours[0], theirs[0]} & _REJECTIONS:
+            raise RejectedError
+        if ours != theirs and re.search(rb"(?i)expect:|upgrade: *websocket", data):
+            # A body that was not requested, and a failed handshake, end the connection.
+            assert (ours[0], ours[2]) == (theirs[0], theirs[2])
             raise RejectedError
         assert ours == theirs
-    assert len(found) == len(expected) or max(found, expected, key=len)[-1][0] == b"400"
+    if len(found) != len(expected):
+        last = max(found, expected, key=len)[-1][0]
+        assert last in _REJECTIONS or b"upgrade: websocket" in data.lower()
     if any(status != b"200" for status, _, _ in expected):
         raise RejectedError
 
@@ -61,11 +73,11 @@ def _seeds() -> list[bytes]:
     ]
 
 
-_WORDS = (
+WORDS = (
     *(b"\r\n", b"\n", b"\r", b"\r\n\r\n", b" ", b"\t", b"\0", b"\xff", b"HEAD ", b"HTTP/1.0"),
     *(b"Content-Length: 5\r\n", b"Content-Length : 5\r\n", b"Content-Length: +5\r\n", _VALUE),
     *(b"Transfer-Encoding: chunked\r\n", b"Expect: 100-continue\r\n", b"Upgrade: websocket\r\n"),
     *(b"Connection: close\r\n", b"Connection: upgrade\r\n", b"X-Request-Id: \x7f\r\n"),
 )
 
-TARGETS = (Target("HTTP fast path", _opened, (RejectedError,), _seeds, _WORDS, cost=10),)
+TARGETS = (Target("HTTP fast path", _opened, (RejectedError,), _seeds, WORDS, cost=10),)

@@ -123,6 +123,8 @@ class Router(HttpApi):
 
     async def _respond(self, request: web.Request) -> web.StreamResponse:
         raw, _, query = request.raw_path.partition("?")
+        if raw in ("/", "*"):  # load balancers check these by default
+            return web.Response(text="Consul Agent")
         if "//" in raw:
             clean = re.sub("/{2,}", "/", raw)
             location = f"{clean}?{query}" if query else clean

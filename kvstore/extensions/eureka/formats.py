@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any, Final, Protocol
 
 from kvstore.extensions.eureka.xmltext import instance_xml, text_xml
-from kvstore.frontends.http.headers import accepted_types
+from kvstore.frontends.http.headers import accepted_types, quality_of
 
 Envelope = tuple[bytes, bytes]
 """A prefix and a suffix."""
@@ -84,14 +84,17 @@ XML: Final[OutputFormat] = _Xml()
 def negotiate_format(accept: str) -> OutputFormat | None:
     """Returns the format for an Accept header, or None if neither is acceptable.
 
-    As in Eureka, JSON is chosen if "json" appears anywhere in the header. Otherwise the default is
-    XML, because some clients can parse nothing else.
+    As in Eureka, JSON is chosen if the header names it, whatever it prefers. Otherwise the default
+    is XML, because some clients can parse nothing else. A quality value of 0 excludes a format.
     """
-    if "json" in accept.lower():
+    accept = accept.strip() or "*/*"
+    kinds = [kind for kind, quality in accepted_types(accept) if quality > 0]
+    if any("json" in kind for kind in kinds):
         return JSON
-    accepted = accepted_types(accept if accept.strip() else "*/*")
-    return XML if any(weight > 0 and _is_xml(kind) for kind, weight in accepted) else None
+    if quality_of(accept, "application/xml") > 0 or any(map(_is_xml, kinds)):
+        return XML
+    return JSON if quality_of(accept, "application/json") > 0 else None
 
 
 def _is_xml(kind: str) -> bool:
-    return "xml" in kind.partition("+")[0] or kind in ("*/*", "application/*")
+    return "xml" in kind.partition("+")[0]

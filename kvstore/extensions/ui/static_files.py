@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from aiohttp import web
 
-from kvstore.frontends.http.headers import accepts_gzip
+from kvstore.frontends.http.headers import accepts_gzip, header_list
 
 _FOLDER: Final = Path(__file__).parent / "static"
 _TYPES: Final = MappingProxyType(
@@ -124,14 +124,15 @@ def _imported(files: Mapping[str, bytes], first: str) -> list[str]:
 
 def _file(name: str, content: bytes) -> _File:
     tag = f'"{hashlib.sha256(content).hexdigest()[:16]}"'
-    gzipped = gzip.compress(content, mtime=0)
-    return _File(content, gzipped, tag, _TYPES[Path(name).suffix])
+    return _File(content, gzip.compress(content, mtime=0), tag, _TYPES[Path(name).suffix])
 
 
 def _respond(request: web.Request, file: _File, cache_control: str) -> web.Response:
-    headers = {**_SECURITY_HEADERS, "ETag": file.tag, "Cache-Control": cache_control}
-    if_none_match = request.headers.get("If-None-Match", "")
-    if file.tag in [each.strip().removeprefix("W/") for each in if_none_match.split(",")]:
+    # A strong tag identifies the exact bytes, so the two encodings cannot share it.
+    tag = f"W/{file.tag}" if accepts_gzip(request) else file.tag
+    headers = {**_SECURITY_HEADERS, "ETag": tag, "Cache-Control": cache_control}
+    if_none_match = header_list(request.headers, "If-None-Match")
+    if if_none_match == "*" or file.tag in if_none_match:
         return web.Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
     headers["Content-Type"] = file.content_type
     if accepts_gzip(request):

@@ -13,6 +13,7 @@ from aiohttp import web
 
 from kvstore.base.audit_notes import note_error, note_retry
 from kvstore.errors import EtcdError, detach
+from kvstore.frontends.http.bodies import UNSUPPORTED_ENCODING
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.store.node.users import Users
 
@@ -53,6 +54,9 @@ class HttpApi(ABC):
             response = self._error_response(request, error)
             if isinstance(error, EtcdError) and response is not None:
                 detach(error)
+                if error.message.startswith(UNSUPPORTED_ENCODING):
+                    response.set_status(HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
+                    response.headers["Accept-Encoding"] = "gzip, deflate"
             denied = response is not None and response.status in _DENIALS
             if not (denied and self.users and auth and await self.users.is_outdated(auth)):
                 if isinstance(error, EtcdError):

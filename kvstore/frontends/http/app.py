@@ -24,7 +24,7 @@ from kvstore.base.versions import build_id
 from kvstore.frontends.http.api_base import plain_text
 from kvstore.frontends.http.collectors import NodeCollector, OsCollector
 from kvstore.frontends.http.cross_origin import host_check
-from kvstore.frontends.http.headers import accepted_types
+from kvstore.frontends.http.headers import header_list, quality_of
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.frontends.http.messages import new_application
 from kvstore.store.node.node import Node
@@ -103,11 +103,7 @@ class _Endpoints:
         serializable = request.query.get("serializable") == "true"
         health = await self._checks.health(exclude, serializable)
         self._report("health", "" if health.ok else health.reason)
-        return web.Response(
-            status=HTTPStatus.OK if health.ok else HTTPStatus.SERVICE_UNAVAILABLE,
-            text=_json({"health": "true" if health.ok else "false", "reason": health.reason}),
-            content_type="application/json",
-        )
+        return _health_response(health.ok, health.reason)
 
     def check_all(self, kind: str, names: Sequence[str]) -> Handler:
         """Returns the handler for /livez, /readyz or one of their individual checks."""
@@ -152,9 +148,7 @@ class _Endpoints:
             # The first scrape starts the key count. For a small store it finishes within this
             # delay.
             await asyncio.sleep(_KEY_COUNT_WAIT_S)
-        content_type = negotiate_type(",".join(request.headers.getall("Accept", ())))
-        body = self._exposition.write(with_aliases(self._metrics.registry.collect()), content_type)
-        return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
+        return self._exposition.respond(request, with_aliases(self._metrics.registry.collect()))
 
 
 def _redacted_command_line() -> list[str]:
@@ -168,6 +162,14 @@ def _redacted_command_line() -> list[str]:
         elif equals and name.lstrip("-") in secret:
             words[at] = f"{name}=<redacted>"
     return words
+
+
+def _health_response(is_healthy: bool, reason: str) -> web.Response:
+    return web.Response(
+        status=HTTPStatus.OK if is_healthy else HTTPStatus.SERVICE_UNAVAILABLE,
+        text=_json({"health": "true" if is_healthy else "false", "reason": reason}),
+        content_type="application/json",
+    )
 
 
 def _json(value: dict[str, str]) -> str:
@@ -227,9 +229,7 @@ def make_starting_app(
         return web.Response(text="ok\n")
 
     async def health(_request: web.Request) -> web.Response:
-        text = json.dumps({"health": "false", "reason": reason()}, separators=(",", ":"))
-        status = HTTPStatus.SERVICE_UNAVAILABLE
-        return web.Response(status=status, text=text, content_type="application/json")
+        return _health_response(False, reason())
 
     async def not_ready(_request: web.Request) -> web.Response:
         return web.Response(
@@ -251,10 +251,8 @@ def _metrics_handler(node: Node) -> Handler:
     collectors = (node.metrics.registry, NodeCollector(node), OsCollector())
 
     async def metrics(request: web.Request) -> web.Response:
-        content_type = negotiate_type(",".join(request.headers.getall("Accept", ())))
         families = (family for collector in collectors for family in collector.collect())
-        body = exposition.write(families, content_type)
-        return web.Response(body=body, headers={"Content-Type": content_type, "Vary": "Accept"})
+        return exposition.respond(request, families)
 
     return metrics
 
@@ -275,16 +273,9 @@ _TEXT_TYPES: Final = {"unknown": "untyped", "info": "gauge", "stateset": "gauge"
 def negotiate_type(accept: str) -> str:
     """Returns the content type for an Accept header: OpenMetrics if the scraper prefers it,
     otherwise text."""
-    qualities = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
-    for kind, quality in accepted_types(accept):
-        if kind in qualities:
-            qualities[kind] = max(qualities[kind], quality)
-    openmetrics_quality = qualities["application/openmetrics-text"]
-    return (
-        OPENMETRICS
-        if openmetrics_quality and openmetrics_quality >= qualities["text/plain"]
-        else TEXT
-    )
+    quality = quality_of(accept, "application/openmetrics-text")
+    is_named = quality > 0 and "application/openmetrics-text" in accept.lower()
+    return OPENMETRICS if is_named and quality >= quality_of(accept, "text/plain") else TEXT
 
 
 class Exposition:
@@ -292,6 +283,12 @@ class Exposition:
 
     def __init__(self) -> None:
         self._prefixes: dict[tuple[str, ...], str] = {}
+
+    def respond(self, request: web.Request, families: Iterable[Metric]) -> web.Response:
+        """Returns the metric families in the format that the scraper prefers."""
+        content_type = negotiate_type(header_list(request.headers, "Accept"))
+        headers = {"Content-Type": content_type, "Vary": "Accept"}
+        return web.Response(body=self.write(families, content_type), headers=headers)
 
     def write(self, families: Iterable[Metric], content_type: str) -> bytes:
         """Renders all metric families in the format of `content_type`."""

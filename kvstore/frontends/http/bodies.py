@@ -13,8 +13,7 @@ import zlib
 from collections.abc import AsyncIterator, Callable
 from typing import Final, TypeVar
 
-from aiohttp import ClientPayloadError, web
-from aiohttp.http_exceptions import HttpProcessingError
+from aiohttp import web
 
 from kvstore.base.request_budget import (
     READ_TIMEOUT_S,
@@ -23,6 +22,7 @@ from kvstore.base.request_budget import (
     read_timeout_s,
 )
 from kvstore.errors import Code, EtcdError
+from kvstore.frontends.http.headers import header_list
 from kvstore.frontends.http.messages import BadRequestError
 
 T = TypeVar("T")
@@ -44,19 +44,12 @@ _VALUE_DELIMITERS: Final = (b",", b":", b"[", b"{")
 """Every JSON value is preceded by one of these characters."""
 _ENCODINGS: Final = ("gzip", "x-gzip", "deflate")
 
-_READ_ERRORS: Final = (
-    BadRequestError,
-    ClientPayloadError,
-    ConnectionError,
-    HttpProcessingError,
-    web.RequestPayloadError,
-    zlib.error,
-)
-
 BODY_TIMEOUT: Final = EtcdError(
     Code.DEADLINE_EXCEEDED,
     f"http: request body not received within {READ_TIMEOUT_S:g} s",
 )
+UNSUPPORTED_ENCODING: Final = "http: unsupported Content-Encoding"
+"""The start of the error message that gets status 415."""
 _TRUNCATED: Final = EtcdError(Code.INVALID_ARGUMENT, "http: request body is truncated or corrupt")
 _DISCARDED: Final = EtcdError(
     Code.UNAVAILABLE, "http: permissions changed while the request body was being received; retry"
@@ -94,31 +87,29 @@ async def discard_body(request: web.Request, timeout_s: float) -> bool:
 async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
     """Yields the body in chunks as it is received, decompressing it if necessary."""
     content = request.content
-    encoding = request.headers.get("Content-Encoding", "").strip().lower()
+    encoding = header_list(request.headers, "Content-Encoding")
+    if encoding not in ("", "identity", *_ENCODINGS):
+        raise EtcdError(
+            Code.INVALID_ARGUMENT,
+            f"{UNSUPPORTED_ENCODING} {encoding:.20}; use gzip or no compression",
+        )
     decompressor = None
-    if encoding and encoding != "identity":
-        if encoding not in _ENCODINGS:
-            raise EtcdError(
-                Code.INVALID_ARGUMENT,
-                f"http: unsupported Content-Encoding {encoding:.20}; use gzip or no compression",
-            )
-        decompressor = zlib.decompressobj(
-            wbits=zlib.MAX_WBITS | 32
-        )  # accepts a gzip or zlib header
     try:
         while data := await content.readany():
-            if decompressor is None:
+            if encoding not in _ENCODINGS:
                 yield data
                 continue
-            while data and not decompressor.eof:
+            while data:
+                if decompressor is None or decompressor.eof:  # gzip data is a series of members
+                    decompressor = zlib.decompressobj(zlib.MAX_WBITS | 32)  # gzip or zlib
                 yield decompressor.decompress(data, _SLICE_BYTES)
-                data = decompressor.unconsumed_tail
+                data = decompressor.unused_data or decompressor.unconsumed_tail
                 await asyncio.sleep(0)
         if decompressor is not None:
             yield decompressor.flush()
             if not decompressor.eof:
                 raise _TRUNCATED
-    except _READ_ERRORS:
+    except (BadRequestError, ConnectionError, zlib.error):
         raise _TRUNCATED from None
 
 
@@ -148,14 +139,9 @@ async def _receive_body(
     if length > max_bytes:
         raise BodyTooLargeError(length, max_bytes)
     request[_CONSUMED] = True
-    is_complete = request.content.is_eof() and request.content.exception() is None
-    if length <= SMALL_BYTES and is_complete and not _is_compressed(request):
-        body = request.content.read_nowait()
-        if len(body) > SMALL_BYTES:
-            authenticate()
-        if len(body) <= max_bytes:
-            return body
-        raise BodyTooLargeError(len(body), max_bytes)
+    is_sized = request.content_length is not None and "Content-Encoding" not in request.headers
+    if is_sized and length <= SMALL_BYTES and request.content.is_eof():
+        return request.content.read_nowait()
     reservation = BufferReservation()
     parts: list[bytes] = []
     size = 0
@@ -177,10 +163,6 @@ async def _receive_body(
     finally:
         reservation.release()
     return parts[0] if len(parts) == 1 else b"".join(parts)
-
-
-def _is_compressed(request: web.Request) -> bool:
-    return "Content-Encoding" in request.headers
 
 
 async def parse_body(text: bytes, read: Callable[[bytes], T], *, releases_gil: bool = False) -> T:

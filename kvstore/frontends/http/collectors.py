@@ -243,14 +243,11 @@ class HealthCollector(_LazyCollector):
 class OsCollector(_LazyCollector):
     """Exports file descriptor usage and its limit."""
 
-    def __init__(self, count_open: Callable[[], int] | None = None) -> None:
-        self._count_open = count_open or _open_files
-
     def collect(self) -> Iterator[Metric]:
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         yield GaugeMetricFamily("os_fd_limit", "The file descriptor limit.", value=soft)
         yield GaugeMetricFamily(
-            "os_fd_used", "The number of used file descriptors.", value=self._count_open()
+            "os_fd_used", "The number of used file descriptors.", value=_open_files()
         )
 
 

@@ -2,13 +2,15 @@
 
 A connection serves one request at a time. It responds from the cache (`fast_path`), or runs the
 application's handler in a new task, which is canceled if the client disconnects. Further input
-waits unparsed. A WebSocket handshake passes the connection to aiohttp.
+waits unparsed, and is charged to the request budget. A WebSocket handshake passes the connection to
+aiohttp.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable
 from contextvars import Context
 from time import monotonic
@@ -18,7 +20,13 @@ from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 from kvstore.base.extension import without_secret_path
+from kvstore.base.request_budget import (
+    READ_TIMEOUT_S,
+    BufferReservation,
+    read_timeout_s,
+)
 from kvstore.base.slow_requests import SlowRequestLog
+from kvstore.errors import EtcdError, detach
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.http.bodies import discard_body
 from kvstore.frontends.http.fast_path import Exchange, FastPath
@@ -46,10 +54,7 @@ _LOG = logging.getLogger(__name__)
 PIPELINED_MAX: Final = 16
 """Responses written per event loop iteration, so that one client cannot block the others."""
 _NO_HEADERS: Final = RequestHead(b"")
-_BAD_REQUEST: Final = (
-    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\n"
-    b"Connection: close\r\nContent-Length: %d"
-)
+_EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
 
 
 class Site(NamedTuple):
@@ -84,12 +89,16 @@ class HttpConnection(asyncio.Protocol):
         self._line, self._head = b"", _NO_HEADERS
         self._scanned = 0
         """The bytes of an incomplete head that have been searched for its end."""
+        self._head_bytes = 0
+        """The memory of the current head, if it is too large to be kept for the next request."""
+        self._reservation = BufferReservation()
         self._request: Request | None = None
         self.task: asyncio.Task[None] | None = None
         self._parked: ParkedQuery | None = None
         """Set while the request waits without a task."""
         self._half_closed: asyncio.Task[None] | None = None
-        self._websocket: asyncio.Protocol | None = None
+        self._websocket: Any = None
+        """A `LimitedRequestHandler`, after a WebSocket handshake."""
         self._closed = False
         self._response: tuple[bytes, bytes | bytearray] | None = None
         """Not sent yet. Handlers are faster if no system call comes between them."""
@@ -107,6 +116,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Any) -> None:
         self._closed = self._channel.ended = True
         self._site.connections.discard(self)
+        self._reservation.release()
         self._unpark()
         self._end_request()
         for each in (self._timer, self.task, self._half_closed):
@@ -117,9 +127,11 @@ class HttpConnection(asyncio.Protocol):
             self._websocket.connection_lost(exc)
 
     def data_received(self, data: Buffer) -> None:
-        if self._websocket is not None:
+        if self._websocket is not None and self._websocket.is_upgraded:
             self._websocket.data_received(bytes(data))
-        elif not self._closed:
+        elif self._websocket is not None:
+            self._transport.abort()  # until the upgrade, aiohttp would buffer input without a limit
+        elif not (self._closed or self._channel.ended):
             self._channel.feed(data)
             self._serve_input()
 
@@ -159,12 +171,42 @@ class HttpConnection(asyncio.Protocol):
         self._transport.close()
 
     def _close_if_idle(self) -> None:
+        """Enforces the idle timeout or, once a head has begun, the time limit for receiving it."""
+        self._timer.cancel()
         if self.task or self._parked or self._channel.writable:
             self._idle_since = self._loop.time()
-        if (deadline := self._idle_since + self._site.idle_s) <= self._loop.time():
-            self.close()
-        else:
+        timeout_s = read_timeout_s(self._scanned) if self._scanned else self._site.idle_s
+        if (deadline := self._idle_since + timeout_s) > self._loop.time():
             self._timer = self._loop.call_at(deadline, self._close_if_idle)
+            return
+        if self._scanned:
+            text = f"the request headers were not received within {READ_TIMEOUT_S:g} s"
+            BadRequestError(text, 408).send_to(self._transport)
+        self.close()
+
+    def _exceeds_budget(self) -> bool:
+        """Charges the unparsed input and a large head. Returns whether they must be dropped.
+
+        The body of a write is charged when it is read.
+        """
+        request = self._request
+        is_body = request is not None and request.method != "GET" and request.has_unread_body
+        size = self._head_bytes + (0 if is_body else len(self._channel.input))
+        try:
+            self._reservation.resize(size)
+        except EtcdError as error:
+            detach(error)
+            return True
+        return False
+
+    def _limit_waiting_input(self) -> None:
+        """Drops the input behind a request in progress if it exceeds the budget. The connection
+        then closes after the response."""
+        if not self._closed and self._exceeds_budget():
+            self._channel.ended = True
+            self._channel.input.clear()
+            self._channel.feed(b"")
+            self._reservation.release()
 
     def _phase(self) -> Phase:
         if self._request is None or self._request.is_responding:
@@ -180,37 +222,50 @@ class HttpConnection(asyncio.Protocol):
             self.flush()
         for _ in range(PIPELINED_MAX):
             if self.task or self._parked or self._closed or channel.writable:
+                self._limit_waiting_input()
                 return
             try:
-                if self._fast.closed or not (channel.input and self._read_head()):
+                has_head = not self._fast.closed and self._read_head()
+                if self._exceeds_budget() and (self._head_bytes or not has_head):
+                    raise BadRequestError("too many requests are being received; retry later", 429)
+                if not has_head:
                     if channel.ended or self._fast.closed:
                         self.close()
                     return
                 self._serve()
             except BadRequestError as error:
-                text = f"Bad Request: {error}\n".encode()
-                send(self._transport, _BAD_REQUEST % len(text), text)
+                error.send_to(self._transport)
                 self.close()
         self._loop.call_soon(self._serve_input)
 
     def _read_head(self) -> bool:
         """Takes a request line and its headers from the input, if they are complete."""
-        data = self._channel.input
-        if data[0] in HEAD_END:  # empty lines may precede a request
+        if self._head_bytes:
+            self._head_bytes, self._head = 0, _NO_HEADERS
+        data, scanned = self._channel.input, self._scanned
+        if data and data[0] in HEAD_END:  # empty lines may precede a request
             self._channel.take(len(data) - len(data.lstrip(HEAD_END)))
-        if (end := data.find(HEAD_END, max(self._scanned - 3, 0))) < 0:
-            if len(data) > HEAD_BYTES_MAX or len(data) - data.rfind(b"\n") > LINE_BYTES_MAX + 2:
-                raise BadRequestError("the request line or a header is too long")
-            if self._scanned < LINE_BYTES_MAX:
-                validate(data[:LINE_BYTES_MAX])
+        if not data:
+            return False
+        found = _EMPTY_LINE.search(data, max(scanned - 2, 0), HEAD_BYTES_MAX)
+        if found is None:
+            if scanned < LINE_BYTES_MAX + 2:
+                validate(bytes(data[: LINE_BYTES_MAX + 2]))
+            if len(data) >= HEAD_BYTES_MAX:
+                raise BadRequestError(f"the request headers exceed {HEAD_BYTES_MAX} bytes", 431)
             self._scanned = len(data)
+            if not scanned:
+                self._idle_since = self._loop.time()
+                self._close_if_idle()
             return False
         self._scanned = 0
-        head = self._channel.take(end + 4)
-        line_end = head.find(b"\r\n")
-        self._line, raw = head[:line_end], head[line_end:end]
+        head = self._channel.take(found.end())
+        self._line = head[: head.find(b"\n")].removesuffix(b"\r")
+        raw = head[len(self._line) : found.start()].removesuffix(b"\r")
         if raw != self._head.raw:
             self._head = parse_head(raw)
+        if len(raw) > LINE_BYTES_MAX:
+            self._head_bytes = 2 * len(raw)  # as received, and parsed
         return True
 
     def _serve(self) -> None:
@@ -256,7 +311,8 @@ class HttpConnection(asyncio.Protocol):
             self._site.connections.discard(self)
             Context().run(self._websocket.connection_made, self._transport)
             rest = self._channel.take(len(self._channel.input))
-            self._websocket.data_received(b"".join((self._line, self._head.raw, HEAD_END, rest)))
+            line = f"{request.method} {request.raw_path} ".encode() + self._line[-8:]
+            self._websocket.data_received(line + self._head.raw + HEAD_END + rest)
             return
         self._request, request.exchange = request, exchange
         # The current context may be that of another request, with its principal.
@@ -269,7 +325,9 @@ class HttpConnection(asyncio.Protocol):
         try:
             try:
                 if self._head.expects and request.version is HttpVersion11:
-                    self._continue(request)
+                    if self._head.expects != {"100-continue"}:
+                        raise web.HTTPExpectationFailed
+                    self._channel.owes_continue = self._head.body_bytes != 0
                 response = await self._site.handler(public)
             except Exception as error:
                 response = self._error_response(error)
@@ -316,12 +374,6 @@ class HttpConnection(asyncio.Protocol):
                 request.content_length,
                 len(response.body or b"") if hasattr(response, "body") else None,
             )
-
-    def _continue(self, request: Request) -> None:
-        if request.headers["Expect"].lower() != "100-continue":
-            raise web.HTTPExpectationFailed
-        if not self._transport.is_closing():
-            self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     def _error_response(self, error: Exception) -> web.Response:
         if isinstance(error, web.HTTPException):

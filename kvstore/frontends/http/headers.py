@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Iterator
+from typing import Final
 
 from aiohttp import web
+from multidict import MultiMapping
+
+_LIST_CHARS_MAX: Final = 4096
+"""The rest of a longer list in a header is ignored."""
+_QUALITY: Final = re.compile(r";\s*q\s*=\s*([0-9]*\.?[0-9]+)?")
+
+
+def header_list(headers: MultiMapping[str], name: str) -> str:
+    """Returns a comma-separated list, which may span several header lines, in lower case."""
+    return ",".join(headers.getall(name, ()))[:_LIST_CHARS_MAX].lower()
 
 
 def parse_unsigned(text: str, *, digits: int = 19) -> int | None:
@@ -24,23 +36,23 @@ def is_json(kind: str) -> bool:
 
 
 def accepts_gzip(request: web.Request) -> bool:
-    """Returns whether the client accepts gzip responses."""
-    return "gzip" in request.headers.get("Accept-Encoding", "").lower()
+    """Returns whether the client accepts gzip responses, and does not prefer uncompressed ones."""
+    qualities = dict(accepted_types(header_list(request.headers, "Accept-Encoding")))
+    quality = qualities.get("gzip", qualities.get("x-gzip"))
+    if quality is None:
+        return qualities.get("*", 0) > qualities.get("identity", 1)
+    return quality > 0 and quality >= qualities.get("identity", 0)
+
+
+def quality_of(accept: str, kind: str) -> float:
+    """Returns the quality value of the most specific range that matches a media type, or 0."""
+    ranges = {kind: 2, f"{kind.partition('/')[0]}/*": 1, "*/*": 0}
+    matches = [(ranges[each], value) for each, value in accepted_types(accept) if each in ranges]
+    return max(matches, default=(0, 0.0))[1]
 
 
 def accepted_types(accept: str) -> Iterator[tuple[str, float]]:
     """Yields the media types in an Accept header with their quality values, from 0 to 1."""
-    for part in accept.lower().split(","):
-        kind, *parameters = (each.strip() for each in part.split(";"))
-        yield kind, _quality(parameters)
-
-
-def _quality(parameters: Sequence[str]) -> float:
-    for each in parameters:
-        name, _, value = each.partition("=")
-        if name.strip() == "q":
-            try:
-                return float(value)
-            except ValueError:
-                return 0.0
-    return 1.0
+    for part in accept[:_LIST_CHARS_MAX].lower().split(","):
+        found = _QUALITY.search(part)
+        yield part.partition(";")[0].strip(), float(found[1] or 0) if found else 1.0

@@ -1,4 +1,4 @@
-"""Parses HTTP/1 requests, which `httptools` validates, and encodes responses.
+"""Parses HTTP/1 requests, whose headers `httptools` validates, and encodes responses.
 
 Handlers are written for aiohttp, whose own request and response writer take longer than most of
 them. `Request` has the attributes of `aiohttp.web.Request` that they use. A handler returns an
@@ -16,7 +16,7 @@ from email.utils import formatdate
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final, TypeAlias, cast
-from urllib.parse import unquote_plus
+from urllib.parse import quote, unquote_plus
 
 from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.typedefs import Middleware
@@ -27,17 +27,27 @@ from yarl import URL
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.http.fast_path import Exchange
 from kvstore.frontends.http.flow_control import SMALL_BYTES, Buffer, FlowControl
+from kvstore.frontends.http.headers import header_list
 from kvstore.security.settings import certificate_user
 
 LINE_BYTES_MAX: Final = 8 * 1024 + 64
+"""Maximum size of a request line, or of a line between the chunks of a body."""
 HEADERS_MAX: Final = 128
 HEAD_BYTES_MAX: Final = 256 * 1024
 """Maximum size of a request line with its headers."""
 HEAD_END: Final = b"\r\n\r\n"
 CHUNKED: Final = -1
 
-_PLAIN_LINE: Final = re.compile(r"(GET|PUT|POST|DELETE) (/[!-~]*) HTTP/1\.(1)")
-_LINE: Final = re.compile(r"([A-Z_-]+) +(?:[A-Za-z]+://[^/?# ]+|(?=[/*]))([^ ]*) +HTTP/1\.([01])")
+_METHOD: Final = r"[!#-'*+.^-`|~0-9A-Za-z-]{1,32}"
+_LINE: Final = re.compile(
+    rf"({_METHOD}) +(?:[A-Za-z]+://[^/?#\0- ]+|(?=[/*]))([^\0- \x7f]*) +HTTP/([0-9])\.([0-9])"
+)
+_LINE_START: Final = re.compile(rf"{_METHOD}(?: |\Z)".encode())
+_BARE_LINE_FEED: Final = re.compile(rb"\n(?<!\r\n)")
+_HIDDEN_FRAMING: Final = re.compile(
+    rb"\n(?<!\r\n)(?:content-length|transfer-encoding)", re.IGNORECASE
+)
+_COOKIES_MAX: Final = 1024
 _SINGLETONS: Final = ("Host", "Transfer-Encoding")
 """Of other headers, the first applies, as in Go. Terraform sends Content-Type twice."""
 _PER_REQUEST: Final = re.compile(
@@ -53,28 +63,54 @@ _SALT: Final = secrets.token_bytes(16)
 class BadRequestError(Exception):
     """The client has sent malformed HTTP, so the connection cannot be used any further."""
 
+    def __init__(self, text: str, status: int = 400) -> None:
+        super().__init__(text)
+        self.status = status
 
-def validate(data: bytes | bytearray) -> None:
-    """Raises `BadRequestError` unless the bytes are the start of a request."""
-    try:
-        HttpRequestParser(None).feed_data(data)
-    except HttpParserUpgrade:
-        pass
-    except HttpParserError as error:
-        raise BadRequestError(str(error)) from None
+    def send_to(self, transport: asyncio.WriteTransport) -> None:
+        """Writes the response."""
+        body = f"{web.Response(status=self.status).reason}: {self}\n".encode()
+        head = (
+            f"{_status_line(self.status, False)}\r\nContent-Type: text/plain; charset=utf-8\r\n"
+            f"Connection: close\r\nContent-Length: {len(body)}"
+        )
+        send(transport, head.encode(), body)
+
+
+def validate(start: bytes) -> None:
+    """Raises `BadRequestError` unless an incomplete head can still get a valid request line."""
+    line, is_complete, _ = start.partition(b"\n")
+    line = line.removesuffix(b"\r")
+    if is_complete or len(line) > LINE_BYTES_MAX or not _LINE_START.match(line):
+        parse_line(line)
 
 
 def parse_line(line: bytes) -> tuple[str, str, bool]:
-    """Returns the method, the path with its query, and whether the version is HTTP/1.0."""
-    text = line.decode(errors="surrogateescape")
+    """Returns the method, the path with its query, and whether the version is HTTP/1.0.
+
+    Bytes outside ASCII, which curl sends as they are, are percent-encoded.
+    """
     if len(line) > LINE_BYTES_MAX:
-        raise BadRequestError(f"the request line exceeds {LINE_BYTES_MAX} bytes")
-    if (found := _PLAIN_LINE.fullmatch(text)) is None:
-        validate(line + HEAD_END)
-        if (found := _LINE.fullmatch(text)) is None:
-            raise BadRequestError("invalid request line")
-    parts: tuple[str, ...] = found.groups()
-    return parts[0], parts[1] or "/", parts[2] == "0"
+        raise BadRequestError(f"the request line exceeds {LINE_BYTES_MAX} bytes", 414)
+    if (found := _LINE.fullmatch(line.decode("latin-1"))) is None:
+        raise BadRequestError("invalid request line")
+    if found[3] != "1":
+        raise BadRequestError(f"cannot serve HTTP/{found[3]}.{found[4]}; use HTTP/1.1", 505)
+    target = found[2] if line.isascii() else quote(found[2], bytes(range(128)), "latin-1")
+    return found[1], target or "/", found[4] == "0"
+
+
+def _with_crlf(raw: bytes) -> bytes:
+    """Returns header lines, each after CRLF, although shell scripts often send only LF.
+
+    If a request has both, a proxy may have taken an LF for part of a value, and may disagree about
+    where the request ends. It is then the last one on its connection.
+    """
+    if raw.startswith(b"\r") and _BARE_LINE_FEED.search(raw):
+        if _HIDDEN_FRAMING.search(raw):
+            raise BadRequestError("the length of the body is ambiguous; end all lines with CRLF")
+        raw += b"\r\nConnection: close"
+    return _BARE_LINE_FEED.sub(b"\r\n", raw)
 
 
 class RequestHead:
@@ -83,13 +119,17 @@ class RequestHead:
     __slots__ = ("body_bytes", "connection", "expects", "headers", "is_websocket", "key", "raw")
 
     def __init__(self, raw: bytes) -> None:
-        """`raw` extends from the end of the request line up to `HEAD_END`."""
+        """`raw` extends from the end of the request line up to the end of the last header."""
+        if raw.count(b"\n") > HEADERS_MAX:
+            raise BadRequestError(f"the request has more than {HEADERS_MAX} headers", 431)
+        raw = self.raw = _with_crlf(raw)
+        try:
+            HttpRequestParser(None).feed_data(b"PUT / HTTP/1.1%b\r\n\r\n" % raw)
+        except HttpParserUpgrade:
+            pass
+        except HttpParserError as error:
+            raise BadRequestError(str(error)) from None
         lines = raw.decode(errors="surrogateescape").split("\r\n")[1:]
-        too_long = len(raw) > LINE_BYTES_MAX and max(map(len, lines)) > LINE_BYTES_MAX
-        if too_long or len(lines) > HEADERS_MAX or len(raw) > HEAD_BYTES_MAX:
-            raise BadRequestError("too many headers, or a header is too long")
-        validate(b"PUT / HTTP/1.1%b\r\n\r\n" % raw)
-        self.raw = raw
         headers = self.headers = CIMultiDict[str]()
         for line in lines:
             name, _, value = line.partition(":")
@@ -103,13 +143,13 @@ class RequestHead:
         """The length of the body, or `CHUNKED`."""
         if (coding := headers.get("Transfer-Encoding")) is not None:
             if coding.lower() != "chunked":
-                raise BadRequestError("unsupported Transfer-Encoding; use chunked")
+                raise BadRequestError("unsupported Transfer-Encoding; use chunked", 501)
             self.body_bytes = CHUNKED
-        self.connection = (
-            " ".join(headers.getall("Connection", ())).lower().replace(",", " ").split()
+        self.connection = set(header_list(headers, "Connection").replace(",", " ").split())
+        self.expects = set(header_list(headers, "Expect").replace(",", " ").split())
+        self.is_websocket = (
+            headers.get("Upgrade", "").lower() == "websocket" and not self.body_bytes
         )
-        self.expects = bool(headers.get("Expect"))
-        self.is_websocket = headers.get("Upgrade", "").lower() == "websocket"
         self.key = b""
         """Equal for equivalent headers, or empty if the response cannot be cached. It is a salted
         hash, because a header can contain a password."""
@@ -130,10 +170,9 @@ def parse_head(raw: bytes) -> RequestHead:
 
 
 WriteChunk: TypeAlias = Callable[[bytes], Awaitable[None]]
-_CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})(?:;[\t -~\x80-\xff]*)?")
+_CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})[ \t]*(?:;[\t -~\x80-\xff]*)?")
 _TRAILER: Final = re.compile(rb"[!-9;-~]+:[^\r\n\0]*")
 _LINES_PER_ITERATION: Final = 256
-_OK: Final = "HTTP/1.1 200 OK"
 _ADJUSTED_HEADERS: Final = ("Connection", "Content-Length", "Content-Type", "Transfer-Encoding")
 _WITHOUT_BODY: Final = (204, 304)
 DIRECT: Final = web.AppKey("direct", bool)
@@ -158,6 +197,14 @@ class Channel:
         self._arrival: asyncio.Future[None] | None = None
         self.writable: asyncio.Event | None = None
         """Exists while the client is not reading."""
+        self.owes_continue = False
+        """Whether the client waits for `100 Continue` before it sends the current body."""
+
+    def send_continue(self) -> None:
+        """Requests the body, if the client waits for that."""
+        if self.owes_continue and not self.transport.is_closing():
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self.owes_continue = False
 
     def feed(self, data: Buffer) -> None:
         """Adds input, and wakes a handler that waits for it."""
@@ -201,16 +248,15 @@ class Body:
         """Returns whether `read_nowait` would return all the rest."""
         return not self._next_line and self.left <= len(self._channel.input)
 
-    def exception(self) -> None:
-        """Only `readany` detects errors."""
-
     def read_nowait(self) -> bytes:
+        self._channel.send_continue()
         data = self._channel.take(self.left)
         self.left -= len(data)
         return data
 
     async def readany(self) -> bytes:
         """Returns the next bytes, or none at the end. Raises `BadRequestError`."""
+        self._channel.send_continue()
         while self._next_line and not self.left:
             await self._read_line()
         while self.left and not self._channel.input:
@@ -271,10 +317,9 @@ class Request:
         self.channel = channel
         self.transport = channel.transport
         self.secure = channel.secure
-        self.method, self.raw_path, is_old = parse_line(line)
-        self._is_old = is_old
+        self.method, self.raw_path, self._is_old = parse_line(line)
         self.keep_alive = "close" not in head.connection
-        if is_old:
+        if self._is_old:
             self.keep_alive &= "keep-alive" in head.connection and head.body_bytes != CHUNKED
         elif "Host" not in head.headers:
             raise BadRequestError("the Host header is missing")
@@ -318,7 +363,8 @@ class Request:
 
     @property
     def cookies(self) -> Mapping[str, str]:
-        pairs = (each.partition("=") for each in self.headers.get("Cookie", "").split(";"))
+        text = ";".join(self.headers.getall("Cookie", ()))
+        pairs = (each.partition("=") for each in text.split(";", _COOKIES_MAX))
         return {name.strip(): value.strip().strip('"') for name, equals, value in pairs if equals}
 
     def encode_head(self, response: Any, length: int | None) -> bytes:
@@ -329,7 +375,7 @@ class Request:
         else:
             status, (headers, fixed) = int(response.status), _headers_of(response)
         is_old = self._is_old
-        parts = [_OK if status == 200 and not is_old else _status_line(status, is_old), fixed]
+        parts = [_status_line(status, is_old), fixed]
         if status in _WITHOUT_BODY:
             length = 0
         elif length is not None:
@@ -340,6 +386,8 @@ class Request:
             length, headers["Transfer-Encoding"] = CHUNKED, "chunked"
         if length != 0 and "Content-Type" not in headers and self.method != "HEAD":
             headers["Content-Type"] = "application/octet-stream"
+        if self.channel.owes_continue:  # the client may or may not send the body now
+            self.keep_alive = self.channel.owes_continue = False
         if self.keep_alive == is_old:
             headers["Connection"] = "keep-alive" if is_old else "close"
         parts += [_header_line(name, value) for name, value in headers.items()]
@@ -408,6 +456,7 @@ async def start_stream(request: web.Request, response: web.StreamResponse) -> Wr
         await response.prepare(request)
         return response.write
     await request.app.on_response_prepare.send(request, response)
+    own.channel.send_continue()  # the handler may read the body while it responds
     send(own.transport, own.encode_head(response, response.content_length), b"")
     return own.write_chunk
 

@@ -20,7 +20,7 @@ from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.frontends.http.connection import HttpConnection, Site
 from kvstore.frontends.http.fast_path import FastPath, TracingMiddleware
 from kvstore.frontends.http.flow_control import FlowControl
-from kvstore.frontends.http.messages import DIRECT
+from kvstore.frontends.http.messages import DIRECT, HEAD_BYTES_MAX
 from kvstore.frontends.http.websocket_limits import limited_protocol_factory
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
@@ -97,19 +97,21 @@ class HttpServer:
     async def prepare(self) -> Callable[[], asyncio.Protocol]:
         """Sets up the application and returns the protocol factory for its connections."""
         await self._runner.setup()
-        server = self._runner.server
+        app, server = self._runner.app, self._runner.server
         assert server is not None  # set between the runner's setup and cleanup
         full = limited_protocol_factory(
             server,
             access_log=None,
             logger=_LOG,
-            keepalive_timeout=IDLE_S,
+            # After a WebSocket handshake has failed, aiohttp must not serve further requests.
+            keepalive_timeout=0 if DIRECT in app else IDLE_S,
+            max_line_size=HEAD_BYTES_MAX,
+            max_field_size=HEAD_BYTES_MAX,
             lingering_time=LINGER_S,
             # aiohttp would decompress every body on the event loop, even one that is never read.
             # Handlers decompress on demand with `kvstore.frontends.http.bodies`.
             auto_decompress=False,
         )
-        app = self._runner.app
         site = Site(
             app,
             _handler_of(app),

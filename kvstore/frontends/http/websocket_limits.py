@@ -134,9 +134,10 @@ class LimitedRequestHandler(web.RequestHandler):
     """An aiohttp request handler that wraps the reader when a connection is upgraded to a
     WebSocket."""
 
-    __slots__ = ()
+    is_upgraded = False
 
     def set_parser(self, parser: Any, *args: Any, **kwargs: Any) -> None:
+        self.is_upgraded = True
         transport = cast("asyncio.Transport", self.transport)
         limited = parser if transport is None else WebSocketLimiter(parser, transport)
         super().set_parser(cast("Any", limited), *args, **kwargs)

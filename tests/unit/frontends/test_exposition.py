@@ -28,6 +28,8 @@ PROMETHEUS = (
         ("application/openmetrics-text;q=0.3, text/plain;q=0.5", TEXT),
         ("application/openmetrics-text;q=0, */*", TEXT),
         ("application/openmetrics-text;q=x", TEXT),
+        ("application/openmetrics-text;q=0.3, text/*", TEXT),
+        ("application/openmetrics-text;q=0.3, text/plain;q=0, */*", OPENMETRICS),
     ],
 )
 def test_preferred_format_is_chosen(accept: str, expected: str) -> None:

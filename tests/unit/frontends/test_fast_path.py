@@ -274,17 +274,15 @@ async def test_a_pipelined_request_does_not_inherit_the_principal() -> None:
         PUT + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab",
         PUT + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         PUT + b"Transfer-Encoding: chunked\r\nContent-Length: 5\r\n\r\n0\r\n\r\n",
-        PUT + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
         PUT + b"Transfer-Encoding: chunked\r\n\r\n1\r\nab\r\n0\r\n\r\n",
         PUT + b"Transfer-Encoding: chunked\r\n\r\n1;a\nb\r\n0\r\n\r\n",
         PUT + b"Content-Length: -1\r\n\r\n",
         PUT + b"A: b\r\n Content-Length: 1\r\n\r\n",
         PUT + b"A: b\nContent-Length: 1\r\n\r\n",
         get("/value", "Host: other"),
-        get("/" + "a" * 9000),
         b"\x16\x03\x01",
     ],
-    ids=range(12),
+    ids=range(10),
 )
 @on_loop
 async def test_ambiguous_framing_ends_the_connection(data: bytes) -> None:

@@ -16,11 +16,13 @@ from tests.support.frontends import http_frontends
 @on_loop
 async def test_unknown_paths_and_redirects(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
-        for path in ("/", "/v2/x", "/v1/nothing", "/v1/agent/nothing/x"):
+        for path in ("/x", "/v2/x", "/v1/nothing", "/v1/agent/nothing/x"):
             response = await frontends.get(path)
             assert response.status == 404, path
             assert response.text == "Invalid URL path: not a recognized HTTP API endpoint"
             assert response.headers["Content-Type"] == "text/plain; charset=utf-8"
+        for method in ("OPTIONS", "GET", "HEAD"):  # the default checks of load balancers
+            assert (await frontends.request(method, "/")).status == 200
         response = await frontends.get("/v1//nothing?a=b", allow_redirects=False)
         assert (response.status, response.headers["Location"]) == (307, "/v1/nothing?a=b")
         response = await frontends.get("/v1/kv?keys&separator=%26%0A", allow_redirects=False)
