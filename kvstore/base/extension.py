@@ -80,6 +80,9 @@ class Extension(NamedTuple):
 
     owned_keys: str = ""
     """Its keys, and how they are restored and mirrored: a `kvstore.model.key_copies.KeyOwner`."""
+    key_edits: str = ""
+    """Extends or rejects the web UI's change to a key, so that the extension's data stays intact:
+    an async function of a `ServerContext`, the current `KeyValue` and the `TxnRequest`."""
     prefix_flag: str = ""
     """The flag that sets the prefix of its keys outside /kvstore/. It must end in "-prefix"."""
 

@@ -408,13 +408,22 @@ class RegistryService:
             return await self._writer.change_one(name, change_own, caught_up=caught_up)
 
     async def override(
-        self, name: InstanceName, status: Status | None, text: str = ""
+        self, name: InstanceName, status: Status | None, text: str = "", expected: str | None = None
     ) -> CatalogEntry:
-        """Sets an operator's status override, or clears it if `status` is None."""
+        """Sets an operator's status override, or clears it if `status` is None. If `expected` is
+        given, it must be the current override, or "" for none."""
         text = _reason(text)
-        return await self._writer.change_one(
-            name, lambda instance, now_ms: after_override(instance, status, text, now_ms)
-        )
+
+        def change(instance: Instance, now_ms: int) -> Instance:
+            if instance.override is not status and expected not in (None, instance.override or ""):
+                raise EtcdError(
+                    Code.FAILED_PRECONDITION,
+                    f"cannot set the status of {name}: its override has been changed to "
+                    f"{instance.override or 'none'}",
+                )
+            return after_override(instance, status, text, now_ms)
+
+        return await self._writer.change_one(name, change)
 
     async def check_result(
         self,

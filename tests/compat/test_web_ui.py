@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,8 +12,9 @@ from typing import Any
 
 import pytest
 
+from kvstore import __version__
 from kvstore.model.instances import Status
-from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from kvstore.store.node.users import MEMBER
 from kvstore.store.statemachine import CommandKind
 from tests.support.browser import Tab, browser
@@ -22,7 +24,7 @@ from tests.support.frontends import Frontends
 from tests.support.gateway_api import gateway, route
 from tests.support.shop import open_shop, wall_clock
 from tests.support.site import site
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until_async, within_s
 from tests.support.tools import require
 from tests.unit.registry.cluster import payment, register
 from tests.unit.store.node.nodes import get, put
@@ -279,6 +281,97 @@ async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path)
 
             await tab.click("a[href*='%FF']")
             await tab.until(f"{value}?.includes('big')")
+
+
+LINE_ENDS = (
+    ("a\r\nb\nc\rd", "A\nb\nc\nD", "A\r\nb\nc\rD"),
+    ("a\nb\r\nc\nd\r\ne\n", "new\na\nc\nd\nE\n", "new\na\nc\nd\r\nE\n"),
+    ("a\r\nb", "a\nb\nc\n", "a\r\nb\r\nc\r\n"),
+    ("a\r\n\nb\r\n", "a\n\nb\n", "a\r\n\nb\r\n"),
+    ("a\r\nb\r\n", "", ""),
+    ("", "a\nb", "a\nb"),
+)
+"""An original value, the text in the editor, and the value to save."""
+
+
+@in_real_time("drives a browser")
+async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
+    require("chromium")
+
+    async def edit(text: str) -> None:
+        await tab.click("[aria-label=Edit]")
+        await tab.until("document.querySelector('textarea')")
+        await tab.run("document.querySelector('textarea').focus()")
+        await tab.press("End")
+        await tab.type(text)
+        await tab.click("form .main")
+        await tab.until("document.querySelector('dialog[open]')")
+
+    async def stored() -> tuple[bytes, int]:
+        (kv,) = (await get(node, b"a")).kvs
+        return kv.value, kv.lease
+
+    async def fails(title: str, message: str) -> None:
+        await confirm_dialog(tab, title)
+        await tab.until(f"document.querySelector('.notice.bad')?.innerText.includes('{message}')")
+
+    async with site(tmp_path) as frontends:
+        registry = await frontends.world.leader()
+        node = registry.node
+        lease = 7
+        grant = LeaseGrantRequest(ID=lease, TTL=600).SerializeToString()
+        await node.write_async(CommandKind.LEASE_GRANT, grant, MEMBER)
+        value = "\ufeffone\r\ntwo\nthree\rü".encode()
+        await frontends.put(f"/api/v1/keys/a?lease={lease:x}", data=value)
+        async with open_ui(frontends, "keys/a") as tab:
+            await edit("!")
+            await confirm_dialog(tab, "Save a?")
+            await tab.until("document.querySelector('.value')?.innerText.includes('!')")
+            saved, saved_lease = await stored()
+            assert (saved.replace(b"!", b""), saved_lease) == (value, lease)
+            module = "import(new URL('ui/-/values.js', document.baseURI))"
+            for *texts, expected in LINE_ENDS:
+                call = f"{module}.then((it) => it.withLineEnds(...{json.dumps(texts)}))"
+                assert await tab.run(call) == expected
+
+            await edit("mine")
+            await put(node, b"a", b"theirs")
+            await tab.until("document.querySelector('.key-panel').innerText.includes('theirs')")
+            await fails("Save a?", "modified")
+            assert "mine" in await tab.run("document.querySelector('textarea').value")
+            assert await stored() == (b"theirs", 0)
+            await tab.click(".key-panel form [type=button]")
+
+            await tab.click(".tools > button")
+            await tab.until("document.activeElement?.name == 'key'")
+            await tab.type("a")
+            await tab.press("Tab")
+            await tab.type("new")
+            await tab.click("dialog .main")
+            await until_async(lambda: len(tab.console_errors) == 2)  # both are 412 responses
+            await tab.until("document.querySelector('dialog textarea')?.value == 'new'")
+            await tab.click("dialog [type=button]")
+            await tab.until("!document.querySelector('dialog')")
+
+            await tab.click("[aria-label=Delete]")
+            await put(node, b"a", b"newer")
+            await tab.until("document.querySelector('.value').innerText == 'newer'")
+            await confirm_dialog(tab, "Delete a?")
+            await until_async(lambda: len(tab.console_errors) == 3)
+            assert await stored() == (b"newer", 0)
+
+            await register(node, instance := payment(1, ttl_s=600))
+            await tab.run("location.hash = '#/services/payment?instance=payment-1'")
+            await tab.click("aside .actions button")
+            await registry.service.override(instance.name, Status.OUT_OF_SERVICE, "broken")
+            await fails("Drain payment-1?", "changed to OUT_OF_SERVICE")
+            await tab.click("aside .actions .main")
+            await tab.until("document.body.innerText.includes('back in service')")
+
+            await tab.run("location.hash = '#/cluster'")
+            await tab.until(f"document.body.innerText.includes('{__version__}')")
+            assert all(re.search("status of (412|409)", each) for each in tab.console_errors)
+            tab.console_errors.clear()
 
 
 LATE = """(async () => {

@@ -21,6 +21,7 @@ EXTENSION = Extension(
     rpcs={"kvstore.consul.v1.Consul": {"admin": "ImportAcl"}},
     dns_names="dns:serving_names",
     owned_keys="key_copies:ConsulKeyOwner",
+    key_edits="storage:keep_note",
     prefix_flag="consul-kv-prefix",
     audit_rules="declarations:AUDIT_RULES",
     secret_paths=("/v1/+acl/+[^/]*/",),  # the legacy ACL endpoints

@@ -10,7 +10,15 @@ from typing import Any, Final
 from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.flags import ConsulSettings
-from kvstore.extensions.consul.model.keys import StoredValue, prefix_end, stored_value
+from kvstore.extensions.consul.model.keys import (
+    LOCKS,
+    NOTES,
+    StoredValue,
+    assemble_entry,
+    note_of,
+    prefix_end,
+    stored_value,
+)
 from kvstore.frontends.grpc.validation import check_quota, put_cost
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
@@ -19,6 +27,7 @@ from kvstore.pb.rpc_pb2 import (
     Compare,
     LeaseGrantRequest,
     LeaseRevokeRequest,
+    PutRequest,
     RangeRequest,
     RangeResponse,
     RequestOp,
@@ -76,6 +85,20 @@ async def read_values(
         return node.revision, values
     revision, found = await read_ranges(node, [RangeRequest(key=each) for each in keys], stale=True)
     return revision, [stored_value(each.kvs[0]) if each.kvs else None for each in found]
+
+
+async def keep_note(context: ServerContext, current: KeyValue, txn: TxnRequest) -> None:
+    """Adds a key's note to an edit of its value, because a note applies to only one revision."""
+    name = current.key.removeprefix(kv_prefix(context))
+    if name == current.key or not (current.version and txn.success[0].HasField("request_put")):
+        return
+    _, (note, lock) = await read_values(context.node, (NOTES + name, LOCKS + name))
+    stored = assemble_entry(name, stored_value(current), note, lock)
+    if stored.entry is not None and stored.note == current.mod_revision:
+        if is_held := bool(stored.entry.session) and not stored.entry.ends_with_session:
+            txn.compare.add(key=LOCKS + name, target=Compare.MOD, mod_revision=stored.lock)
+        if text := note_of(stored.entry, held=is_held):
+            txn.success.add(request_put=PutRequest(key=NOTES + name, value=text, ignore_lease=True))
 
 
 async def read_pages(

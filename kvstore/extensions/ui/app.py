@@ -7,7 +7,7 @@ import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import Final
+from typing import Final, cast
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
@@ -152,11 +152,8 @@ class WebUi(HttpApi):
 
 
 def _handler(groups: tuple[object, ...], name: str) -> Handler:
-    for group in groups:
-        handler: Handler | None = getattr(group, name, None)
-        if handler is not None:
-            return handler
-    raise LookupError(f"no handler for route {name}")
+    handler = next(getattr(group, name) for group in groups if hasattr(group, name))
+    return cast("Handler", handler)
 
 
 def _paths() -> list[tuple[re.Pattern[str], dict[str, ApiRoute]]]:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from kvstore import __version__
 from kvstore.base.metrics import FastHistogram, exponential
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.schedule import MemberStatus, newest
@@ -66,13 +67,7 @@ class ClusterHandlers:
         incompatible version."""
         if member == self._node.member_id:
             return self._stats.report()
-        try:
-            response = await self._node.peer_rpc.call(
-                member, STATS_METHOD, None, limits.STATS_TIMEOUT_S
-            )
-        except EtcdError as error:
-            detach(error)
-            return {}
+        response = await _call(self._node, member, STATS_METHOD)
         return response if isinstance(response, dict) and "applied_index" in response else {}
 
 
@@ -128,6 +123,7 @@ class MemberStats:
         status = self._node.status()
         return {
             "version": status.version,
+            "kvstore_version": __version__,
             "applied_index": status.applied_index,
             "raft_index": status.raft_index,
             "store_bytes": status.db_size,
@@ -181,7 +177,8 @@ class MemberStats:
 async def backup_status(node: Node) -> dict[str, Any] | None:
     """Returns None if no reachable member has a backup destination."""
     members = [node.member_id, *node.connected_members]
-    statuses = list(filter(None, await asyncio.gather(*(_fetch(node, each) for each in members))))
+    responses = await asyncio.gather(*(_call(node, each, BACKUP_STATUS) for each in members))
+    statuses = list(filter(None, map(MemberStatus.decode, filter(None, responses))))
     if not statuses:
         return None
     last = newest(each.last for each in statuses)
@@ -194,10 +191,10 @@ async def backup_status(node: Node) -> dict[str, Any] | None:
     }
 
 
-async def _fetch(node: Node, member: int) -> MemberStatus | None:
+async def _call(node: Node, member: int, method: str) -> Any:
+    """Returns a member's response, or None if the call fails."""
     try:
-        response = await node.peer_rpc.call(member, BACKUP_STATUS, None, limits.STATS_TIMEOUT_S)
+        return await node.peer_rpc.call(member, method, None, limits.STATS_TIMEOUT_S)
     except EtcdError as error:
         detach(error)
         return None
-    return MemberStatus.decode(response)

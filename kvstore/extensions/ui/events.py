@@ -23,7 +23,7 @@ from aiohttp import web
 
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
-from kvstore.extensions.ui.keys import key_json, key_value_json, prefix_end
+from kvstore.extensions.ui.keys import key_json, key_value_json
 from kvstore.extensions.ui.overview import alarms, cluster_status
 from kvstore.extensions.ui.request import ApiRequest, reject
 from kvstore.extensions.ui.response import UiApiError, json_text
@@ -43,6 +43,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.registry.authorization import PRINCIPAL, may_read
 from kvstore.store.node.users import UserPermissions
+from kvstore.store.statemachine.tables import prefix_end
 
 _LOG = logging.getLogger(__name__)
 _HEADERS: Final[Mapping[str, str]] = {
@@ -83,10 +84,9 @@ class _ServicesEvent:
         """Returns the event filtered by scope and permissions, or empty bytes if nothing
         remains."""
         key = (scope.key, permissions)
-        encoded_event = self._encoded.get(key)
-        if encoded_event is None:
-            encoded_event = self._encoded[key] = self._encode(scope, permissions)
-        return encoded_event
+        if key not in self._encoded:
+            self._encoded[key] = self._encode(scope, permissions)
+        return self._encoded[key]
 
     def _encode(self, scope: _Scope, permissions: UserPermissions | None) -> bytes:
         changes = self.changes

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote
 
 from aiohttp import web
 
+from kvstore.base.extension import declared
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
@@ -28,6 +28,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.node.users import UserPermissions
+from kvstore.store.statemachine.tables import prefix_end
 
 _KV: Final = "/etcdserverpb.KV/"
 
@@ -39,14 +40,10 @@ def key_json(key: bytes) -> dict[str, str]:
 
 def key_value_json(kv: Any) -> dict[str, Any]:
     """Returns a key with its value in base64 and, if it is valid UTF-8, as text."""
-    try:
-        text = kv.value.decode()
-    except UnicodeDecodeError:
-        text = None
     return {
         **key_json(kv.key),
         "value": base64.b64encode(kv.value).decode(),
-        "text": text,
+        "text": _text_of(kv.value),
         **_revisions_json(kv.create_revision, kv.mod_revision, kv.version, kv.lease),
     }
 
@@ -61,9 +58,12 @@ def _revisions_json(create: int, mod: int, version: int, lease: int) -> dict[str
 
 
 def _folder(folder: Any) -> dict[str, Any]:
-    prefix = folder.prefix.decode(errors="backslashreplace")
-    path = quote(folder.prefix, safe="")
-    return {"prefix": prefix, "path": path, "count": folder.count, "more": folder.more}
+    return {
+        "prefix": folder.prefix.decode(errors="backslashreplace"),
+        "path": quote(folder.prefix, safe=""),
+        "count": folder.count,
+        "more": folder.more,
+    }
 
 
 class KeyHandlers(HandlerGroup):
@@ -71,7 +71,7 @@ class KeyHandlers(HandlerGroup):
 
     def __init__(self, context: ServerContext) -> None:
         super().__init__(context)
-        self._max_bytes = context.max_request_bytes
+        self._context = context
 
     # ---- reading ---------------------------------------------------------------------------
 
@@ -130,9 +130,10 @@ class KeyHandlers(HandlerGroup):
             return respond(
                 {"revision": response.header.revision, **key_value_json(kv)}, headers=tag
             )
-        return web.Response(
-            body=kv.value, headers={**_HEADERS, **tag, "Content-Type": _content_type(kv)}
-        )
+        # Browsers display text, and download anything else.
+        is_text = _text_of(kv.value) is not None
+        kind = "text/plain; charset=utf-8" if is_text else "application/octet-stream"
+        return web.Response(body=kv.value, headers={**_HEADERS, **tag, "Content-Type": kind})
 
     async def _history(self, req: ApiRequest) -> web.StreamResponse:
         """Returns the versions of a key, newest first."""
@@ -166,30 +167,30 @@ class KeyHandlers(HandlerGroup):
         """PUT /keys/{key}"""
         put = PutRequest(
             key=req.keys["key"],
-            value=await req.body(self._max_bytes),
+            value=await req.body(self._context.max_request_bytes),
             lease=_lease(req.text("lease")),
         )
-        conditions = _conditions(req)
-        if not conditions:
-            response = await self._calls.call(f"{_KV}Put", put, req.caller)
-            return respond({"revision": response.header.revision})
-        return await self._change(req, conditions, RequestOp(request_put=put))
+        if req.flag("preserve") and req.text("lease"):
+            reject("preserve keeps the key's lease, so it cannot be combined with lease")
+        revision, _ = await self._change(req, "Put", RequestOp(request_put=put))
+        return respond({"revision": revision})
 
     async def delete_key(self, req: ApiRequest) -> web.StreamResponse:
         """DELETE /keys/{key}"""
-        delete = DeleteRangeRequest(key=req.keys["key"])
-        conditions = _conditions(req)
-        if not conditions:
-            response = await self._calls.call(f"{_KV}DeleteRange", delete, req.caller)
-            return respond({"revision": response.header.revision, "deleted": response.deleted})
-        return await self._change(req, conditions, RequestOp(request_delete_range=delete))
+        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=req.keys["key"]))
+        revision, result = await self._change(req, "DeleteRange", delete)
+        return respond({"revision": revision, "deleted": result.deleted})
 
-    async def _change(
-        self, req: ApiRequest, conditions: Sequence[Compare], change: RequestOp
-    ) -> web.Response:
-        """Applies a change if the request's preconditions hold."""
-        request = TxnRequest(compare=conditions, success=[change])
-        response = await self._calls.call(f"{_KV}Txn", request, req.caller)
+    async def _change(self, req: ApiRequest, method: str, change: RequestOp) -> tuple[int, Any]:
+        """Applies a change if the request's preconditions hold. Returns the revision, and for a
+        deletion its response. `method` is the RPC for an unconditional change."""
+        txn = TxnRequest(compare=_conditions(req), success=[change])
+        if req.flag("preserve"):
+            await self._preserve(req, txn)
+        if not txn.compare:
+            response = await self._calls.call(_KV + method, change.ListFields()[0][1], req.caller)
+            return response.header.revision, response
+        response = await self._calls.call(f"{_KV}Txn", txn, req.caller)
         if not response.succeeded:
             raise UiApiError(
                 HTTPStatus.PRECONDITION_FAILED,
@@ -197,9 +198,18 @@ class KeyHandlers(HandlerGroup):
                 "precondition failed: the key was modified, so nothing was changed",
                 "Read the key again before retrying.",
             )
-        body = {"revision": response.header.revision}
-        deleted = response.responses[0].response_delete_range.deleted
-        return respond({**body, "deleted": deleted} if req.route.name == "delete_key" else body)
+        return response.header.revision, response.responses[0].response_delete_range
+
+    async def _preserve(self, req: ApiRequest, txn: TxnRequest) -> None:
+        """Extends a change so that it keeps the key's lease, and what other APIs store with it."""
+        key = req.keys["key"]
+        found = await self._calls.call(f"{_KV}Range", RangeRequest(key=key), req.caller)
+        current = found.kvs[0] if found.kvs else KeyValue(key=key)
+        txn.compare.add(key=key, target=Compare.MOD, mod_revision=current.mod_revision)
+        if current.lease and txn.success[0].HasField("request_put"):
+            txn.success[0].request_put.ignore_lease = True
+        for adjust in declared("key_edits"):
+            await adjust(self._context, current, txn)
 
 
 _HEADERS: Final = {
@@ -210,19 +220,11 @@ _HEADERS: Final = {
 }
 
 
-def _content_type(kv: Any) -> str:
-    """Returns a value's content type, so that browsers display text and download anything else."""
+def _text_of(value: bytes) -> str | None:
     try:
-        kv.value.decode()
+        return value.decode()
     except UnicodeDecodeError:
-        return "application/octet-stream"
-    return "text/plain; charset=utf-8"
-
-
-def prefix_end(prefix: bytes) -> bytes | None:
-    """Returns the first key after all keys with this prefix, or None if there is none."""
-    stripped = prefix.rstrip(b"\xff")
-    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None
+        return None
 
 
 def _readable(

@@ -94,8 +94,12 @@ def _param(param: Param, location: str) -> dict[str, Any]:
         case bool():
             schema = {"type": "boolean", "default": param.default}
         case int():
-            schema = {"type": "integer", "minimum": 0, "maximum": param.maximum}
-            schema["default"] = param.default
+            schema = {
+                "type": "integer",
+                "minimum": 0,
+                "maximum": param.maximum,
+                "default": param.default,
+            }
         case bytes():
             schema = {"type": "string", "default": param.default.decode()}
         case _:

@@ -88,12 +88,14 @@ class RegistrationHandlers(HandlerGroup):
         """POST /services/{service}/instances/{id}/status"""
         name = req.instance()
         permit_key(self._node, instance_key(name))
-        body = await req.string_fields("status", "reported", "reason")
+        body = await req.string_fields("status", "reported", "reason", "expected")
         if ("status" in body) == ("reported" in body):
             reject(
                 "specify exactly one of status (an operator override) or reported (the instance's "
                 "own status)"
             )
+        if "expected" in body and "reported" in body:
+            reject("expected applies only to an operator override; remove it, or specify status")
         text = body.get("reason", "")
         if "reported" in body:
             entry = await self._registry.report(name, _status(body["reported"], Status), text)
@@ -101,7 +103,7 @@ class RegistrationHandlers(HandlerGroup):
             status = _status(body["status"], (Status.UP, Status.DRAINING, Status.OUT_OF_SERVICE))
             # UP removes the override, so the instance's reported status applies again.
             override = None if status is Status.UP else status
-            entry = await self._registry.override(name, override, text)
+            entry = await self._registry.override(name, override, text, body.get("expected"))
         return respond({"instance": representations.entry(entry)})
 
 

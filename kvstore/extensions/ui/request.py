@@ -218,8 +218,6 @@ def _parse_json(body: bytes) -> Any:
 
 def read_query(query: str, route: ApiRoute) -> dict[str, Value]:
     """Parses the query string. Raises `UiApiError` for an unknown or invalid parameter."""
-    if not query:
-        return {}
     declared = {each.name: each for each in route.params}
     values: dict[str, Value] = {}
     try:
@@ -243,11 +241,10 @@ def read_query(query: str, route: ApiRoute) -> dict[str, Value]:
 def _value(param: Param, text: str) -> Value:
     if isinstance(param.default, bytes):
         return text.encode(errors="surrogateescape")
-    if not text.isascii():
-        try:
-            text.encode()
-        except UnicodeEncodeError:
-            reject(f"{param.name} is not valid UTF-8")
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        reject(f"{param.name} is not valid UTF-8")
     if isinstance(param.default, str):
         if param.choices and text not in param.choices:
             reject(f"invalid {param.name} {text!r:.60}: must be one of {', '.join(param.choices)}")

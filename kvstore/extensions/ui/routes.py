@@ -11,6 +11,11 @@ from kvstore.extensions.ui.request import ANY_NAMESPACE, ApiRoute, Param
 _NAMESPACE: Final = Param("namespace", "Namespace of the service.", "default", form=schemas.LABEL)
 _AFTER: Final = Param("after", "Pagination cursor: the `next` value of the previous response.")
 _KEYS_AFTER: Final = _AFTER._replace(form=schemas.CURSOR)
+_PRESERVE: Final = Param(
+    "preserve",
+    "Change nothing else: keep the lease and Consul's flags, and reject a key of ZooKeeper's tree.",
+    False,
+)
 _IF_MATCH: Final = Param(
     "If-Match",
     'Apply the change only if the key\'s mod revision is this value, such as "42". 0 means that '
@@ -158,7 +163,8 @@ _INSTANCES: Final = (
         "POST",
         "/services/{service}/instances/{id}/status",
         "Set an operator override (DRAINING, OUT_OF_SERVICE) or clear it (UP), or set the "
-        "instance's own status with `reported`.",
+        "instance's own status with `reported`. With `expected`, fail unless that is the current "
+        "override.",
         schemas.STATUS_SET,
         (_NAMESPACE,),
         body=schemas.STATUS,
@@ -249,6 +255,7 @@ _KEYS: Final = (
                 "ID of the lease to attach the key to, such as 32695410dcc0ca06.",
                 form=schemas.LEASE,
             ),
+            _PRESERVE,
         ),
         (_IF_MATCH, _IF_NONE_MATCH),
         takes_bytes=True,
@@ -259,7 +266,8 @@ _KEYS: Final = (
         "/keys/{key}",
         "Delete a key.",
         schemas.DELETED,
-        headers=(_IF_MATCH,),
+        (_PRESERVE,),
+        (_IF_MATCH,),
     ),
 )
 _CLUSTER: Final = (

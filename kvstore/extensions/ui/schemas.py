@@ -241,7 +241,8 @@ DEREGISTERED: Final = object_of(existed=FLAG, instance=_or_null(_ref("Instance")
 _WITH_REASON: Final = {"reason": string_up_to(limits.REASON_CHARS_MAX)}
 STATUS: Final = _one_of(
     object_of(
-        _WITH_REASON, status={"type": "string", "enum": ["DRAINING", "OUT_OF_SERVICE", "UP"]}
+        {**_WITH_REASON, "expected": {"type": "string", "enum": ["", *map(str, Status)]}},
+        status={"type": "string", "enum": ["DRAINING", "OUT_OF_SERVICE", "UP"]},
     ),
     object_of(_WITH_REASON, reported={"type": "string", "enum": [str(each) for each in Status]}),
 )

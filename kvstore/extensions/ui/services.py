@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
 from typing import Any
 
 from aiohttp import web
@@ -12,7 +11,7 @@ from kvstore.base.go_values import BadValueError, parse_timestamp
 from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
-from kvstore.extensions.ui.service_list import ServiceList, ServiceRow
+from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.fast_path import offer
 from kvstore.model.names import InstanceName, ServiceName
@@ -52,7 +51,11 @@ class ServiceHandlers(HandlerGroup):
         page = matches[first : first + limit + 1]
         next_cursor = page[limit - 1].cursor if len(page) > limit > 0 else ""
         self._offer_at(req, revision)
-        return _list_response(revision, len(matches), page[:limit], next_cursor)
+        serialized = ",".join([line.text for line in page[:limit]])
+        return respond_json(
+            f'{{"revision":{revision},"total":{len(matches)},"services":[{serialized}],'
+            f'"next":{json_text(next_cursor)}}}'.encode()
+        )
 
     async def service(self, req: ApiRequest) -> web.StreamResponse:
         """GET /services/{service}"""
@@ -144,17 +147,6 @@ def _explained(entry: CatalogEntry, state: ExplainContext) -> dict[str, Any]:
         "routable": explanation.routable,
         "why": representations.explanation(explanation),
     }
-
-
-def _list_response(
-    revision: int, total: int, rows: Sequence[ServiceRow], next_cursor: str
-) -> web.Response:
-    """Returns the service list response, assembled from already serialized rows."""
-    serialized = ",".join([line.text for line in rows])
-    return respond_json(
-        f'{{"revision":{revision},"total":{total},"services":[{serialized}],'
-        f'"next":{json_text(next_cursor)}}}'.encode()
-    )
 
 
 # ---- history -------------------------------------------------------------------------------------

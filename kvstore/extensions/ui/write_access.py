@@ -47,8 +47,7 @@ class WriteAccess:
 
     def check_origin(self, request: web.Request) -> None:
         """Raises `UiApiError` for a cross-origin write."""
-        denial = self._origins.denial(request, listed=False)
-        if denial is not None:
+        if denial := self._origins.denial(request, listed=False):
             raise _forbidden(*denial)
 
 

@@ -25,6 +25,7 @@ EXTENSION = Extension(
         )
     },
     owned_keys="key_copies:ZooKeeperKeyOwner",
+    key_edits="key_copies:protect_tree",
     prefix_flag="zookeeper-prefix",
     audit_rules="audit_rules:AUDIT_RULES",
     import_source="importer.options:ZooKeeperSourceKind",

@@ -193,6 +193,7 @@ def _require_certificates(settings: Settings, flag: str) -> None:
 
 
 def _component(settings: ZooKeeperSettings, context: ComponentContext) -> None:
+    context.api.parts.add(settings)
     imports = ZooKeeperService(context.node, context.api.interceptors)
     imports.register(context.api.table)
     context.while_serving.append(_serving(settings, imports, context))

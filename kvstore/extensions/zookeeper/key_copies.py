@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
-from kvstore.model.instances import Instance
+from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
+from kvstore.model.instances import Instance, ValidationError
 from kvstore.model.key_copies import (
     COMMIT_REVISION,
     Copy,
@@ -202,6 +203,17 @@ class Sequences(Rule):
 
     def _path(self, key: bytes) -> str | None:
         return decoded_path(key.removeprefix(self._nodes.keys.counters("")))
+
+
+async def protect_tree(context: Any, current: KeyValue, _txn: object) -> None:
+    """Rejects the web UI's change to the tree, which would bypass ACLs, versions and child counts.
+    A member that does not serve the tree recognizes it by its values."""
+    settings = context.parts.get(ZooKeeperSettings)
+    if is_tree_value(current.value) or (settings and current.key.startswith(settings.prefix)):
+        raise ValidationError(
+            f"cannot change {current.key.decode(errors='replace')!r:.200}, which is part of "
+            "ZooKeeper's tree; use a ZooKeeper client"
+        )
 
 
 def is_tree_value(value: bytes) -> bool:

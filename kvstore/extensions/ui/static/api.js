@@ -45,7 +45,9 @@ export async function request(route, { query, method = "GET", body, headers, sig
     response = await fetch(url, init);
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    const advice = "The request will be retried when the member is reachable.";
+    const advice = method === "GET"
+      ? "The request will be retried when the member is reachable."
+      : "The change may have been applied; check the current state.";
     const message = "Cannot reach the member.";
     throw new ApiError(0, { error: "unreachable", message, do: advice });
   }

@@ -52,3 +52,37 @@ export function hexOf(bytes) {
   }
   return lines.join("\n");
 }
+
+const RESYNC_LINES = 1000; // the longest change after which unchanged lines are recognized
+
+/**
+ * Gives an edited text the line ends of the original, which a textarea has all turned into LF.
+ * An unchanged line keeps its own, and any other gets that of the line it replaces or follows.
+ */
+export function withLineEnds(original, edited) {
+  const ends = original.match(/\r\n?|\n/g) ?? ["\n"];
+  const [old, next] = [original.split(/\r\n?|\n/), edited.split("\n")];
+  const sources = []; // for each edited line, the original one that supplies its end
+  let [oldEnd, nextEnd] = [old.length, next.length];
+  while (oldEnd && nextEnd && old[oldEnd - 1] === next[nextEnd - 1]) sources[--nextEnd] = --oldEnd;
+
+  /** Returns how many lines to skip in each text to reach the nearest equal ones. */
+  function skip(from, to) {
+    for (let total = 0; total <= RESYNC_LINES; total += 1) {
+      for (let removed = 0; removed <= total; removed += 1) {
+        const [a, b] = [from + removed, to + total - removed];
+        if (a < oldEnd && b < nextEnd && old[a] === next[b]) return [removed, total - removed];
+      }
+    }
+    return [oldEnd - from, nextEnd - to];
+  }
+
+  for (let [from, to] = [0, 0]; to < nextEnd; from += 1, to += 1) {
+    const [removed, added] = skip(from, to);
+    for (let at = 0; at < added; at += 1) sources[to + at] = from + Math.min(at, removed - 1);
+    [from, to] = [from + removed, to + added];
+    if (to < nextEnd) sources[to] = from;
+  }
+  const endOf = (at) => ends[Math.max(0, Math.min(sources[at], ends.length - 1))];
+  return next.map((line, at) => (at < next.length - 1 ? line + endOf(at) : line)).join("");
+}

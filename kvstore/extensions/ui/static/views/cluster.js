@@ -104,7 +104,8 @@ function member(each, { members }) {
     each.problems?.map((problem) => h("p", { class: "verdict out", key: problem }, problem)),
     h("dl", { class: "facts" }, [
       ["Lag", responds && !each.leader && lag],
-      ["Version", each.version],
+      ["Version", each.kvstore_version],
+      ["etcd API", each.version],
       ["Client URLs", each.client_urls?.join(", ")],
       ["ID", members.length > 1 ? each.id : ""],
     ].filter(([, value]) => value).map(([name, value]) =>

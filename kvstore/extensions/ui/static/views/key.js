@@ -4,7 +4,7 @@ import { ApiError, request, raw } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { decode, keyLink } from "../names.js";
-import { fromBase64, hexOf, jsonOf, textOf } from "../values.js";
+import { fromBase64, hexOf, jsonOf, textOf, withLineEnds } from "../values.js";
 import { amend, amended, go, here } from "../where.js";
 import { bytes, number } from "../words.js";
 import { loading, errorBox } from "./parts.js";
@@ -12,6 +12,7 @@ import { loading, errorBox } from "./parts.js";
 const LIMIT = 200_000; // maximum characters displayed
 const FORMATS = [["json", "JSON"], ["text", "Text"], ["bytes", "Bytes"]];
 const FLASH_MS = 1500;
+const PRESERVE = { preserve: true }; // keeps the lease, and the data of other APIs
 
 export class KeyPanel {
   path = ""; // the key, encoded as in names.js
@@ -21,6 +22,7 @@ export class KeyPanel {
   #versions = null;
   #problem = null;
   #draft = null; // the editor's text, while editing
+  #base = null; // the version that the editor was opened with
   #isFresh = false; // the value has just changed
   #stop = new AbortController();
 
@@ -100,7 +102,7 @@ export class KeyPanel {
     try {
       const isNew = revision === null;
       const headers = isNew ? { "If-None-Match": "*" } : { "If-Match": `"${revision}"` };
-      await request(`keys/${path}`, { method: "PUT", body: text, headers });
+      await request(`keys/${path}`, { method: "PUT", query: PRESERVE, body: text, headers });
       this.#page.notify("Saved");
       return true;
     } catch (error) {
@@ -111,19 +113,28 @@ export class KeyPanel {
   }
 
   async #save() {
-    const [before, after] = [this.#now.text ?? "", this.#draft];
+    // While the dialog is open, the key may change, and the user may navigate to another one.
+    const [path, base] = [this.path, this.#base];
+    const after = withLineEnds(base.text, this.#draft);
     const ok = await this.#page.confirm({
       title: `Save ${this.name}?`,
       text: "Clients that watch this key are notified immediately.",
-      fields: h("pre", { class: "difference" }, difference(before, after)),
+      fields: h("pre", { class: "difference" }, difference(base.text, after)),
       yes: "Save",
     });
-    if (!ok || !(await this.write(this.path, after, this.#now.mod_revision))) return;
-    this.#draft = null;
+    if (!ok || !(await this.write(path, after, base.mod_revision))) return;
+    if (this.#base === base) this.#draft = null;
     this.load();
   }
 
-  async #delete() {
+  #edit(entry) {
+    this.#base = entry;
+    this.#draft = entry.text.replace(/\r\n?/g, "\n"); // as the textarea reports it
+    this.#page.draw();
+  }
+
+  async #delete(entry) {
+    const path = this.path;
     const ok = await this.#page.confirm({
       title: `Delete ${this.name}?`,
       text: "Earlier versions remain readable until they are compacted.",
@@ -132,10 +143,10 @@ export class KeyPanel {
     });
     if (!ok) return;
     try {
-      const headers = { "If-Match": `"${this.#now.mod_revision}"` };
-      await request(`keys/${this.path}`, { method: "DELETE", headers });
+      const headers = { "If-Match": `"${entry.mod_revision}"` };
+      await request(`keys/${path}`, { method: "DELETE", query: PRESERVE, headers });
       this.#page.notify("Deleted");
-      this.leave();
+      if (path === this.path) this.leave();
     } catch (error) {
       this.#page.notify(`${error.message} ${error.advice}`, true);
     }
@@ -151,7 +162,7 @@ export class KeyPanel {
         ? h("p", { class: "verdict out" }, "This key does not exist.")
         : errorBox(this.#problem)),
       !entry && !this.#problem && loading(),
-      entry && (this.#draft === null ? this.#value(entry) : this.#editor()),
+      this.#draft === null ? entry && this.#value(entry) : this.#editor(),
       this.#versions?.length > 1 && this.#draft === null && this.#history());
   }
 
@@ -174,9 +185,9 @@ export class KeyPanel {
         h("span", { class: "push" }),
         isNow && this.#page.overview?.may_write && [
           entry.text !== null && h("button", { class: "quiet", title: "Edit", "aria-label": "Edit",
-            onclick: () => { this.#draft = entry.text; this.#page.draw(); } }, icon("edit")),
+            onclick: () => this.#edit(entry) }, icon("edit")),
           h("button", { class: "quiet", title: "Delete", "aria-label": "Delete",
-            onclick: () => this.#delete() }, icon("bin")),
+            onclick: () => this.#delete(entry) }, icon("bin")),
         ]),
       !isNow && h("p", { class: "remark warning" }, icon("time"),
         h("span", {}, `As of revision ${number(entry.mod_revision)}. `,
@@ -196,7 +207,13 @@ export class KeyPanel {
   }
 
   #editor() {
+    const [base, now] = [this.#base, this.#now];
     return h("form", { onsubmit: (event) => { event.preventDefault(); this.#save(); } },
+      now && now.mod_revision !== base.mod_revision && h("div", {},
+        h("p", { class: "verdict out", role: "alert" },
+          "Another client has changed this key, so saving will fail. Copy your text, cancel, " +
+          "and edit the new value."),
+        now.text !== null && h("pre", { class: "difference" }, difference(base.text, now.text))),
       h("textarea", { value: this.#draft, spellcheck: "false", "aria-label": "Value",
         oninput: (event) => { this.#draft = event.target.value; } }),
       h("div", { class: "actions" },
@@ -237,7 +254,7 @@ const CONTEXT = 2; // unchanged lines of context
 
 /** Renders a diff of the changed lines with surrounding context. */
 export function difference(before, after) {
-  const [old, next] = [before.split("\n"), after.split("\n")];
+  const [old, next] = [before.split(/\r\n?|\n/), after.split(/\r\n?|\n/)];
   let start = 0;
   while (start < Math.min(old.length, next.length) && old[start] === next[start]) start += 1;
   const rest = Math.min(old.length, next.length) - start;

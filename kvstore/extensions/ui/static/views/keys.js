@@ -42,19 +42,20 @@ export function keys(page) {
   const chosen = () => canonical(here().tail);
   const urlPrefix = () => encode(here().query.get("prefix") ?? "");
 
-  async function create() {
+  async function create(typed = { key: decode(tree.root), value: "" }) {
     const form = await page.confirm({
       title: "New key",
       fields: [
         h("label", {}, "Key", h("input", { name: "key", required: true, spellcheck: "false",
-          value: decode(tree.root), autocapitalize: "none" })),
-        h("label", {}, "Value", h("textarea", { name: "value", spellcheck: "false" })),
+          value: typed.key, autocapitalize: "none" })),
+        h("label", {}, "Value",
+          h("textarea", { name: "value", spellcheck: "false", value: typed.value })),
       ],
       yes: "Create",
     });
     if (!form) return;
     const path = encode(form.key);
-    if (!(await panel.write(path, form.value, null))) return;
+    if (!(await panel.write(path, form.value, null))) return create(form);
     go(keyLink(path, location.hash.split("?")[1]));
     await tree.refresh();
     tree.reveal(path);
@@ -101,7 +102,7 @@ export function keys(page) {
                 typing = setTimeout(() => amend({ prefix }), DEBOUNCE_MS);
               },
             })),
-          page.overview?.may_write && h("button", { onclick: create }, "New key")),
+          page.overview?.may_write && h("button", { onclick: () => create() }, "New key")),
         h("div", { class: "halves" },
           h("section", { "aria-label": "Keys" }, some
             ? rows.draw(lines, HEIGHT, (each) => line(each, tree, panel.path), { class: "tree" })

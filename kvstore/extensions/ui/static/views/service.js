@@ -142,7 +142,8 @@ export function service(page, parts) {
     }
     try {
       await request(`${basePath}/${path("instances", instance.id, "status")}`, {
-        method: "POST", query: { namespace }, body: { status, reason: reason || undefined },
+        method: "POST", query: { namespace },
+        body: { status, reason: reason || undefined, expected: instance.override ?? "" },
       });
       page.notify(`${instance.id} is ${words ? statusWord(status) : "back in service"}`);
     } catch (error) {
