@@ -149,3 +149,25 @@ def format_duration(seconds: float, *units: str) -> str:
         return f"{seconds / 60:.0f}m"
     number, unit = (seconds * 1000, "ms") if seconds and abs(seconds) < 1 else (seconds, "s")
     return f"{number:.6f}".rstrip("0").rstrip(".") + unit
+
+
+ESCAPE = r"\\([0-7]{3}|x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|.?)"
+"""The pattern of an escape sequence in a string literal, valid or not."""
+_SIMPLE_ESCAPES = dict(zip(b"abfnrtv\\\"'", b"\a\b\f\n\r\t\v\\\"'", strict=True))
+
+
+def unescape(match: re.Match[bytes]) -> bytes:
+    """Decodes a match of `ESCAPE`, and returns any other match as it is. Raises BadValueError."""
+    escape, text = match[1], match[0].decode(errors="replace")
+    if escape is None:
+        return match[0]
+    try:
+        if len(escape) <= 1:
+            return bytes([_SIMPLE_ESCAPES[escape[0]]])
+        if escape[:1] in b"uU":
+            return chr(int(escape[1:], 16)).encode()
+        return bytes([int(escape[1:], 16) if escape[:1] == b"x" else int(escape, 8)])
+    except LookupError:
+        raise BadValueError(f"invalid escape sequence {text}; write a backslash as \\\\") from None
+    except (ValueError, OverflowError):
+        raise BadValueError(f"{text} is out of range") from None

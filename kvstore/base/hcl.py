@@ -1,134 +1,155 @@
-"""Parses HCL 1, the syntax of Consul's configuration files.
+"""Parses HCL 1, the syntax of Consul's configuration files and policies, and its JSON variant.
 
-`pyhcl` parses the structure. It misreads escape sequences and heredocs, and merges repeated blocks,
-so this module decodes the string literals and builds the objects.
+As in Consul, a repeated setting has its last value, and repeated blocks and lists are joined.
 """
 
 from __future__ import annotations
 
+import json
 import re
-from functools import cache
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
-from hcl.parser import HclParser
+from kvstore.base.go_values import ESCAPE, unescape
 
-ITEMS_MAX: Final = 20_000
-"""Maximum number of strings and assignments. The parser's time grows faster than its input."""
-
-_INTERPOLATION: Final = r"\$\{[^{}\n]*+\}"
-"""HCL 1 keeps `${…}` verbatim, including any quotes and backslashes in it."""
-_TOKENS: Final = re.compile(
-    r"(?P<comment>(?:\#|//)[^\n]*|/\*.*?\*/)"
-    rf'|"(?P<string>(?:{_INTERPOLATION}|\\[^\n]|[^"\\\n])*+)"'
+_INTERPOLATION: Final = r"\$\{(?:[^{}]|\{[^{}]*+\})*+\}"
+"""HCL 1 keeps `${…}` verbatim, including any quotes, backslashes and line breaks in it."""
+_OTHER_TOKENS: Final = (
+    r"|(?P<comment>(?:\#|//)[^\n]*|/\*.*?\*/)"
     r"|<<(?P<dash>-?)(?P<marker>\w+)\n(?P<heredoc>.*?)^(?P<indent>[ \t]*)(?P=marker)$"
-    r'|(?P<unterminated>"|/\*|<<)'
-    r"|(?P<word>[^\W\d][\w.-]*)|\d[\w.]*",
-    re.DOTALL | re.MULTILINE,
+    r"|(?P<word>[^\W\d][\w.-]*)"
+    r"|(?:(?P<hex>-?0[xX][0-9a-fA-F]+)|(?P<octal>-?0[0-7]+)|(?P<decimal>-?[0-9]++)"
+    r"|(?P<float>-?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][+-]?[0-9]++)?))(?![\w.])"
+    r"|/\*|<<|\S|\Z"
 )
-_ESCAPES: Final = re.compile(
-    rf"{_INTERPOLATION}|\\([0-7]{{3}}|x[0-9a-fA-F]{{2}}|u[0-9a-fA-F]{{4}}|U[0-9a-fA-F]{{8}}|.)".encode()
+_HCL_TOKENS: Final = re.compile(
+    rf'"(?P<string>(?:{_INTERPOLATION}|\\[^\n]|[^"\\\n])*+)"{_OTHER_TOKENS}', re.S | re.M
 )
-_SIMPLE_ESCAPES: Final = dict(zip(b'abfnrtv\\"', b'\a\b\f\n\r\t\v\\"', strict=True))
+_JSON_TOKENS: Final = re.compile(
+    rf'"(?P<string>(?:\\[^\n]|[^"\\\n])*+)"{_OTHER_TOKENS}', re.S | re.M
+)
+_ESCAPES: Final = re.compile(f"{_INTERPOLATION}|{ESCAPE}".encode())
 _UNTERMINATED: Final = {'"': "string", "/*": "comment", "<<": "heredoc"}
+_BASES: Final = {"hex": 16, "octal": 8, "decimal": 10}
+_CONSTANTS: Final = {"true": True, "false": False, "null": None}
 
 
 class HclError(ValueError):
     """A syntax error. The message includes the line if it is known."""
 
 
-class _Pairs(tuple[tuple[Any, Any], ...]):
-    """The items of an object, in source order."""
+def parse_hcl(text: str, replaced: list[str] | None = None) -> dict[str, Any]:
+    """Returns the document as JSON values. Repeated blocks become a list. Raises HclError.
 
-
-def parse_hcl(text: str) -> dict[str, Any]:
-    """Returns the document as JSON values. Repeated blocks become a list. Raises HclError."""
-    text = text.replace("\r\n", "\n")
-    strings: dict[str, str] = {}
-
-    def replace(token: re.Match[str]) -> str:
-        """Replaces a string or an identifier with a placeholder, and preserves line numbers."""
-        newlines = "\n" * token[0].count("\n")
-        if token["comment"]:
-            return " " + newlines
-        if re.fullmatch(r"0[0-7]{1,20}", token[0]):  # pyhcl reads octal numbers as decimal
-            return str(int(token[0], 8))
-        if token.lastgroup is None or token["word"] in ("true", "false"):
-            return token[0]
-        try:
-            value = _decode(token)
-        except ValueError as error:
-            line = text.count("\n", 0, token.start()) + 1
-            raise HclError(f"line {line}: {error}") from None
-        placeholder = f"_{len(strings)}"
-        strings[placeholder] = value
-        return f'"{placeholder}"{newlines}'
-
-    structure = _TOKENS.sub(replace, text)
-    separators = sum(map(structure.count, ",+-*/?:"))
-    brackets = sum(map(structure.count, "[{("))
-    if max(len(strings) + separators, brackets) > ITEMS_MAX:
-        raise HclError(f"the file has more than {ITEMS_MAX} items; split it")
+    The names of settings that a later value overrides are added to `replaced`.
+    """
+    parser = _Parser(text.replace("\r\n", "\n"), [] if replaced is None else replaced)
     try:
-        document: dict[str, Any] = _build(_parser().parse(structure), strings)
+        return parser.document()
     except RecursionError:
         raise HclError("the file is nested too deeply") from None
-    except (ValueError, TypeError, ArithmeticError) as error:
-        message = re.sub(r"^Line (\d+)[^:]*", r"line \1", str(error).partition("; expected")[0])
-        raise HclError(message) from None
-    return document
+    except ValueError as error:
+        line = parser.token.string.count("\n", 0, parser.token.start()) + 1
+        raise HclError(f"line {line}: {error}") from None
 
 
-@cache
-def _parser() -> Any:
-    parser = HclParser()
-    parser.objectlist_flat = lambda items, _replace: _Pairs(items)
-    return parser
+class _Parser:
+    """A recursive descent parser. The end of the text is an empty token."""
 
+    def __init__(self, text: str, replaced: list[str]) -> None:
+        self._is_json = text.lstrip().startswith("{")
+        pattern = _JSON_TOKENS if self._is_json else _HCL_TOKENS
+        self._tokens = (each for each in pattern.finditer(text) if not each["comment"])
+        self._replaced = replaced
+        self.token = next(self._tokens)
 
-def _decode(token: re.Match[str]) -> str:
-    if token["unterminated"]:
-        raise ValueError(f"unterminated {_UNTERMINATED[token[0]]}")
-    if token["word"]:
-        return token["word"]
-    if token["string"] is not None:
-        return _ESCAPES.sub(_unescape, token["string"].encode()).decode()
-    lines = token["heredoc"].splitlines(keepends=True)
-    if token["dash"] and all(line.startswith(token["indent"]) for line in lines):
-        lines = [line.removeprefix(token["indent"]) for line in lines]
-    return "".join(lines)
+    def document(self) -> dict[str, Any]:
+        document = self._items("}" if self._skip("{") else "")
+        # Consul ignores whatever follows a JSON object. That could hide a rule that denies access.
+        while self.token[0]:
+            if not self._skip(",", "}"):
+                self._fail("the end of the file")
+        return document
 
+    def _skip(self, *symbols: str) -> bool:
+        """Consumes the current token if it is one of `symbols`."""
+        if found := self.token[0] in symbols:
+            self.token = next(self._tokens, self.token)
+        return found
 
-def _unescape(match: re.Match[bytes]) -> bytes:
-    escape = match[1]
-    if escape is None:
-        return match[0]
-    if len(escape) == 1:
-        if escape[0] not in _SIMPLE_ESCAPES:
-            raise ValueError(r"invalid escape sequence; write a backslash as \\")
-        return bytes([_SIMPLE_ESCAPES[escape[0]]])
-    if escape[:1] in b"uU":
-        return chr(min(int(escape[1:], 16), 0x110000)).encode()
-    return bytes([int(escape[1:], 16) if escape[:1] == b"x" else int(escape, 8)])
+    def _fail(self, expected: str) -> NoReturn:
+        if kind := _UNTERMINATED.get(self.token[0]):
+            raise ValueError(f"unterminated {kind}")
+        # The rest of the token could be a secret.
+        found = repr(self.token[0][0]) if self.token[0] else "end of file"
+        raise ValueError(f"unexpected {found}; expected {expected}")
 
-
-def _build(value: Any, strings: dict[str, str]) -> Any:
-    if isinstance(value, _Pairs | dict):  # a block with a label is a dict
+    def _items(self, end: str) -> dict[str, Any]:
         grouped: dict[str, list[Any]] = {}
-        for key, each in value.items() if isinstance(value, dict) else value:
-            grouped.setdefault(_build(str(key), strings), []).append(_build(each, strings))
-        return {key: _merge(key, values) for key, values in grouped.items()}
-    if isinstance(value, list):
-        return [_build(each, strings) for each in value]
-    if isinstance(value, bool | int | float):
+        while not self._skip(end):
+            key = self._string("a name or '}'" if end else "a name")
+            value = self._value() if self._skip("=", ":") else self._block()
+            is_repeated = key in grouped and _are_scalars(value, *grouped[key][:2])
+            # Removing the key moves it to the end, after any spelling of it in another case.
+            if is_repeated and grouped.pop(key) != [value]:
+                self._replaced.append(key)
+            grouped.setdefault(key, []).append(value)
+            self._skip(",")
+        return {key: _joined(values) for key, values in grouped.items()}
+
+    def _block(self) -> dict[str, Any]:
+        """Parses a block, in which each label becomes one level of nesting."""
+        return self._items("}") if self._skip("{") else {self._string("a block"): self._block()}
+
+    def _value(self) -> Any:
+        if self._skip("{"):
+            return self._items("}")
+        if self._skip("["):
+            return self._list()
+        text, kind = self.token[0], self.token.lastgroup
+        if kind in _BASES:
+            value: Any = int(text, _BASES[kind])
+        elif kind == "float":
+            value = float(text)
+        elif text in _CONSTANTS:
+            value = _CONSTANTS[text]
+        else:
+            return self._string("a value")
+        self._skip(text)
         return value
-    if value not in strings:
-        raise ValueError("expressions are not supported; use literal values")
-    return strings[value]
+
+    def _list(self) -> list[Any]:
+        values = []
+        while not self._skip("]"):
+            if not self._skip(","):
+                values.append(self._value())
+                if self.token[0] not in (",", "]") and not self._is_json:
+                    self._fail("',' or ']'")
+        return values
+
+    def _string(self, expected: str) -> str:
+        token = self.token
+        if token["word"]:
+            text = token["word"]
+        elif token["marker"]:
+            lines = token["heredoc"].splitlines(keepends=True)
+            if token["dash"] and all(line.startswith(token["indent"]) for line in lines):
+                lines = [line.removeprefix(token["indent"]) for line in lines]
+            text = "".join(lines)
+        elif token["string"] is None:
+            self._fail(expected)
+        elif self._is_json:
+            text = json.loads(token[0], strict=False)
+        else:
+            text = _ESCAPES.sub(unescape, token["string"].encode()).decode()
+        self._skip(token[0])
+        return text
 
 
-def _merge(key: str, values: list[Any]) -> Any:
+def _are_scalars(*values: Any) -> bool:
+    return not any(isinstance(each, dict | list) for each in values)
+
+
+def _joined(values: list[Any]) -> Any:
     if len(values) == 1:
         return values[0]
-    if not all(isinstance(each, dict | list) for each in values):
-        raise ValueError(f"duplicate key {key!r:.60}")
     return [item for each in values for item in (each if isinstance(each, list) else [each])]

@@ -18,6 +18,7 @@ from typing import Any, TextIO
 import click
 
 from kvstore import client
+from kvstore.base.go_values import ESCAPE, BadValueError, unescape
 from kvstore.cli.context import Session, text_input
 from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
 from kvstore.cli.options import TextCommand
@@ -99,10 +100,6 @@ _COMPARE = re.compile(
     rf"\s*(?P<target>\w+)\s*\(\s*(?P<key>{_QUOTED})\s*\)\s*(?P<sign>\S+?)\s*(?P<value>{_QUOTED})\s*"
 )
 _WORD = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|[^'"\s]\S*""")
-_ESCAPE = re.compile(
-    r"\\(?:x([0-9a-fA-F]{2})|([0-7]{3})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|([abfnrtv\\\"']))"
-)
-_SIMPLE = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11}
 
 
 def _invalid_input(message: str) -> CliError:
@@ -111,31 +108,11 @@ def _invalid_input(message: str) -> CliError:
 
 def unquoted(text: str) -> bytes:
     """Decodes a Go string literal. Raises CliError for an invalid escape sequence."""
-    if text.startswith("`"):
-        return text[1:-1].encode("utf-8", "surrogateescape")
-    body, result, position = text[1:-1], bytearray(), 0
-    while position < len(body):
-        if body[position] != "\\":
-            result += body[position].encode("utf-8", "surrogateescape")
-            position += 1
-            continue
-        match = _ESCAPE.match(body, position)
-        if match is None:
-            raise _invalid_input(f"{text}: invalid escape sequence {body[position : position + 2]}")
-        result += _escaped(match, text)
-        position = match.end()
-    return bytes(result)
-
-
-def _escaped(match: re.Match[str], text: str) -> bytes:
-    hexadecimal, octal, short, long, char = match.groups()
-    if char:
-        return bytes((_SIMPLE.get(char, ord(char)),))
-    number = int(octal, 8) if octal else int(hexadecimal or short or long, 16)
+    body = text[1:-1].encode("utf-8", "surrogateescape")
     try:
-        return bytes((number,)) if hexadecimal or octal else chr(number).encode()
-    except ValueError:
-        raise _invalid_input(f"{text}: {match[0]} is out of range") from None
+        return body if text.startswith("`") else re.sub(ESCAPE.encode(), unescape, body)
+    except BadValueError as error:
+        raise _invalid_input(f"{text}: {error}") from None
 
 
 def parse_compare(line: str) -> Compare:

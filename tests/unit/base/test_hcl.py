@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.base.hcl import ITEMS_MAX, HclError, parse_hcl
+from kvstore.base.hcl import HclError, parse_hcl
 
 
 @pytest.mark.parametrize(
@@ -19,6 +19,17 @@ from kvstore.base.hcl import ITEMS_MAX, HclError, parse_hcl
         (r'a = "${f("\n")} # // /*"', {"a": r'${f("\n")} # // /*'}),
         ('/* "\n */ a = 1 # "\r\n// b = 2\r\ntrue_story = false', {"a": 1, "true_story": False}),
         ('a = <<EOF\r\n{"b": "EOF"}\r\nEOF\r\n', {"a": '{"b": "EOF"}\n'}),
+        ("a = 1\nb = 2\na = 3", {"a": 3, "b": 2}),
+        ('a = ["x"] a = ["y"] a = []', {"a": ["x", "y"]}),
+        ("a { b = 1 }, # c", {"a": {"b": 1}}),
+        (
+            "a = [[1], [2]] b = [true,, false] c = [,]",
+            {"a": [[1], [2]], "b": [True, False], "c": []},
+        ),
+        ("a = [-1, 1e3, .5, 1., -1.5E-3]", {"a": [-1, 1000, 0.5, 1, -0.0015]}),
+        ('a = "${b\n{c}"d"}"', {"a": '${b\n{c}"d"}'}),
+        (r'{"a": ["${", "\/\ud83d\ude00",] "b": null,},', {"a": ["${", "/😀"], "b": None}),
+        ('{"a": {"x": 1}, "a": {"y": 2}}', {"a": [{"x": 1}, {"y": 2}]}),
         ("a = <<-EOF\n  x\n    y\n  EOF\n", {"a": "x\n  y\n"}),
     ],
 )
@@ -30,17 +41,18 @@ def test_valid_documents(text, expected):
     ("text", "message"),
     [
         ('a = <<E\nx\nE\n/*\n*/ b = "c\n', "line 5: unterminated string"),
-        ("a {\n b =\n}", "line 3: unexpected RIGHTBRACE"),
-        ("a {", "end of file"),
+        ("a {\n b =\n}", "line 3: unexpected '}'; expected a value"),
+        ("a {", "line 1: unexpected end of file"),
         (r'a = "C:\data"', "line 1: invalid escape sequence"),
-        ("a = 1\na = 2", "duplicate key 'a'"),
-        ('a = "b" == "c"', "expressions are not supported"),
+        ("a = 1,,", "line 1: unexpected ','"),
+        ('a = "b" == "c"', "line 1: unexpected '='"),
+        ("stray\na = 1", "line 2: unexpected '='; expected a block"),
+        ('a = ["b" "secret"]', "unexpected '\"'; expected ',' or ']'"),
+        ('{"a": 1}\n{"b": 2}', "line 2: unexpected '{'; expected the end of the file"),
         ("a {" * 3000 + "}" * 3000, "nested too deeply"),
-        ("a = [" + "1," * ITEMS_MAX + "]", "more than 20000 items"),
-        ("a = " + "[" * (ITEMS_MAX + 1), "more than 20000 items"),
-        ("a = " + "1+" * ITEMS_MAX + "1", "more than 20000 items"),
+        ("a = " + "[" * 3000, "nested too deeply"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_errors_name_the_cause(text, message):
     with pytest.raises(HclError, match=message):

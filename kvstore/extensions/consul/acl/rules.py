@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.strict_yaml import parse_json
+from kvstore.base.hcl import parse_hcl
 from kvstore.store.statemachine.auth.acl import Access, Rule
 
 NAMED: Final = ("agent", "event", "key", "node", "query", "service", "session")
 """The resource types whose rules have a name or a prefix."""
 UNNAMED: Final = ("acl", "keyring", "mesh", "operator", "peering")
 _LEVELS: Final = {"read": Access.READ, "write": Access.WRITE, "deny": Access.DENY}
-_HCL_PARSER: Final = threading.Lock()
 
 
 class ParsedRules(NamedTuple):
@@ -26,18 +24,13 @@ class ParsedRules(NamedTuple):
 
 def parse_rules(text: str) -> ParsedRules:
     """Parses a policy. Raises ValueError. Call it in a thread, because parsing HCL is slow."""
-    from kvstore.base.hcl import parse_hcl  # most members never need it
-
-    text = text.removeprefix("\ufeff")
-    with _HCL_PARSER:
-        document = parse_json(text) if text.lstrip().startswith("{") else parse_hcl(text)
     parsed = ParsedRules([], [])
-    for key, value in _items(document, "the policy"):
+    unnamed: dict[str, Any] = {}
+    for key, value in parse_hcl(text.removeprefix("\ufeff")).items():
         setting = key.lower()
         resource = setting.removesuffix("_prefix")
         if setting in UNNAMED:
-            if value not in ("", None):
-                parsed.rules.append(Rule(setting, b"", False, _access(setting, value, setting)))
+            unnamed[setting] = value
         elif resource in NAMED:
             for name, blocks in _items(value, setting):
                 for block in blocks if isinstance(blocks, list) else [blocks]:
@@ -45,6 +38,9 @@ def parse_rules(text: str) -> ParsedRules:
                     parsed.rules.append(Rule(resource, name.encode(), setting != resource, access))
         else:
             parsed.ignored.append(key)
+    for setting, value in unnamed.items():
+        if value not in ("", None):
+            parsed.rules.append(Rule(setting, b"", False, _access(setting, value, setting)))
     return parsed
 
 

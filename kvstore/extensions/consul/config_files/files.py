@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from kvstore.agent import limits
 from kvstore.agent.config import ConfigError
 from kvstore.base.hcl import parse_hcl
-from kvstore.base.strict_yaml import decode_text, parse_json
+from kvstore.base.strict_yaml import decode_text
 
 _SUFFIXES: Final = (".json", ".hcl")
 
@@ -60,8 +62,9 @@ def _directory_files(directory: Path, found: Definitions) -> Iterator[Path]:
 
 def parse_definitions(content: bytes, source: str, found: Definitions) -> None:
     """Adds the definitions in one file to `found`. Raises ConfigError."""
+    replaced: list[str] = []
     try:
-        document = _parse(content, source)
+        document = _parse(content, source, replaced)
         ignored: list[str] = []
         for key, value in document.items():
             kind = key.lower().removesuffix("s")
@@ -72,6 +75,10 @@ def parse_definitions(content: bytes, source: str, found: Definitions) -> None:
                 ignored += _read_setting(key.lower(), value, found)
     except ValueError as error:
         raise ConfigError(f"{source}: {error}") from None
+    if replaced:
+        found.warnings.append(
+            f"{source}: using the last value of repeated settings: {', '.join(replaced)!r:.500}"
+        )
     if ignored:
         found.warnings.append(
             f"{source}: ignoring settings that have no effect on this agent: "
@@ -104,20 +111,29 @@ def merged_blocks(value: Any, key: str) -> dict[str, Any]:
     return {name: each for block in objects_of(value, key) for name, each in block.items()}
 
 
-def _parse(content: bytes, source: str) -> dict[str, Any]:
+def _parse(content: bytes, source: str, replaced: list[str]) -> dict[str, Any]:
+    def json_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        """Unlike in HCL, the last value also replaces a block or a list."""
+        replaced.extend(key for key, count in Counter(key for key, _ in pairs).items() if count > 1)
+        return dict(pairs)
+
     if len(content) > limits.FILE_BYTES_MAX:
         raise ValueError(f"the file is larger than {limits.FILE_BYTES_MAX} bytes")
     text = decode_text(content)
     if not text.strip():
         return {}
-    is_json = source.endswith(".json") or text.lstrip().startswith("{")
+    is_json = source.endswith(".json")
     try:
-        document = parse_json(text) if is_json else parse_hcl(text)
-    except ValueError as error:
+        document = (
+            json.loads(text, object_pairs_hook=json_object)
+            if is_json
+            else parse_hcl(text, replaced)
+        )
+    except (ValueError, RecursionError) as error:
         raise ValueError(f"invalid {'JSON' if is_json else 'HCL'}: {error}") from None
-    if not isinstance(document, dict):
+    if not isinstance(document, dict | None):
         raise ValueError("expected an object with the key service or services")
-    return document
+    return document or {}
 
 
 def objects_of(value: Any, key: str) -> list[dict[str, Any]]:

@@ -30,6 +30,28 @@ def test_json_and_hcl_as_editors_save_them_give_the_same_service(tmp_path, encod
     assert (clean[0].service, clean[0].address, clean[0].port) == ("web", "10.0.0.1", 80)
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "tags"),
+    [
+        ("a_hcl", 'service { name = "db" tags = ["x"] name = "web" tags = ["y"] },', ("x", "y")),
+        (
+            "a_hcl",
+            '{"service": {"name": "db", "tags": ["x"], "name": "web", "tags": ["y"],}}',
+            ("x", "y"),
+        ),
+        (
+            "a_json",
+            '{"service": {"name": "db", "tags": ["x"], "name": "web", "tags": ["y"]}}',
+            ("y",),
+        ),
+    ],
+)
+def test_repeated_settings_have_the_same_result_as_in_consul(tmp_path, name, text, tags):
+    (web,), (warning,) = load(tmp_path, **{name: text}, b_json="null")
+    assert (web.service, web.tags) == ("web", tags)
+    assert "using the last value of repeated settings: 'name" in warning
+
+
 def test_checks_from_other_files_attach_to_their_service_or_to_all(tmp_path):
     (web, db), _ = load(
         tmp_path,
