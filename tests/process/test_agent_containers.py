@@ -68,6 +68,35 @@ def history(client: Client, service: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.usefixtures("agent")
+def test_container_in_the_network_of_another(engine: FakeEngine, client: Client) -> None:
+    def join(name, owner, **options):
+        labels = {"kvstore.service": name}
+        return engine.run(name, labels, network_mode=f"container:{owner}", **options)
+
+    def wait_for(service, *targets):
+        until(lambda: tuple(each.target for each in found(client, service)) == targets, service)
+
+    vpn = engine.run("vpn", {}, published={"80/tcp": "0.0.0.0:8080", "81/tcp": "0.0.0.0:8081"})
+    feeds = join("feeds", vpn, exposed=["81/tcp"])
+    join("unpublished", feeds, exposed=["82/tcp"])
+    on_host = join("on-host", engine.run("host", {}, network_mode="host"), exposed=["83/tcp"])
+    wait_for("feeds", "10.0.0.5:8081")
+    wait_for("unpublished", "172.17.0.2:82")
+    wait_for("on-host", "10.0.0.5:83")
+
+    # The published ports of a restarted owner lead to a new network.
+    engine.change(vpn, lambda state: state.update(StartedAt="2020-03-01T13:00:00Z"), "start")
+    wait_for("feeds")
+    wait_for("unpublished")
+    engine.change(feeds, lambda state: state.update(StartedAt="2020-03-01T13:00:01Z"), "start")
+    wait_for("feeds", "10.0.0.5:8081")
+    engine.die(vpn)
+    engine.die(on_host)
+    wait_for("on-host")
+    wait_for("feeds")
+
+
+@pytest.mark.usefixtures("agent")
 def test_container_lifecycle(engine: FakeEngine, client: Client) -> None:
     labels = {"kvstore.service": "pay", "kvstore.tags": "blue"}
     ids = [

@@ -61,7 +61,9 @@ def container_info(
                 network: {"IPAddress": address, "GlobalIPv6Address": ""}
                 for network, address in (networks or {"bridge": "172.17.0.2"}).items()
             },
-        },
+        }
+        if not network_mode.startswith("container:")
+        else {"Ports": {}, "Networks": {}},
     }
 
 

@@ -124,6 +124,9 @@ class ContainersAgent:
             self._reconcilers[event.container].on_signal(event.signal)
         elif event.container and not event.action.startswith(_IGNORED_EVENTS):
             self._schedule(event.container)
+            for reconciler in self._reconcilers.values():
+                if reconciler.shares_network_of(event.container):
+                    reconciler.schedule()
 
     # ---- containers ------------------------------------------------------------------------
 

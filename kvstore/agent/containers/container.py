@@ -6,7 +6,7 @@ import math
 import re
 import signal
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from ipaddress import ip_address
 from typing import Any, Final
@@ -56,6 +56,22 @@ class Container:
     addresses."""
     networks: Mapping[str, str]
     """Network name → the container's address on that network."""
+    network_owner: str = ""
+    """The container whose network this one joined (`--network container:ID`), if any."""
+
+    def in_network_of(self, owner: Container) -> Container:
+        """Returns this container with the addresses and ports of its network's owner."""
+        # An owner that restarts gets a new network, and leaves this container in the previous one.
+        if not owner.running or owner.started_ms > self.started_ms:
+            return replace(self, network_owner=owner.id, uses_host_network=owner.uses_host_network)
+        return replace(
+            self,
+            network_owner=owner.id,
+            uses_host_network=owner.uses_host_network,
+            exposed=self.exposed or owner.exposed,
+            published=owner.published,
+            networks=owner.networks,
+        )
 
 
 def read_container(data: Mapping[str, Any]) -> Container:
@@ -68,6 +84,7 @@ def read_container(data: Mapping[str, Any]) -> Container:
     health = state.get("Health") or {}
     log = health.get("Log") or [{}]
     paused = bool(state.get("Paused"))
+    mode, _, owner = ((data.get("HostConfig") or {}).get("NetworkMode") or "").partition(":")
     return Container(
         id=data["Id"],
         name=data["Name"].removeprefix("/"),
@@ -80,7 +97,8 @@ def read_container(data: Mapping[str, Any]) -> Container:
         health_output="paused" if paused else str(log[-1].get("Output", "")),
         stop_signal=signal_number(config.get("StopSignal") or "") or signal.SIGTERM,
         stop_timeout_s=_stop_timeout_s(config.get("StopTimeout")),
-        uses_host_network=(data.get("HostConfig") or {}).get("NetworkMode") == "host",
+        uses_host_network=mode == "host",
+        network_owner=owner if mode == "container" else "",
         exposed=_exposed((*(config.get("ExposedPorts") or ()), *ports)),
         published=_published(ports),
         networks={

@@ -30,6 +30,8 @@ EVENT_BYTES_MAX: Final = 1024**2
 
 _FILTERS: Final = json.dumps({"type": ["container", "network"]})
 _NOT_FOUND: Final = 404
+_NETWORK_OWNERS_MAX: Final = 8
+"""Maximum length of a chain of containers, each of which joins the network of the next."""
 
 
 class EngineError(Exception):
@@ -88,6 +90,15 @@ class Engine:
 
     async def container(self, id_: str) -> Container | None:
         """Returns a container, or None if it does not exist. Raises EngineError."""
+        owner = container = await self._inspect(id_)
+        for _ in range(_NETWORK_OWNERS_MAX):
+            if owner and owner.network_owner:
+                owner = await self._inspect(owner.network_owner)
+        if container and owner and container.network_owner:
+            return container.in_network_of(owner)
+        return container
+
+    async def _inspect(self, id_: str) -> Container | None:
         with _engine_errors():
             async with await self._get(f"/containers/{id_}/json") as response:
                 if response.status == _NOT_FOUND:

@@ -185,7 +185,8 @@ class _Labels:
 
 def _only_port(container: Container, prefix: str) -> int:
     """Returns the container's only port. Raises ConfigError unless it has exactly one."""
-    ports = tuple(container.published) or container.exposed
+    # In a shared network, some published ports belong to other containers.
+    ports = tuple(container.published.keys() & container.exposed) or container.exposed
     if len(ports) != 1:
         has = f"it has several ports ({_describe_ports(ports)})" if ports else "it exposes no port"
         raise ConfigError(f"{has}; set the label {prefix}port=NUMBER")
@@ -214,6 +215,11 @@ def _reachable_address(
         address = published[next(iter(ports.values()))][0] or host.address
         return address, {name: published[port][1] for name, port in ports.items()}
     networks = container.networks
+    if container.network_owner and not networks:
+        raise ConfigError(
+            f"it joined the network of container {container.network_owner[:_ID_CHARS]}, which has "
+            "stopped, restarted or no address; start that container, then restart this one"
+        )
     if host.network:
         if host.network not in networks:
             raise ConfigError(

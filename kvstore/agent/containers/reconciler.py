@@ -70,6 +70,10 @@ class ContainerReconciler:
         """Schedules a reconciliation."""
         self._due.set()
 
+    def shares_network_of(self, id_: str) -> bool:
+        """Returns whether the container's address depends on the container `id_`."""
+        return self._container is not None and self._container.network_owner == id_
+
     def on_signal(self, number: int) -> None:
         """Starts draining if `number` is the container's stop signal."""
         if self._container is None or number != self._container.stop_signal:
