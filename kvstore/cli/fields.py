@@ -123,13 +123,24 @@ def _health(response: Any, _printer: Any) -> Iterator[str]:
 def _status(response: Any, _printer: Any) -> Iterator[str]:
     for endpoint, endpoint_response in response:
         yield from _header(endpoint_response)
-        yield from _fields(endpoint_response, Version="version", DBSize="dbSize", Leader="leader")
         yield from _fields(
-            endpoint_response, IsLearner="isLearner", RaftIndex="raftIndex", RaftTerm="raftTerm"
+            endpoint_response,
+            Version="version",
+            DBSize="dbSize",
+            Leader="leader",
+            IsLearner="isLearner",
+            RaftIndex="raftIndex",
+            RaftTerm="raftTerm",
+            RaftAppliedIndex="raftAppliedIndex",
         )
-        yield from _fields(endpoint_response, RaftAppliedIndex="raftAppliedIndex")
         yield f'"Errors" : [{" ".join(endpoint_response.errors)}]'
         yield f'"Endpoint" : {quoted(endpoint)}'
+        yield from _fields(
+            endpoint_response,
+            StorageVersion="storageVersion",
+            DBSizeInUse="dbSizeInUse",
+            DBSizeQuota="dbSizeQuota",
+        )
         yield ""
 
 

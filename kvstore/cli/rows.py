@@ -75,6 +75,16 @@ def status(response: Any) -> Rows:
     ]
 
 
+def _status_with_sizes(response: Any) -> Rows:
+    """Appends columns of etcdctl 3.6. The simple format omits them, because scripts take everything
+    after the ninth column as the errors."""
+    headings, rows = status(response)
+    for row, (_, each) in zip(rows, response, strict=True):
+        unused = 100 - each.dbSizeInUse * 100 // each.dbSize if each.dbSize else 0
+        row += (each.storageVersion, size(each.dbSizeInUse), f"{unused}%", size(each.dbSizeQuota))
+    return (*headings, "Storage Version", "In Use", "Percentage Not In Use", "Quota"), rows
+
+
 def hashes(response: Any) -> Rows:
     """Returns the rows for a list of (endpoint, HashKVResponse)."""
     return ("Endpoint", "Hash"), [
@@ -126,7 +136,7 @@ def _table_writer(table: Table) -> Callable[..., Iterator[str]]:
 TABLES: Mapping[str, Callable[..., Iterator[str]]] = MappingProxyType(
     {
         "members": _table_writer(members),
-        "status": _table_writer(status),
+        "status": _table_writer(_status_with_sizes),
         "hash": _table_writer(hashes),
         "health": _table_writer(_health),
         "tokens": _table_writer(_tokens),

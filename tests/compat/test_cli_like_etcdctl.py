@@ -106,6 +106,11 @@ def without_usage(lines: list[str]) -> list[str]:
     text = re.sub(r"^Usage: [^\n]*\nTry [^\n]*\n\n", "", text, flags=re.M)
     # etcdctl has printed this wording since 3.5.
     text = text.replace(" added as learner to ", " added to ")
+    # `endpoint status` appends these fields and columns of etcdctl 3.6 to those of 3.4.
+    text = re.sub(
+        r'^"StorageVersion" : .*\n"DBSizeInUse" : .*\n"DBSizeQuota" : .*\n', "", text, flags=re.M
+    )
+    text = re.sub(r"^((?:[+|][^+|\n]*){10}[+|])(?:[^+|\n]*[+|]){4}$", r"\1", text, flags=re.M)
     # etcd lists attached keys in arbitrary order.
     text = re.sub(
         r"attached keys\(\[([^]]*)", lambda m: f"attached keys([{sorted(m[1].split())}", text
