@@ -98,8 +98,9 @@ def backup_source() -> type[BackupFile]:
     return next(iter(declared("backup_source")), BackupFile)
 
 
-def warn(warning: str) -> None:
-    click.echo(f"Warning: {escape_unprintable(warning)}", err=True)
+def warn(*warnings: str) -> None:
+    for warning in warnings:
+        click.echo(f"Warning: {escape_unprintable(warning)}", err=True)
 
 
 @contextmanager

@@ -13,22 +13,9 @@ _EXIT_CORRUPT = 1
 _EXIT_USAGE = 2
 
 
-class _CheckGroup(ClientGroup):
-    """A group that imports `perf` lazily, because it depends on the client."""
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return ["perf"]
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name != "perf":
-            return None
-        from kvstore.cli.commands.perf import perf
-
-        return perf
-
-
 @click.group(
-    cls=_CheckGroup,
+    cls=ClientGroup,
+    modules=("kvstore.cli.commands.perf",),
     usage_exit_code=_EXIT_USAGE,
     invoke_without_command=True,
     no_args_is_help=True,

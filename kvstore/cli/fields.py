@@ -102,8 +102,14 @@ def _leases(response: Any, _printer: Any) -> Iterator[str]:
 def _members(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
     yield from _header(response)
     for member in response.members:
-        yield from _fields(member, ID="ID", Name="name", PeerURL="peerURLs", ClientURL="clientURLs")
-        yield from _fields(member, IsLearner="isLearner")
+        yield from _fields(
+            member,
+            ID="ID",
+            Name="name",
+            PeerURL="peerURLs",
+            ClientURL="clientURLs",
+            IsLearner="isLearner",
+        )
         yield ""
 
 

@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import shlex
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
+from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, describe_error
+from kvstore.client import ConnectError, DeadlineError, TlsError, UnavailableError, operations
+from kvstore.errors import MEMBER_NOT_FOUND, EtcdError
 from kvstore.server.urls import BadUrlError, check_advertised
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from kvstore.cli.context import Session
-
 
 _RETRY_TIMEOUT_S: Final = 15.0
 """How long to retry. A member that just reconnected is considered active only after five
@@ -161,8 +159,6 @@ def _unknown_member_error(lost_id: int, others: Mapping[int, Any]) -> CliError:
 
 
 def _members(session: Session) -> Any:
-    from kvstore.client import operations
-
     return session.call(operations.member_list())
 
 
@@ -198,9 +194,6 @@ def _check_lost(session: Session, lost: Any) -> None:
 def _member_id_at(session: Session, endpoint: str) -> int | None:
     """Returns the ID of the member at `endpoint`, `_UNKNOWN_ID` for an unidentified server, or None
     if it is unreachable."""
-    from kvstore.client import ConnectError, DeadlineError, TlsError, UnavailableError, operations
-    from kvstore.errors import EtcdError
-
     try:
         return int(session.call(operations.status(endpoint=endpoint)).header.member_id)
     except TlsError:
@@ -224,9 +217,6 @@ def _switch_to_others(session: Session, lost_id: int, others: Mapping[int, Any])
 
 def _run_steps(session: Session, spec: ReplacementSpec) -> Replacement:
     """Reads the member list and performs the next step until the replacement is complete."""
-    from kvstore.client import operations
-    from kvstore.errors import EtcdError
-
     deadline = time.monotonic() + _RETRY_TIMEOUT_S
     while True:
         try:
@@ -249,7 +239,5 @@ def _run_steps(session: Session, spec: ReplacementSpec) -> Replacement:
 
 def _is_transient(error: Any) -> bool:
     """Returns whether the error is worth retrying."""
-    from kvstore import errors
-
     # Older versions fail an add with "member not found" if the generated ID was used before.
-    return error.retryable or not error.outcome_known or error == errors.MEMBER_NOT_FOUND
+    return error.retryable or not error.outcome_known or error == MEMBER_NOT_FOUND

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.exits import BAD_FEATURE, CliError
+from kvstore.cli.go_format import escaped_hex, to_json
 
 FORMATS: Final = ("simple", "json", "table", "fields", "protobuf")
 
@@ -65,7 +66,6 @@ class Printer:
             self._show_protobuf(response)
             return
         if self.output_format == "json":
-            from kvstore.cli.go_format import to_json
             from kvstore.cli.json_output import json_value
 
             emit((to_json(json_value(kind, response, hex=self.hex)),))
@@ -96,8 +96,6 @@ class Printer:
         """Returns a key or value, hex-escaped if --hex is set."""
         if not self.hex:
             return data
-        from kvstore.cli.go_format import escaped_hex
-
         return escaped_hex(data)
 
 

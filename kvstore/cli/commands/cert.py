@@ -7,17 +7,22 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.options import ClientCommand, ClientGroup
-
-if TYPE_CHECKING:
-    from kvstore.security.pki_directory import CertificateAction, PkiDirectory
-
+from kvstore.security.pki_directory import (
+    CLIENTS_AUTHORITY,
+    MEMBER,
+    MEMBERS_AUTHORITY,
+    SERVER,
+    CertificateAction,
+    PkiDirectory,
+    hosts_of,
+)
 
 _DIRECTORY = "certs"
 _directory = click.argument(
@@ -69,8 +74,6 @@ def init(session: Session, /, directory: Path, hosts: tuple[str, ...], renew: bo
     Running it again adds new hosts and renews certificates that expire within 30 days. The CAs and
     all other certificates are left unchanged.
     """
-    from kvstore.security.pki_directory import PkiDirectory
-
     pki = PkiDirectory(directory)
     with _file_errors():
         all_hosts = _hosts(
@@ -96,8 +99,6 @@ def user(session: Session, /, name: str, directory: Path, renew: bool) -> None:
     Members started with --client-cert-auth authenticate the certificate's holder as that user,
     without a password. DIR is the directory created by `cert init`.
     """
-    from kvstore.security.pki_directory import PkiDirectory
-
     pki = PkiDirectory(directory)
     with _file_errors():
         action = pki.user(name, renew=renew)
@@ -115,8 +116,6 @@ def revoke(session: Session, /, file: Path) -> None:
     Adds the certificate to the revocation list (CRL) of its CA, which must be in the same
     directory.
     """
-    from kvstore.security.pki_directory import CLIENTS_AUTHORITY, PkiDirectory
-
     with _file_errors():
         path, authority = PkiDirectory(file.parent).revoke(file)
     if session.output_format == "json":
@@ -188,8 +187,6 @@ def _print_json(value: Any) -> None:
 
 
 def _print_actions(session: Session, actions: Sequence[CertificateAction]) -> None:
-    from kvstore.security.pki_directory import hosts_of
-
     if session.output_format == "json":
         _print_json([{"file": str(each.path), "done": each.done} for each in actions])
         return
@@ -204,7 +201,6 @@ def _print_actions(session: Session, actions: Sequence[CertificateAction]) -> No
 
 
 def _print_server_example(pki: PkiDirectory) -> None:
-    from kvstore.security.pki_directory import CLIENTS_AUTHORITY, MEMBER, MEMBERS_AUTHORITY, SERVER
     from kvstore.server.local import own_command
 
     def listener_flags(prefix: str, port: int, name: str, authority: str) -> str:
@@ -227,7 +223,6 @@ def _print_server_example(pki: PkiDirectory) -> None:
 
 
 def _print_client_example(pki: PkiDirectory, stem: str) -> None:
-    from kvstore.security.pki_directory import CLIENTS_AUTHORITY
     from kvstore.server.local import own_command
 
     click.echo(

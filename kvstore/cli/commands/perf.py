@@ -12,6 +12,7 @@ from typing import NamedTuple
 import click
 
 from kvstore import client
+from kvstore.cli.check import check
 from kvstore.cli.context import Session, as_bytes
 from kvstore.cli.exits import BAD_FEATURE, ERROR, INVALID_INPUT, CliError
 from kvstore.cli.options import DURATION, CleanUpCommand
@@ -38,7 +39,7 @@ _SLOWEST_S = 0.5
 _STDDEV_S = 0.1
 
 
-@click.command(
+@check.command(
     cls=CleanUpCommand,
     examples=("kvstore check perf", "kvstore check perf --load=m --auto-compact"),
 )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -56,7 +55,7 @@ def save(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
         sys.stdout.buffer.flush()
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             os.fsync(sys.stdout.fileno())
-    _warn([warning] if warning else [])
+    warn(*filter(None, [warning]))
     destination = "to standard output" if file == "-" else f"at {file}"
     click.echo(f"Snapshot saved {destination}", err=to_stdout)
 
@@ -112,11 +111,6 @@ def _target(name: str) -> Path:
     return target
 
 
-def _warn(warnings: Iterable[str]) -> None:
-    for warning in warnings:
-        warn(warning)
-
-
 @snapshot.command(
     cls=CleanUpCommand,
     examples=("kvstore snapshot status backup.db -w table",),
@@ -134,7 +128,7 @@ def status(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     file = single_argument(args, "snapshot status requires exactly one argument")
     info = _SOURCE.of(file, options).read(None, snapshot_status)
     session.printer.show("snapshot_status", info)
-    _warn(info.warnings)
+    warn(*info.warnings)
 
 
 @snapshot.command(
@@ -247,7 +241,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
         target=target,
     )
     result = _SOURCE.of(file, options).read(target, create)
-    _warn(result.warnings)
+    warn(*result.warnings)
     if result.rewound_to:
         click.echo(f"Omitted the changes after revision {result.rewound_to}")
     click.echo(
@@ -287,15 +281,14 @@ def salvage(args: tuple[str, ...], data_dir: str, wal_dir: str, **_options: Any)
     The member's files are not changed. If acknowledged writes may be missing, the command still
     saves the backup, reports them and exits with status 1.
     """
-    from kvstore.server.backups import StorageError
-    from kvstore.server.backups import salvage as salvage_files
+    from kvstore.server import backups
 
     target = _target(single_argument(args, "snapshot salvage requires exactly one argument"))
     try:
-        result = salvage_files(Path(data_dir), Path(wal_dir) if wal_dir else None, target)
-    except (StorageError, OSError) as error:
+        result = backups.salvage(Path(data_dir), Path(wal_dir) if wal_dir else None, target)
+    except (backups.StorageError, OSError) as error:
         raise CliError(str(error), IO) from None
-    _warn(f"cannot use {each}" for each in result.skipped)
+    warn(*(f"cannot use {each}" for each in result.skipped))
     click.echo(
         f"Saved revision {result.revision} at {target}, from {result.source} and "
         f"{result.entries} log entries, up to term {result.last[0]}, index {result.last[1]}"

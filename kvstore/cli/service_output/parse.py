@@ -55,13 +55,13 @@ def parse_status(text: str) -> Status:
         raise bad_args(f"invalid status {text[:40]!r}; use one of {', '.join(Status)}") from None
 
 
-def from_json(text: str, service: str, namespace: str) -> Instance:
+def from_json(content: bytes, service: str, namespace: str) -> Instance:
     """Parses an instance from a JSON object in the format of `get -w json`."""
     # Imported lazily to keep startup fast for the commands that do not need it.
-    from kvstore.base.strict_yaml import parse_json
+    from kvstore.base.strict_yaml import decode_text, parse_json
 
     try:
-        data = parse_json(text)
+        data = parse_json(decode_text(content))
     except ValueError as error:
         raise bad_args(f"invalid instance JSON: {error}") from None
     if not isinstance(data, dict):

@@ -100,7 +100,7 @@ def register(
     base = Instance(service=service, namespace=namespace)
     if source is not None:
         content = read_input() if source == "-" else Path(source).read_bytes()
-        base = parse.from_json(_decoded(content), service, namespace)
+        base = parse.from_json(content, service, namespace)
     instance = _split_address(_with_options(base, options))
     if not instance.ports:
         raise bad_args("no port specified; set one with --port, such as --port 8080")
@@ -177,15 +177,6 @@ def _detect_local_address(endpoints: tuple[str, ...]) -> str:
         reason = str(error).removeprefix("cannot detect the local address: ")
         reason = reason.removesuffix("; pass address=")
         raise bad_args(f"cannot detect this host's address; set --address ({reason})") from None
-
-
-def _decoded(content: bytes) -> str:
-    from kvstore.base.strict_yaml import DocumentError, decode_text
-
-    try:
-        return decode_text(content)
-    except DocumentError as error:
-        raise bad_args(f"invalid instance JSON: {error}") from None
 
 
 def _with_options(instance: Instance, options: dict[str, Any]) -> Instance:

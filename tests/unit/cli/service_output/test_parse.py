@@ -22,11 +22,11 @@ from tests.support import sample_services as sample
 
 
 def from_json(data: object) -> object:
-    return parse.from_json(json.dumps(data), "payment", "default")
+    return parse.from_json(json.dumps(data).encode(), "payment", "default")
 
 
 def test_get_output_can_be_registered_again() -> None:
-    again = parse.from_json(json.dumps(to_json(sample.SET)), "payment", "default")
+    again = parse.from_json(json.dumps(to_json(sample.SET)).encode(), "payment", "default")
     same = ("id", "address", "zone", "region", "version", "weight", "tags", "metadata", "ports")
     for name in (*same, "ttl_s", "grace_s", "drain_s"):
         assert getattr(again, name) == getattr(sample.SET, name), name
@@ -35,8 +35,8 @@ def test_get_output_can_be_registered_again() -> None:
 
 def test_json_port_selects_the_primary_port() -> None:
     data = {"ports": {"admin": 9000, "http": 80}, "port": 80}
-    assert parse.from_json(json.dumps(data), "payment", "default").port == 80
-    assert parse.from_json('{"port": 80}', "payment", "default").ports == {"main": 80}
+    assert parse.from_json(json.dumps(data).encode(), "payment", "default").port == 80
+    assert parse.from_json(b'{"port": 80}', "payment", "default").ports == {"main": 80}
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_checks_are_read_as_get_prints_them() -> None:
         Check(TcpCheck(), "", 10.0, 2.0, 1, 3),
         Check(GrpcCheck("10.0.0.1:9090", "pay"), "", 10.0, 2.0, 1, 3),
     )
-    again = parse.from_json(json.dumps(to_json(checked)), "payment", "default")
+    again = parse.from_json(json.dumps(to_json(checked)).encode(), "payment", "default")
     assert again.checks == checked.checks
 
 
@@ -103,7 +103,7 @@ def test_checks_that_the_cluster_cannot_run(text: str, message: str) -> None:
 @pytest.mark.parametrize("text", ["", "{", "nul", "[" * 100_000, '{"port": 1e999}'])
 def test_malformed_json(text: str) -> None:
     with pytest.raises(CliError, match="JSON"):
-        parse.from_json(text, "payment", "default")
+        parse.from_json(text.encode(), "payment", "default")
 
 
 @pytest.mark.parametrize(
