@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from kvstore.base.extras import missing_extra
 from kvstore.extensions.backups.objects import (
     MAX_READERS,
     BackupError,
@@ -28,9 +29,7 @@ try:
     from botocore.parsers import ResponseParserError
     from urllib3.exceptions import HTTPError
 except ImportError:
-    raise BackupError(
-        "cannot use an S3 destination: botocore is not installed; run: pip install botocore"
-    ) from None
+    raise BackupError(missing_extra("an S3 destination", "s3")) from None
 
 
 _PART_BYTES: Final = 8 << 20

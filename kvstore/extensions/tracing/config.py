@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from importlib.util import find_spec
 from typing import Final
 
+from kvstore.base.extras import missing_extra
 from kvstore.extensions.tracing.flags import MILLION, TracingConfig
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if
@@ -46,8 +47,7 @@ def configure_tracing(settings: Settings, notes: list[str]) -> Component | None:
     )
     reject_if(
         find_spec("opentelemetry") is None or find_spec("opentelemetry.sdk") is None,
-        f"{settings.origin(_ENABLE)} requires the OpenTelemetry SDK, which is not installed; "
-        "run: pip install opentelemetry-sdk",
+        missing_extra(settings.origin(_ENABLE), "tracing"),
     )
     notes += [
         f"{name} has no effect: the --{_PREFIX}* flags configure tracing"

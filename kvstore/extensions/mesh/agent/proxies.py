@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from kvstore.agent.config import AgentConfig, OpenPort, ServiceConfig, parse_listen
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.base.async_import import load
+from kvstore.base.extras import missing_extra
 from kvstore.client.aio import AsyncClient
 
 if TYPE_CHECKING:
@@ -15,6 +16,14 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.agent.metrics import MetricsServer
     from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy
     from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
+
+
+async def _load_with_xds(module: str, feature: str) -> None:
+    """Loads a module that imports Envoy's messages. Raises StartError if they are missing."""
+    try:
+        await load(module)
+    except ImportError:
+        raise StartError(AgentExit.FAILED, missing_extra(feature, "mesh")) from None
 
 
 class Envoys:
@@ -35,11 +44,7 @@ class Envoys:
         """Creates the group. Raises StartError."""
         if not config.one_envoy:
             return cls(config, client, None)
-        try:
-            await load("kvstore.extensions.mesh.agent.shared_proxy.shared_envoy")
-        except ImportError:
-            text = "one_envoy requires the xds-protos package; run: pip install xds-protos"
-            raise StartError(AgentExit.FAILED, text) from None
+        await _load_with_xds("kvstore.extensions.mesh.agent.shared_proxy.shared_envoy", "one_envoy")
         from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy
 
         sharing = [each for each in config.services if each.mesh]
@@ -50,7 +55,7 @@ class Envoys:
         config = self._config
         proxy: Sidecar | Gateway
         if service.edge:
-            await load("kvstore.extensions.mesh.agent.gateway.gateway")
+            await _load_with_xds("kvstore.extensions.mesh.agent.gateway.gateway", "a gateway")
             from kvstore.extensions.mesh.agent.gateway.gateway import Gateway
 
             proxy = Gateway(service, self._client, stop_with_agent=config.stop_with_agent)

@@ -19,6 +19,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.base.async_import import load
+from kvstore.base.extras import missing_extra
 from kvstore.errors import NO_LEADER, STOPPED, Code, EtcdError
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.frontends.grpc.authentication import carries_token
@@ -37,8 +38,7 @@ _LOG = logging.getLogger(__name__)
 _SERVICE: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/"
 _NOT_INSTALLED: Final = EtcdError(
     Code.UNIMPLEMENTED,
-    "kvstore: xDS is unavailable because xds-protos is not installed on this member; run: pip "
-    "install xds-protos",
+    "kvstore: " + missing_extra("xDS on this member", "mesh"),
 )
 
 

@@ -52,7 +52,7 @@ def test_invalid_flags(flag: str, message: str) -> None:
 
 def test_missing_sdk_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(config, "find_spec", lambda _name: None)
-    with pytest.raises(UsageError, match="pip install opentelemetry-sdk"):
+    with pytest.raises(UsageError, match="requires the tracing extra"):
         config.configure_tracing(read_settings([ENABLE], {}), [])
 
 

@@ -17,12 +17,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.agent import limits as agent_limits
 from kvstore.agent.config import ConfigError, ServiceConfig
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.base.async_import import load
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
@@ -34,14 +33,11 @@ from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
 from kvstore.extensions.mesh.agent.gateway.addresses import reserve
 from kvstore.extensions.mesh.agent.gateway.bootstrap import bootstrap, labels_of
 from kvstore.extensions.mesh.agent.gateway.certificate import Certificate
-from kvstore.extensions.mesh.agent.gateway.credentials import CREDENTIALS_SCAN_S
+from kvstore.extensions.mesh.agent.gateway.credentials import CREDENTIALS_SCAN_S, Credentials
 from kvstore.extensions.mesh.agent.gateway.ports import allocate_ports
 from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, GatewayReport, port_key
 from kvstore.model.limits import METADATA_BYTES_MAX
 from kvstore.model.names import ServiceName
-
-if TYPE_CHECKING:
-    from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
 
 DNS_S: Final = 5.0
 """How long clients may cache a gateway's DNS record."""
@@ -165,20 +161,10 @@ class Gateway:
         return certificate
 
     async def _open_credentials(self, own: Certificate | None) -> str:
-        """Starts the SDS server and returns its socket path, or an empty string if Envoy must read
-        the files itself."""
+        """Starts the SDS server and returns its socket path."""
         directory = self._gateway_config.credentials
         if directory and not os.path.isdir(directory):  # noqa: ASYNC240 - it does nothing else yet
             raise StartError(AgentExit.FAILED, f"--credentials: {directory} is not a directory")
-        try:
-            await load("kvstore.extensions.mesh.agent.gateway.credentials")
-        except ImportError:
-            if not directory:
-                return ""
-            text = "--credentials requires the xds-protos package; run: pip install xds-protos"
-            raise StartError(AgentExit.FAILED, text) from None
-        from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
-
         self._credentials = Credentials(
             Path(directory) if directory else None, own.pair if own else None
         )

@@ -404,4 +404,4 @@ async def test_missing_package_error_explains_how_to_install_it(tmp_path: Path) 
         with patch.object(service_module, "load", missing):
             code, text = await Client(member.channel).end()
     assert code == "UNIMPLEMENTED"
-    assert text.endswith("pip install xds-protos")
+    assert "install kvstore[mesh]" in text
