@@ -6,7 +6,6 @@ keys are errors. The encoding is detected from the byte order mark.
 
 from __future__ import annotations
 
-import codecs
 import difflib
 import json
 import re
@@ -17,16 +16,10 @@ from typing import Any, TypeVar
 
 import yaml
 
+from kvstore.base.text_files import decode
+
 T = TypeVar("T")
 
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    # Must precede UTF-16, whose byte order mark is a prefix of this one.
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 _TAG = "tag:yaml.org,2002:"
 _NUMBER_LENGTH_MAX = 100
 _BRACKETS_MAX = 100
@@ -54,19 +47,10 @@ class _Loader(yaml.SafeLoader):
 
 def decode_text(content: bytes) -> str:
     """Decodes a file according to its byte order mark, or as UTF-8. Raises DocumentError."""
-    encoding = "utf-8"
-    for mark, name in _BYTE_ORDER_MARKS:
-        if content.startswith(mark):
-            content, encoding = content[len(mark) :], name
-            break
-    else:
-        # YAML and JSON start with an ASCII character, so a zero byte indicates UTF-16 even without
-        # a byte order mark.
-        if len(content) % 2 == 0 and content[:2].count(0) == 1:
-            encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"
     try:
-        return content.decode(encoding)
+        return decode(content)
     except UnicodeDecodeError as error:
+        content, encoding = error.object, error.encoding
         line = content[: error.start].decode(encoding, "replace").count("\n") + 1
         raise DocumentError(
             f"line {line} is not valid {encoding.upper()} (byte 0x{content[error.start]:02x}); "

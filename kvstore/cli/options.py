@@ -7,6 +7,7 @@ and `=false`, and `-w=json` is equivalent to `-wjson`.
 from __future__ import annotations
 
 import copy
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -149,6 +150,21 @@ def explicit_globals(ctx: click.Context) -> set[str]:
     """Returns the names of the global flags set on the command line or in the environment."""
     in_variables: set[str] = ctx.meta.get(_META + ".set", set())
     return command_line_globals(ctx) | in_variables
+
+
+def _drop_overridden_credentials(ctx: click.Context) -> None:
+    """Applies the precedence of flags and variables across the settings that provide a login."""
+
+    def precedence(name: str) -> int:
+        is_flag = name in command_line_globals(ctx)
+        return 2 if is_flag else int(bool(os.environ.get(f"KVSTORE_{name.upper()}")))
+
+    values = global_values(ctx)
+    names = [name for name in ("user", "token", "auth_jwt_token") if values[name]]
+    highest = max(map(precedence, names), default=0)
+    if ":" in (values["user"] or ""):
+        names.append("password")
+    values.update((name, None) for name in names if precedence(name) < highest)
 
 
 def _option(flag: str, help: str, **attributes: Any) -> GlobalOption:
@@ -381,6 +397,7 @@ class ClientCommand(_GoFlags):
         if threading.current_thread() is threading.main_thread():
             self._install_sigint_handler(ctx)
 
+        _drop_overridden_credentials(ctx)
         values = global_values(ctx)
         with (
             exit_on_error(debug=bool(values.get("debug"))),

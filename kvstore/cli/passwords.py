@@ -7,6 +7,7 @@ exposure altogether.
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import threading
@@ -16,6 +17,7 @@ from pathlib import Path
 
 import click
 
+from kvstore.base.text_files import parse_credential
 from kvstore.cli.exits import bad_args
 
 _ARGUMENTS_FIELD = 48
@@ -31,7 +33,7 @@ def prompt_password(prompt: str) -> str:
         with _interruptible():
             return getpass.getpass(prompt)
     click.echo(prompt, err=True)
-    return sys.stdin.readline().rstrip("\r\n")
+    return parse_credential(os.fsencode(sys.stdin.readline()))
 
 
 @contextmanager

@@ -7,10 +7,12 @@ read at each login, so they can be changed without a restart.
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from kvstore import errors as catalogue
+from kvstore.base.text_files import read_credential, read_token
 from kvstore.client import lazy
 from kvstore.client.call import Unary
 from kvstore.client.errors import DeadlineError, KvError, LoginError, UnavailableError
@@ -52,7 +54,7 @@ class Login:
         self._token = token
         _read(password)
         if token or not user:
-            self.metadata = _metadata(_read(token))
+            self.metadata = _metadata(_read(token, read_token))
 
     def successor(self, user: str, password: Secret, token: Secret) -> Login:
         """Returns a `Login` with new credentials.
@@ -107,7 +109,7 @@ class Login:
             return True
         if isinstance(self._token, Path):
             try:
-                self.metadata = _metadata(_read(self._token))
+                self.metadata = _metadata(read_token(self._token))
             except (OSError, ValueError):
                 return False  # the file may be in the middle of an update
             return sent_metadata != self.metadata
@@ -152,10 +154,5 @@ def _metadata(token: str) -> Metadata:
     return (("token", token),) if token else ()
 
 
-def _read(secret: Secret) -> str:
-    if not isinstance(secret, Path):
-        return secret
-    text = secret.read_text().rstrip("\r\n")
-    if not text:
-        raise ValueError(f"{secret} is empty")
-    return text
+def _read(secret: Secret, read: Callable[[Path], str] = read_credential) -> str:
+    return read(secret) if isinstance(secret, Path) else secret

@@ -12,7 +12,6 @@ import base64
 import binascii
 import logging
 import secrets
-from codecs import BOM_UTF8
 from collections.abc import Mapping
 from hashlib import sha256
 from typing import Final, NamedTuple
@@ -20,6 +19,7 @@ from typing import Final, NamedTuple
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from kvstore.base.text_files import decode
 from kvstore.security.pem_files import BadFileError, file_stamp, key_warning, read_file
 
 _LOG = logging.getLogger(__name__)
@@ -126,7 +126,8 @@ class SecretCipher:
 def read_keys(path: str, flag: str) -> list[bytes]:
     """Returns the keys in a file with one base64 key per line. Raises BadFileError."""
     keys: list[bytes] = []
-    for number, line in enumerate(read_file(path, flag).removeprefix(BOM_UTF8).splitlines(), 1):
+    text = decode(read_file(path, flag), "replace")  # comments may have any encoding
+    for number, line in enumerate(text.encode().splitlines(), 1):
         encoded = line.partition(b"#")[0].strip()
         if not encoded:
             continue

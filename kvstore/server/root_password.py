@@ -7,6 +7,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from kvstore.base.text_files import read_credential
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.security.passwords import Passwords
@@ -18,7 +19,6 @@ from kvstore.store.statemachine.auth.state import ROOT
 _LOG = logging.getLogger(__name__)
 
 FILE_NAME: Final = "reset-root-password"
-_BYTES_MAX: Final = 4096
 _RETRY_S: Final = 1.0
 
 
@@ -40,16 +40,7 @@ async def reset(node: Node, path: Path, bcrypt_cost: int) -> None:
 def _read(path: Path) -> str:
     if not path.is_file():  # opening a pipe would block
         raise ValueError("it is not a regular file")
-    with path.open("rb") as file:
-        data = file.read(_BYTES_MAX)
-    is_utf16 = data[:2] in (b"\xff\xfe", b"\xfe\xff")
-    password = data.decode("utf-16" if is_utf16 else "utf-8-sig").strip("\r\n")
-    if not password or min(password) < " ":
-        raise ValueError(
-            "the file must contain the new password as its only line, in UTF-8 and without "
-            "control characters"
-        )
-    return password
+    return read_credential(path)
 
 
 async def _change(node: Node, hashed: str) -> None:

@@ -75,7 +75,7 @@ def test_lost_root_password(tmp_path: Path) -> None:
             client.call(users.user_grant_role("root", "root"))
             client.call(users.auth_enable())
         restart_with(b"\n")
-        assert "must contain the new password as its only line" in server.log()
+        assert f"{FILE_NAME} is empty" in server.log()
         restart_with(bytes(12))  # as a power loss can leave it
         assert reads("lost") and "was reset" not in server.log()
         restart_with("\ufeffnew sécret\r\n".encode())

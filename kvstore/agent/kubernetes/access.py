@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from kvstore.agent.kubernetes.exec_plugin import ExecPlugin
 from kvstore.agent.kubernetes.kubeconfig import Kubeconfig, Section
+from kvstore.base.text_files import read_token
 from kvstore.client.tls import Tls
 from kvstore.client.tls_diagnostics import context_of
 
@@ -139,7 +140,7 @@ def _impersonation(user: Section) -> tuple[tuple[str, str], ...]:
 
 
 def _bearer(path: Path) -> str:
-    return f"Bearer {path.read_text('utf-8-sig').strip()}"
+    return f"Bearer {read_token(path)}"
 
 
 def _context(tls: Tls) -> ssl.SSLContext:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sys
+
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, single_argument, text_input
+from kvstore.base.text_files import parse_credential
+from kvstore.cli.context import Session, single_argument
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ClientCommand, TextGroup
 from kvstore.cli.passwords import prompt_new_password, wipe
@@ -31,13 +34,21 @@ def _name(args: tuple[str, ...], command: str) -> str:
 
 
 def _new_password(name: str, interactive: bool) -> str:
-    """Prompts for a new password, or reads the first word of standard input."""
+    """Prompts for a new password, or reads it as one word from standard input."""
     if interactive:
         return prompt_new_password(name)
-    words = text_input().readline().split(maxsplit=1)
-    if not words:
+    stream = sys.stdin.buffer
+    # A pipe or terminal may stay open after the line.
+    password = parse_credential(stream.read() if stream.seekable() else stream.readline())
+    if not password:
         raise bad_args("empty password")
-    return words[0]
+    # etcdctl keeps the first word, so accepting the line would give a script another password.
+    if password.split() != [password]:
+        raise bad_args(
+            "cannot read the password as one word, because the line contains white space; remove "
+            "it, or omit --interactive=false and enter the password twice, also on standard input"
+        )
+    return password
 
 
 @user.command(

@@ -14,6 +14,7 @@ from typing import Final
 from kvstore.base.async_import import load
 from kvstore.base.extension import prefix_flags
 from kvstore.base.request_budget import SMALL_BYTES
+from kvstore.base.text_files import read_lines
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import jaas_users
@@ -130,11 +131,10 @@ def _max_request_bytes(settings: Settings) -> int:
 def _sasl_passwords(settings: Settings) -> dict[str, str]:
     path = settings.text("zookeeper-jaas-file")
     try:
-        return jaas_users(Path(path).read_text("utf-8-sig")) if path else {}
+        return jaas_users("\n".join(read_lines(Path(path)))) if path else {}
     except (OSError, ValueError) as error:
-        reason = "invalid encoding; save it as UTF-8" if isinstance(error, UnicodeError) else error
         origin = settings.origin("zookeeper-jaas-file")
-        raise UsageError(f"cannot use {origin} {path}: {reason}") from None
+        raise UsageError(f"cannot use {origin} {path}: {error}") from None
 
 
 def _required_schemes(settings: Settings) -> tuple[str, ...]:

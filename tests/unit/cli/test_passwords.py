@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 from click.testing import CliRunner
 
+from kvstore.cli.context import Session
 from kvstore.cli.main import cli
 from kvstore.cli.passwords import split_user
 from tests.support.time_limits import until
@@ -116,3 +117,50 @@ def test_user_and_password_are_split_like_etcdctl(
     user: str, password: str | None, login: tuple[str, str]
 ) -> None:
     assert split_user(user, password) == login
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """Records the login and the request of each call, instead of sending it."""
+    calls = []
+    monkeypatch.setattr(Session, "call", lambda it, call: calls.append((it._login, call.request)))
+    return calls
+
+
+@pytest.mark.parametrize("command", ["add", "passwd"])
+@pytest.mark.parametrize("line", ["two words\n", "two\twords", "space \n", "two\nlines\n"])
+def test_part_of_the_input_never_becomes_the_password(sent, command, line):
+    result = CliRunner().invoke(cli, ["user", command, "al", "--interactive=false"], input=line)
+    assert (result.exit_code, sent) == (128, [])
+    assert ("its only line" if "lines" in line else "omit --interactive=false") in result.output
+
+
+@pytest.mark.parametrize(
+    ("flags", "typed", "password"),
+    [
+        (["--interactive=false"], "pässword\r\n".encode("utf-16"), "pässword"),
+        ([], "\ufefftwo words\r\n".encode() * 2, "two words"),
+    ],
+)
+def test_new_password_from_a_saved_file(sent, flags, typed, password):
+    assert CliRunner().invoke(cli, ["user", "passwd", "al", *flags], input=typed).exit_code == 0
+    assert [request._message.password for _, request in sent] == [password]
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "login"),
+    [
+        ("--user=al:pw", "KVSTORE_PASSWORD=other", ("al", "pw")),
+        ("--user=al:pw", "KVSTORE_TOKEN=other", ("al", "pw")),
+        ("", "KVSTORE_USER=al:pw ETCDCTL_PASSWORD=other", ("al", "pw")),
+        ("--user=al", "KVSTORE_PASSWORD=pw", ("al", "pw")),
+        ("--user=al:x --password=pw", "KVSTORE_PASSWORD=other", ("al:x", "pw")),
+        ("", "KVSTORE_USER=al:x KVSTORE_PASSWORD=pw", ("al:x", "pw")),
+        ("--auth-jwt-token=t0ken", "KVSTORE_TOKEN=other", ("t0ken",)),
+        ("", "KVSTORE_USER=al:pw KVSTORE_TOKEN=t0ken", ("t0ken",)),
+    ],
+)
+def test_flags_override_the_credentials_in_variables(sent, flags, variables, login):
+    env = dict(each.split("=") for each in variables.split())
+    CliRunner().invoke(cli, [*flags.split(), "user", "delete", "bo"], env=env)
+    assert [tuple(each.values()) for each, _ in sent] == [login]

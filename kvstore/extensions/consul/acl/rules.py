@@ -23,7 +23,7 @@ class ParsedRules(NamedTuple):
 
 
 def parse_rules(text: str) -> ParsedRules:
-    """Parses a policy. Raises ValueError. Call it in a thread, because parsing HCL is slow."""
+    """Parses a policy. Raises ValueError. Call it in a thread, because a policy can be large."""
     parsed = ParsedRules([], [])
     unnamed: dict[str, Any] = {}
     for key, value in parse_hcl(text.removeprefix("\ufeff")).items():

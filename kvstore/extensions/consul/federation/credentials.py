@@ -12,11 +12,11 @@ import ssl
 from pathlib import Path
 from typing import Final
 
+from kvstore.base import text_files
 from kvstore.security.settings import TlsSettings
 
 _CA_FLAG: Final = "remote-datacenter-ca-file"
 _TOKEN_FLAG: Final = "remote-datacenter-token-file"
-_TOKEN_BYTES_MAX: Final = 16 * 1024
 
 
 class UnusableFileError(OSError):
@@ -68,14 +68,8 @@ async def read_token(path: str) -> str:
 def load_token(path: str) -> str:
     """Reads a token file, and blocks meanwhile. Raises `UnusableFileError`."""
     try:
-        with Path(path).open("rb") as file:
-            token = file.read(_TOKEN_BYTES_MAX).decode("ascii").strip()
+        return text_files.read_token(Path(path))
     except OSError as error:
         raise UnusableFileError(f"--{_TOKEN_FLAG}: cannot read {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        token = ""
-    if not token or not token.isprintable():
-        raise UnusableFileError(
-            f"--{_TOKEN_FLAG}: no valid token in {path}; expected one line of text"
-        )
-    return token
+    except ValueError as error:
+        raise UnusableFileError(f"--{_TOKEN_FLAG}: no valid token: {error}") from None

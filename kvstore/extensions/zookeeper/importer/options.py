@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from kvstore.base.extras import missing_extra
+from kvstore.base.text_files import read_lines
 from kvstore.cli.exits import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args
 from kvstore.cli.import_sources import SourceKind
 from kvstore.cli.options import with_options
@@ -134,9 +136,9 @@ def parse_source(text: str, options: Mapping[str, Any]) -> tuple[Ensemble, ZooKe
 
 def _read_digests(file: str) -> list[str]:
     try:
-        lines = Path(file).read_text("utf-8-sig").split("\n")
-    except (OSError, UnicodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not UTF-8 text"
+        lines = read_lines(Path(file))
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
         raise bad_args(f"cannot read --source-digests {file}: {reason}") from None
     for number, line in enumerate(lines, 1):
         if line.strip() and ":" not in line:
@@ -173,12 +175,8 @@ async def zookeeper_client(
 
     try:
         client = ZooKeeperClient(ensemble, credentials)
-    except ImportError as error:
-        raise CliError(
-            f"cannot read from ZooKeeper: {error.name} is not installed; "
-            "run: pip install kazoo pure-sasl",
-            BAD_FEATURE,
-        ) from None
+    except ImportError:
+        raise CliError(missing_extra("a ZooKeeper import", "zookeeper"), BAD_FEATURE) from None
     try:
         yield client
     except SourceError as error:

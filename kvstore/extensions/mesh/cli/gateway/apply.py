@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore import client
+from kvstore.base.text_files import read_credential
 from kvstore.cli.context import Session
 from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
 from kvstore.cli.options import ServiceCommand
@@ -68,7 +69,6 @@ def apply(session: Session, /, files: tuple[str, ...], dry_run: bool) -> None:
 def _reader(folder: Path) -> KeyReader:
     """Returns a reader for keys stored in other files or in environment variables. Relative paths
     are resolved against `folder`."""
-    from kvstore.base.strict_yaml import decode_text
 
     def read(source: str, name: str) -> str:
         if source == "env":
@@ -76,7 +76,7 @@ def _reader(folder: Path) -> KeyReader:
                 raise ValueError(f"environment variable {name} is not set")
             return os.environ[name]
         try:
-            return decode_text((folder / name).read_bytes())
+            return read_credential(folder / name)
         except OSError as error:
             raise ValueError(f"{folder / name}: {error.strerror}") from None
 

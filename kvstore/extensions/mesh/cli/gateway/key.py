@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from kvstore import client
+from kvstore.base.text_files import parse_credential, read_credential
 from kvstore.cli.context import Session, read_input
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import DURATION, ServiceGroup
@@ -145,17 +146,12 @@ def revoke(session: Session, /, name: str) -> None:
 def _read_key(source: str) -> str:
     """Reads an API key from a file or standard input. If `source` is not a file it may be the key
     itself, so it is kept out of error messages and the process list."""
-    from kvstore.base.strict_yaml import DocumentError, decode_text
-
     if source == "-" and sys.stdin.isatty():
         return prompt_password("API key: ")
     if source != "-" and not os.path.exists(source):
         wipe(source)
         raise bad_args("--key-from: file not found; pass the path of a file that contains the key")
-    try:
-        return decode_text(read_input() if source == "-" else Path(source).read_bytes())
-    except DocumentError as error:
-        raise bad_args(f"cannot read the key: {error}") from None
+    return parse_credential(read_input()) if source == "-" else read_credential(Path(source))
 
 
 def _show_key(session: Session, response: Any, **extra_fields: str) -> None:

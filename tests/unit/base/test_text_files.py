@@ -1,0 +1,49 @@
+"""A credential file means the same to every component that reads it."""
+
+import base64
+
+import pytest
+
+from kvstore.agent.kubernetes.access import _bearer
+from kvstore.base.text_files import read_credential
+from kvstore.client.logins import Login
+from kvstore.extensions.consul.federation.credentials import load_token
+from kvstore.extensions.mesh.cli.gateway.key import _read_key
+from kvstore.extensions.zookeeper.importer.options import _read_digests
+from kvstore.security.secret_encryption import read_keys
+from kvstore.server import root_password
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("end", ["", "\n", "\r\n", "\r", "\n \n"])
+def test_files_as_editors_save_them(tmp_path, encoding, end):
+    def saved(text):
+        (tmp_path / "file").write_bytes((text + end).encode(encoding))
+        return tmp_path / "file"
+
+    password = " correct  hörse "
+    assert Login("al", saved(password)).call().request._message.password == password
+    assert root_password._read(saved(password)) == password
+    assert _read_digests(str(saved(f"al:{password}"))) == [f"al:{password}"]
+    token = saved("t0ken ")
+    assert Login(token=token).metadata == (("token", "t0ken"),)
+    assert load_token(str(token)) == "t0ken"
+    assert _bearer(token) == "Bearer t0ken"
+    assert _read_key(str(saved("api-key"))) == "api-key"
+    assert read_keys(str(saved(base64.b64encode(bytes(32)).decode())), "flag") == [bytes(32)]
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [
+        (b"\xef\xbb\xbf\r\n", "is empty"),
+        (b"s3cret\nother\n", "as its only line"),
+        (b"s3cret\0", "without control characters"),
+        (b"s3cret\xe9\n", "save it as UTF-8"),
+    ],
+)
+def test_errors_name_the_file_but_not_its_content(tmp_path, content, problem):
+    (tmp_path / "file").write_bytes(content)
+    with pytest.raises(ValueError, match=f"file .*{problem}") as caught:
+        read_credential(tmp_path / "file")
+    assert "s3cret" not in str(caught.value).replace(str(tmp_path), "")
