@@ -218,7 +218,7 @@ def _reachable_address(
     if container.network_owner and not networks:
         raise ConfigError(
             f"it joined the network of container {container.network_owner[:_ID_CHARS]}, which has "
-            "stopped, restarted or no address; start that container, then restart this one"
+            "stopped, has restarted or has no address; start it, then restart this container"
         )
     if host.network:
         if host.network not in networks:
