@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from functools import partial
 from http import HTTPStatus
 from random import getrandbits
@@ -77,9 +77,12 @@ class EventEndpoints:
         event or the timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + req.wait_s
+        min_revision = await self._watches.min_revision(req)
         while True:
             build, permissions = partial(self._read, req), req.permissions
-            revision, result = await self._watches.shared_result(req, _ALL_EVENTS, build)
+            revision, result = await self._watches.shared_result(
+                req, _ALL_EVENTS, build, min_revision
+            )
             left_s = deadline - loop.time()
             if result.index != req.index or left_s <= 0:
                 return result
@@ -98,7 +101,7 @@ class EventEndpoints:
             if (
                 event
                 and name in ("", event["Name"])
-                and is_record_visible(permissions, "event", str(event["Name"]), kv.key)
+                and is_record_visible(permissions, "event", event["Name"], kv.key)
             ):
                 events.append({**event, "LTime": kv.create_revision})
         index = _index_of(events[-1]["ID"]) if events else 1
@@ -132,9 +135,15 @@ def _parse_event(value: bytes) -> dict[str, Any]:
     try:
         event = json.loads(value)
         UUID(event["ID"])
+        return {
+            "ID": event["ID"],
+            "Name": str(event["Name"]),
+            "Payload": b64encode(b64decode(event.get("Payload") or "")).decode() or None,
+            **{field: str(event.get(field) or "") for field in _FILTERS.values()},
+            "Version": 1,
+        }
     except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
         return {}
-    return event if isinstance(event, dict) and "Name" in event else {}
 
 
 def _oldest_first(**fields: Any) -> RangeRequest:

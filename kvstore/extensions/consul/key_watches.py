@@ -8,7 +8,7 @@ If a client's index predates the scope, the store is checked for changes in betw
 has been compacted, the request returns immediately.
 
 When a change wakes thousands of requests, the response is read and serialized once. Identical
-requests share the same bytes until the next change.
+requests share the same bytes, unless a request arrived after a write that they may lack.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _NON_CACHE_KEY_PARAMS: Final = ("index", "wait", "token")
 class _Scope:
     """A watch on some key ranges, and the requests blocked on them."""
 
-    __slots__ = ("changed", "idle", "responses", "since", "stream", "waiters")
+    __slots__ = ("changed", "idle", "responses", "responses_since", "since", "stream", "waiters")
 
     def __init__(
         self, node: Node, ranges: Ranges, on_ready: Callable[[_Scope], None], waiters: Waiters
@@ -55,6 +55,8 @@ class _Scope:
         self.responses: dict[object, asyncio.Task[RevisionedResult]] = {}
         """Responses from the last second, keyed by request and by the revision of the last
         change."""
+        self.responses_since = 0
+        """All of `responses` were read at this revision or later."""
         self.idle: asyncio.TimerHandle | None = None
         """Timer that closes the scope when it has been idle."""
 
@@ -98,11 +100,14 @@ class KeyWatches:
         if not req.index:
             revision, built = await build()
             return self.repeatable(revision, built, stale=False)
+        min_revision = await self.min_revision(req)
         changed = await self.wait_for_change(req.index, ranges, req.wait_s)
         await req.authenticate(self._authenticator)
-        revision, result = await self.shared_result(req, ranges, build)
+        revision, result = await self.shared_result(req, ranges, build, min_revision)
         if result.index is not None and result.index > req.index:
             return result.with_index(result.index)
+        if not changed and revision > req.index:  # a change may have followed the timeout
+            changed = await self.wait_for_change(req.index, ranges, 0)
         # After a wakeup, the index must advance even if the key's own index did not, or the client
         # would poll in a loop. This happens once when the key's revision has been compacted.
         return result.with_index(revision if changed or revision < req.index else req.index)
@@ -114,11 +119,18 @@ class KeyWatches:
         result.barrier = None if stale else node.linearize
         return result
 
+    async def min_revision(self, req: ConsulRequest) -> int:
+        """Returns the lowest revision of a response that a newly arrived request may share."""
+        if req.index and not req.has("stale"):
+            await self._node.linearize()
+        return self._node.revision
+
     async def shared_result(
         self,
         req: ConsulRequest,
         ranges: Ranges,
         build: Callable[[], Coroutine[Any, Any, RevisionedResult]],
+        min_revision: int,
     ) -> RevisionedResult:
         """Shares one response among identical blocking requests where that is safe. A non-blocking
         request always gets a fresh response, because the client must see its own writes."""
@@ -135,11 +147,15 @@ class KeyWatches:
         }
         auth = self._node.users.state
         cache_key = (auth, rules, scope.changed, req.request.path, tuple(sorted(query.items())))
+        if scope.responses_since < min_revision:
+            # `scope.changed` is no proof that they are current, because a watch can lag.
+            scope.responses.clear()
+            scope.responses_since = self._node.revision
         task = scope.responses.get(cache_key)
         if task is None:
             task = scope.responses[cache_key] = asyncio.create_task(build())
             asyncio.get_running_loop().call_later(
-                limits.SHARED_RESPONSE_TTL_S, scope.responses.pop, cache_key
+                limits.SHARED_RESPONSE_TTL_S, scope.responses.pop, cache_key, None
             )
         # The task has the permissions of its first request, which a change to users may take away.
         try:

@@ -10,6 +10,7 @@ from kvstore.extensions.consul.app import make_app
 from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, HttpResponse, http_frontends
 from tests.unit.extensions.consul.api import json_of
+from tests.unit.registry.cluster import lagging
 from tests.unit.store.node.nodes import get, put
 
 
@@ -125,3 +126,30 @@ async def test_old_index(tmp_path: Path) -> None:
         await again.stays()
         await BlockingQuery(frontends, "old", existing).wakes()
         assert not again.task.done()
+
+
+@on_loop
+async def test_an_old_index_does_not_make_a_read_stale(tmp_path: Path) -> None:
+    async with http_frontends(tmp_path, make_app, "a", "b", "c") as frontends:
+        world = frontends.world
+        names = {each: name for name, each in world.registries.items()}
+        leader, follower = names[await world.leader()], names[await world.follower()]
+        for write, path in (
+            ("kv/a", "kv/a?index=1"),
+            ("kv/a", "kv/?recurse&index=1"),
+            ("session/create", "session/list?index=1"),
+            ("event/fire/a", "event/list?index=1"),
+        ):
+            await frontends.put(f"/v1/{write}", member=leader)
+            # Events are only watched once a query has blocked.
+            latest = index_of(await frontends.get("/v1/event/list", member=follower))
+            await frontends.get(f"/v1/event/list?index={latest}&wait=1ms", member=follower)
+            before = await frontends.get(f"/v1/{path}", member=follower)
+            async with lagging(world.registries[follower]):
+                await frontends.put(f"/v1/{write}", member=leader, data=b"{}")
+                if write == "kv/a":
+                    stale = await frontends.get(f"/v1/{path}&stale", member=follower)
+                    assert stale.body == before.body, "?stale waits for nothing"
+            after = await frontends.get(f"/v1/{path}", member=follower)
+            assert after.body != before.body, path
+            assert index_of(after) > index_of(before), path

@@ -137,13 +137,13 @@ async def test_shared_response_does_not_depend_on_the_user_who_started_it(
         arrived, proceed = [], asyncio.Event()
         shared_result = KeyWatches.shared_result
 
-        async def held(self: KeyWatches, req: Any, ranges: Any, build: Any) -> Any:
+        async def held(self: KeyWatches, req: Any, ranges: Any, build: Any, revision: int) -> Any:
             async def slow_build() -> Any:
                 await proceed.wait()
                 return await build()
 
             arrived.append(req)
-            return await shared_result(self, req, ranges, slow_build)
+            return await shared_result(self, req, ranges, slow_build, revision)
 
         monkeypatch.setattr(KeyWatches, "shared_result", held)
         first = asyncio.create_task(al.request("GET", path))
