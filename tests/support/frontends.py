@@ -7,7 +7,7 @@ async with http_frontends(tmp_path, make_app, "a", "b", "c") as cluster:
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -51,6 +51,17 @@ class Frontends:
         self.urls: dict[str, str] = {}
         self.apis: dict[str, GrpcApi] = {}
         self.servers: dict[str, HttpServer] = {}
+        self.serve: Callable[[str], Awaitable[None]]
+
+    async def restart(self, name: str) -> None:
+        """Restarts a member on its data directory. It gets a new URL."""
+        nodes = self.world.nodes
+        await self.servers.pop(name).stop()
+        await self.world.registries.pop(name).stop()
+        await nodes.by_name[name].stop()
+        await nodes.start(name, nodes.urls(*nodes.by_name))
+        await self.world.add(name)
+        await self.serve(name)
 
     async def request(
         self, method: str, path: str, *, member: str = "", **options: Any
@@ -81,7 +92,6 @@ async def http_frontends(
 
     `settings` are passed to `NodeConfig`, and `fields` to `ServerContext`.
     """
-    servers: list[HttpServer] = []
     async with (
         registry_cluster(
             directory, *(names or ("a",)), check_networks=check_networks, **(settings or {})
@@ -89,26 +99,30 @@ async def http_frontends(
         aiohttp.ClientSession(auto_decompress=False) as session,
     ):
         frontends = Frontends(cluster, session)
+
+        async def serve(name: str) -> None:
+            registry = cluster.registries[name]
+            api = build_api(registry.node, registry.service, token_kinds.logins(logins))
+            context_fields = {"datacenter": "dc1", "host": "127.0.0.1", **fields}
+            context = ServerContext(
+                registry.node,
+                registry.service,
+                InProcessCalls(api.table),
+                HttpAuthenticator(api.authenticator),
+                **context_fields,
+            )
+            server = frontends.servers[name] = HttpServer(make_app(context))
+            await server.prepare()
+            listener = socket.create_server(("127.0.0.1", 0))
+            await server.start([listener])
+            frontends.urls[name] = f"http://127.0.0.1:{listener.getsockname()[1]}"
+            frontends.apis[name] = api
+
+        frontends.serve = serve
         try:
-            for name, registry in cluster.registries.items():
-                api = build_api(registry.node, registry.service, token_kinds.logins(logins))
-                context_fields = {"datacenter": "dc1", "host": "127.0.0.1", **fields}
-                context = ServerContext(
-                    registry.node,
-                    registry.service,
-                    InProcessCalls(api.table),
-                    HttpAuthenticator(api.authenticator),
-                    **context_fields,
-                )
-                server = HttpServer(make_app(context))
-                servers.append(server)
-                await server.prepare()
-                listener = socket.create_server(("127.0.0.1", 0))
-                await server.start([listener])
-                frontends.urls[name] = f"http://127.0.0.1:{listener.getsockname()[1]}"
-                frontends.apis[name] = api
-                frontends.servers[name] = server
+            for name in cluster.registries:
+                await serve(name)
             yield frontends
         finally:
-            for server in servers:
+            for server in frontends.servers.values():
                 await server.stop()

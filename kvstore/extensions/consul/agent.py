@@ -30,7 +30,7 @@ from kvstore.extensions.consul.check_definitions import (
     parse_service_checks,
 )
 from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS, read_filter
-from kvstore.extensions.consul.lookups import ServiceReader, rows_of
+from kvstore.extensions.consul.lookups import ServiceReader, by_id, rows_of
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
 from kvstore.extensions.consul.registration import Registrar
@@ -48,6 +48,7 @@ from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard
+from kvstore.model.limits import WEIGHT_MAX
 from kvstore.registry.catalog import CatalogEntry
 
 _LOG = logging.getLogger(__name__)
@@ -203,6 +204,11 @@ def check_weights(body: dict[str, Any]) -> None:
     weights = body.get("Weights")
     if not weights:
         return
+    if max(weights.values()) > WEIGHT_MAX:
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST,
+            f"Invalid Weights: DNS Weight must be between 0 and {WEIGHT_MAX}",
+        )
     if weights.setdefault("Passing", 1) < 1:
         raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid Weights: Passing must be greater than 0")
     if weights.setdefault("Warning", 0) < 0:
@@ -277,7 +283,7 @@ class AgentReads:
         rows = await rows_of(
             found, lambda entry: agent_service(entry.valid_instance, datacenter), predicate
         )
-        return {row["ID"]: row for row in rows}
+        return by_id(rows, "ID", "Service")
 
     async def _checks(self, req: ConsulRequest) -> dict[str, Any]:
         predicate = read_filter(req.text("filter"), CHECKS)
@@ -285,7 +291,7 @@ class AgentReads:
         rows = _own_checks(node) if is_visible(req.permissions, "node", node.name) else []
         async for entry in time_sliced(self._reader.on_node(req, node.name)):
             rows += service_checks(entry, node.name)
-        return {row["CheckID"]: row for row in rows if predicate is None or predicate(row)}
+        return by_id(await rows_of(rows, dict, predicate), "CheckID", "ServiceName")
 
     # ---- single service ------------------------------------------------------------------
 

@@ -28,7 +28,7 @@ from kvstore.extensions.consul.filtering import (
     SERVICES as SERVICE_FIELDS,
 )
 from kvstore.extensions.consul.forwarding import WrongDatacenterError
-from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, joined, rows_of
+from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, by_id, joined, rows_of
 from kvstore.extensions.consul.model.services import instance_of, tags_of
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, agent_heartbeat
 from kvstore.extensions.consul.registration import Registrar
@@ -156,7 +156,7 @@ class CatalogEndpoints:
             if found is None:
                 return None
             node, services = found
-            return {"Node": node, "Services": {row["ID"]: row for row in services}}
+            return {"Node": node, "Services": by_id(services, "ID", "Service")}
 
         return await self._reader.blocking_query(
             req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)

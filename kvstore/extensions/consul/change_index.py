@@ -43,7 +43,7 @@ class ChangeIndex:
     def advance(self, topics: Iterable[Topic], revision: int) -> None:
         """Records that the topics changed at `revision`."""
         for topic in topics:
-            index = max(revision, self._indexes.pop(topic, 0))
+            index = max(revision, self._indexes.pop(topic, self._floor))
             self._indexes[topic] = index
             if topic in self._waiting:
                 self._waiting[topic].changed(index)

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from functools import partial
+from operator import itemgetter
 from typing import Any, Final
 
 from kvstore.extensions.consul.acl import is_service_visible, rules_of
 from kvstore.extensions.consul.filtering import CHECKS, HEALTH_SERVICE, Predicate, read_filter
-from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, joined, requested_service
+from kvstore.extensions.consul.lookups import (
+    EVERYTHING,
+    ServiceReader,
+    joined,
+    requested_service,
+    service_order,
+)
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.rows import node_checks, service_checks, sorted_checks
@@ -50,8 +57,8 @@ class HealthEndpoints:
         async def build() -> Rows:
             rows: Rows = []
             async for entry, node in time_sliced(await self._reader.of_service(req, service)):
-                rows += _filtered(predicate, service_checks(entry, node.name))
-            return self._reader.near_first(req, sorted_checks(rows), _node_of)
+                rows += filter(predicate, service_checks(entry, node.name))
+            return self._reader.near_first(req, sorted_checks(rows), itemgetter("Node"))
 
         return await self._reader.blocking_query(
             req,
@@ -96,7 +103,7 @@ class HealthEndpoints:
             node = self._view.node(name)
             rows = node_checks(node) if node is not None else []
             entries = self._view.on_node(name, only_failing=state not in _HEALTHY_TOO)
-            async for entry in time_sliced(entries):
+            async for entry in time_sliced(sorted(entries, key=service_order)):
                 if is_service_visible(req.permissions, entry.valid_instance):
                     rows += service_checks(entry, name)
             items = [
@@ -120,12 +127,3 @@ class HealthEndpoints:
             return []
 
         return await self._reader.blocking_query(req, "nothing", build, tuple)
-
-
-def _node_of(check: dict[str, Any]) -> str:
-    return str(check["Node"])
-
-
-def _filtered(predicate: Predicate | None, rows: Rows) -> Rows:
-    """Returns the checks that match the filter."""
-    return rows if predicate is None else [row for row in rows if predicate(row)]

@@ -38,8 +38,10 @@ from kvstore.extensions.consul.service_rows import (
 )
 from kvstore.extensions.consul.view import (
     ANY_CHANGE,
+    USER_TOPICS,
     ConsulView,
     node_dependency,
+    precedence,
     service_dependency,
     topic_of,
 )
@@ -78,8 +80,22 @@ def requested_service(req: ConsulRequest) -> ServiceName:
     return ServiceName(DEFAULT_NAMESPACE, label)
 
 
-def _service_order(entry: CatalogEntry) -> str:
-    return service_id_of(entry.valid_instance).lower()
+def service_order(entry: CatalogEntry) -> tuple[str, tuple[Any, ...]]:
+    """Returns the sort key for the services of a node."""
+    return service_id_of(entry.valid_instance).lower(), precedence(entry)
+
+
+def by_id(rows: Sequence[Row], id_field: str, service_field: str) -> dict[str, Row]:
+    """Maps rows by ID. Other APIs allow several services to use one ID on a node, so each later row
+    gets a key that also has its service's name."""
+    ids = {row[id_field] for row in rows}
+    found: dict[str, Row] = {}
+    for row in rows:
+        key = row[id_field]
+        while key in found or (key in ids and key != row[id_field]):
+            key = f"{row[service_field]}:{key}"
+        found[key] = row
+    return found
 
 
 async def rows_of(
@@ -165,7 +181,7 @@ class ServiceReader:
         async for entry in time_sliced(list(catalog_service.entries.values())):
             if entry.instance is None or not has_tags(entry.instance, required):
                 continue
-            node = self.node_of(entry)
+            node = self.view.node_or_default(node_of(entry.instance))
             if has_meta(node, node_meta) and (
                 is_instance_visible(rules, entry.instance)
                 or (on_hidden_nodes and is_service_visible(req.permissions, entry.instance))
@@ -205,26 +221,17 @@ class ServiceReader:
         near = req.text("near")
         return agent_of(req, self._context) if near == "_agent" else near
 
-    def node_of(self, entry: CatalogEntry) -> ConsulNode:
-        return self.view.node_or_default(node_of(entry.valid_instance))
-
-    async def nodes(self, req: ConsulRequest, *, only_failing: bool = False) -> list[ConsulNode]:
-        """Returns the matching nodes that are visible to the client."""
-        found = []
-        node_meta = _node_meta(req)
-        async for name in time_sliced(self.view.node_names(only_failing=only_failing)):
-            node = self.view.node(name)
-            if node is None or not has_meta(node, node_meta):
-                continue
-            if self.is_node_visible(req, name):
-                found.append(node)
-        return self.near_first(req, found, lambda node: node.name)
-
     async def node_names(self, req: ConsulRequest, *, only_failing: bool = False) -> list[str]:
-        """Returns the names of `nodes`."""
-        if req.permissions is None and not req.has("node-meta"):
-            return self.near_first(req, self.view.node_names(only_failing=only_failing), str)
-        return [each.name for each in await self.nodes(req, only_failing=only_failing)]
+        """Returns the names of the matching nodes that are visible to the client."""
+        names, node_meta = self.view.node_names(only_failing=only_failing), _node_meta(req)
+        if req.permissions is not None or node_meta:
+            names = [
+                name
+                async for name in time_sliced(names)
+                if has_meta(self.view.node_or_default(name), node_meta)
+                and self.is_node_visible(req, name)
+            ]
+        return self.near_first(req, names, str)
 
     def is_node_visible(self, req: ConsulRequest, name: str) -> bool:
         """A user may read the nodes that have a service which the user may read."""
@@ -240,7 +247,7 @@ class ServiceReader:
 
     def on_node(self, req: ConsulRequest, name: str) -> list[CatalogEntry]:
         """Returns the services of a node that the client may read, ordered by ID."""
-        entries = sorted(self.view.on_node(name), key=_service_order)
+        entries = sorted(self.view.on_node(name), key=service_order)
         return [
             each for each in entries if is_service_visible(req.permissions, each.valid_instance)
         ]
@@ -283,6 +290,8 @@ class ServiceReader:
     ) -> ConsulResult:
         """Returns the response for a topic, blocking if the client's index is current. `depends_on`
         returns the cache dependencies of what `build` reads."""
+        if req.permissions is not None and req.permissions.rules is None:
+            topic = USER_TOPICS.get(topic, topic)
         index = await self._wait(req, topic)
         query = req.request.query
         key = (

@@ -9,8 +9,9 @@ Invariants:
 1. A changed instance is indexed in the next event loop iteration. `settle` waits for that, so a
    client sees what it has just registered.
 2. Only data visible to clients is compared. Other changes wake no blocking queries.
-3. Cached responses are invalidated before a topic advances. They also contain data that advances no
-   topic, such as check output, so they have their own dependencies.
+3. Cached responses are invalidated before a topic advances. They also contain `ModifyIndex`, which
+   alone advances no topic, so they have their own dependencies.
+4. Responses depend only on the stored data, not on the order in which it was indexed.
 """
 
 from __future__ import annotations
@@ -76,6 +77,12 @@ def node_dependency(name: str) -> str:
 _NODE_TOPICS: Final = frozenset((NODES, topic_of("state", "passing"), topic_of("state", ANY_STATE)))
 """Topics that change when a node is added or removed, because each node has a `serfHealth`
 check."""
+USER_TOPICS: Final[Mapping[Topic, Topic]] = {
+    each: ("user", each)
+    for each in (*_NODE_TOPICS, *[topic_of("state", name) for name in STATUSES])
+}
+"""Replaces the topics of lists across nodes for users. A user sees the nodes that have a service
+which the user may read, so these also advance when an instance joins or leaves a node."""
 
 
 _Checks: TypeAlias = Mapping[str, tuple[Any, ...]]
@@ -83,9 +90,8 @@ _Checks: TypeAlias = Mapping[str, tuple[Any, ...]]
 
 
 def _visible_checks(states: Iterable[CheckState], *service: Any) -> _Checks:
-    """Returns the client-visible fields of checks, with their service's name and tags. Output is
-    omitted, because a change in output alone must not wake blocking queries."""
-    return {each.definition.id: (each.status, each.definition, *service) for each in states}
+    """Returns the client-visible fields of checks, including those of their service."""
+    return {each.definition.id: (each.status, each, *service) for each in states}
 
 
 def _is_failing(checks: _Checks) -> bool:
@@ -96,6 +102,7 @@ class _VisibleInstance(NamedTuple):
     """What the indexes need to know about an instance."""
 
     node: str
+    node_address: str
     service_id: str
     name: str
     tags: Sequence[str]
@@ -108,12 +115,14 @@ class _VisibleInstance(NamedTuple):
 
 def _visible_instance(instance: Instance) -> _VisibleInstance:
     name, tags, definitions = service_name_of(instance), tags_of(instance), definitions_of(instance)
+    node, service_id = node_of(instance), service_id_of(instance)
     return _VisibleInstance(
-        node_of(instance),
-        service_id_of(instance),
+        node,
+        node_address_of(instance),
+        service_id,
         name,
         tags,
-        _visible_checks(checks_of(instance, definitions), name, tags),
+        _visible_checks(checks_of(instance, definitions), node, service_id, name, tags),
         frozenset([each.id for each in definitions]),
         any(each.after_s != 0 or each.ttl_s != 0 for each in definitions),
     )
@@ -126,6 +135,12 @@ def _same_service(then: Instance, now: Instance) -> bool:
         and node_address_of(then) == node_address_of(now)
         and service_of(then) == service_of(now)
     )
+
+
+def precedence(entry: CatalogEntry) -> tuple[bool, int, InstanceName]:
+    """Returns a key that is lowest for the instance that a shared service ID refers to: one from
+    the Consul API if possible, and the newest, because a rename creates it first."""
+    return "node" not in consul_data(entry.valid_instance), -entry.created, entry.name
 
 
 class _ServiceCounts:
@@ -155,9 +170,11 @@ def _add(counts: dict[str, int], key: str, by: int) -> None:
 class _NodeIndex:
     """Index of a node's instances by service ID and check ID."""
 
-    __slots__ = ("checks", "services")
+    __slots__ = ("addresses", "checks", "services")
 
     def __init__(self) -> None:
+        self.addresses: dict[str, int] = {}
+        """Reference counts of the addresses that the instances have recorded for the node."""
         self.services: dict[str, tuple[InstanceName, ...]] = {}
         """Instances by service ID. Only Consul clients guarantee unique IDs per node; other clients
         may name the instances of every service after the host."""
@@ -169,9 +186,8 @@ class _NodeIndex:
         return chain.from_iterable(self.services.values())
 
     def put(self, service_id: str, name: InstanceName) -> None:
-        if service_id in self.services:
-            self.remove(service_id, name)
-        self.services[service_id] = (*self.services.get(service_id, ()), name)
+        if name not in (names := self.services.get(service_id, ())):
+            self.services[service_id] = (*names, name)
 
     def remove(self, service_id: str, name: InstanceName) -> None:
         left = tuple(each for each in self.services.pop(service_id, ()) if each != name)
@@ -250,7 +266,7 @@ class ConsulView:
     def spellings(self, label: str) -> list[str]:
         """Returns the names under which a service's instances were registered."""
         service = self._services.get(label)
-        return list(service.names) if service is not None else []
+        return sorted(service.names) if service is not None else []
 
     def node_names(self, *, only_failing: bool = False) -> list[str]:
         """Returns the names of all nodes that have a service or a stored record."""
@@ -274,13 +290,8 @@ class ConsulView:
         return self.node(name) or ConsulNode(name, name)
 
     def _derived_address(self, name: str) -> str | None:
-        """Returns the address of a node according to its first instance, if it has one."""
-        for instance_name in self._nodes.get(name, _NONE).names():
-            return node_address_of(self._instances[instance_name])
-        return None
-
-    def _derived_addresses(self, nodes: Iterable[str]) -> dict[str, str | None]:
-        return {each: self._derived_address(each) for each in nodes if each not in self.keys.nodes}
+        """Returns the lowest address that a node has according to its instances, if it has any."""
+        return min(self._nodes.get(name, _NONE).addresses, default=None)
 
     def on_node(self, name: str, *, only_failing: bool = False) -> list[CatalogEntry]:
         """Returns the services of a node."""
@@ -289,16 +300,12 @@ class ConsulView:
         return [entry for entry in entries if entry is not None]
 
     def find(self, node: str, service_id: str) -> CatalogEntry | None:
-        """Returns a service by node and ID. If several match, prefers one registered through the
-        Consul API."""
+        """Returns a service by node and ID. If several match, `precedence` decides."""
         names = self._nodes.get(node, _NONE).services.get(service_id, ())
         if len(names) < 2:
             return self._entry(names[0]) if names else None
         entries = [entry for entry in map(self._entry, names) if entry is not None]
-        entries.reverse()  # after a rename, find the new instance first
-        return max(
-            entries, key=lambda each: "node" in consul_data(each.valid_instance), default=None
-        )
+        return min(entries, key=precedence, default=None)
 
     def find_by_check(self, node: str, check_id: str) -> CatalogEntry | None:
         """Returns the service on a node that owns a check."""
@@ -364,7 +371,9 @@ class ConsulView:
         before = _visible_instance(then) if then is not None else None
         after = _visible_instance(now) if now is not None else None
         nodes = [each.node for each in (before, after) if each is not None]
-        derived = self._derived_addresses(nodes)
+        derived = {
+            each: self._derived_address(each) for each in nodes if each not in self.keys.nodes
+        }
         if now is None:
             del self._instances[name]
         else:
@@ -374,8 +383,6 @@ class ConsulView:
             topics = {SERVICES, topic_of("catalog", name.service), topic_of("health", name.service)}
             self._count(name.service, before, after)
             topics |= self._update_node_index(name, before, after)
-            if then and now and node_address_of(then) != node_address_of(now):
-                topics.add(NODES)
         if then is not None and now is not None and then.stale != now.stale:
             topics.add(topic_of("health", name.service))  # `?passing` omits instances on standby
         topics |= self._update_check_index(name, before, after)
@@ -386,14 +393,22 @@ class ConsulView:
             self.timed.pop(name, None)
         self._update_agent_managed(name, now)
         self._update_failing(name, before, after)
-        self._invalidate_instance(name, nodes, derived)
+        topics |= self._invalidate_instance(name, nodes, derived)
+        if before is None or after is None or before.node != after.node:
+            topics.update(USER_TOPICS.values())
+        self._advance(topics, revision)
+
+    def _advance(self, topics: set[Topic], revision: int) -> None:
+        topics.update([USER_TOPICS[each] for each in topics if each in USER_TOPICS])
         self.change_index.advance(topics, revision)
 
     def _invalidate_instance(
         self, name: InstanceName, nodes: Iterable[str], derived: Mapping[str, str | None]
-    ) -> None:
+    ) -> set[Topic]:
         """Removes the cached responses that indexing an instance has outdated. `nodes` are its old
-        and new node, and `derived` has the previous addresses of those that have no record."""
+        and new node, and `derived` has the previous addresses of those that have no record.
+        Returns the topics affected by a change of those addresses."""
+        topics: set[Topic] = set()
         self._responses.invalidate(ANY_CHANGE)
         self._responses.invalidate(service_dependency(name.service))
         for node in nodes:
@@ -401,8 +416,16 @@ class ConsulView:
             if node in derived and derived[node] != self._derived_address(node):
                 self._node_names = None
                 self._invalidate_node(node)
+                topics |= self._attribute_topics(node)
             else:
                 self._responses.invalidate(node_dependency(node))
+        return topics
+
+    def _attribute_topics(self, node: str) -> set[Topic]:
+        """Returns the topics affected by a change of a node's attributes."""
+        services = {each.service for each in self._nodes.get(node, _NONE).names()}
+        topics = {topic_of(what, each) for what in ("catalog", "health") for each in services}
+        return topics | {NODES, SERVICES}
 
     def _invalidate_if_failing(self, node: str) -> None:
         if node in self.failing or node in self.failing_nodes:
@@ -445,10 +468,12 @@ class ConsulView:
                 on_node = self._nodes[after.node] = _NodeIndex()
                 topics.update(_NODE_TOPICS)
             on_node.put(after.service_id, name)
+            _add(on_node.addresses, after.node_address, 1)
             topics.add(topic_of("node", after.node))
         if before is not None:
             topics.add(topic_of("node", before.node))
-            on_node = self._nodes.get(before.node, _NONE)
+            on_node = self._nodes[before.node]
+            _add(on_node.addresses, before.node_address, -1)
             if after is None or (before.node, before.service_id) != (after.node, after.service_id):
                 on_node.remove(before.service_id, name)
         return topics
@@ -504,17 +529,16 @@ class ConsulView:
         node = after or before
         assert node is not None
         name = node.name
+        services = {each.service for each in self._nodes.get(name, _NONE).names()}
+        topics: set[Topic] = {topic_of("node", name)}
         if before is None or after is None:
             self._node_names = None
+            topics |= _NODE_TOPICS | {topic_of("health", service) for service in services}
         self._invalidate_node(name)
-        services = {each.service for each in self._nodes.get(name, _NONE).names()}
-        derived = ConsulNode(name, name)
+        derived = ConsulNode(name, self._derived_address(name) or name)
         before, after = before or derived, after or derived
-        topics: set[Topic] = {topic_of("node", name)}
         if _attributes(before) != _attributes(after):
-            topics |= {NODES, SERVICES}
-            topics |= {topic_of("catalog", service) for service in services}
-            topics |= {topic_of("health", service) for service in services}
+            topics |= self._attribute_topics(name)
         if before.meta != after.meta:  # `?node-meta` selects checks too
             topics |= {topic_of("checks", service) for service in services}
             is_failing = name in self.failing or name in self.failing_nodes
@@ -529,7 +553,7 @@ class ConsulView:
         if then != now:
             topics |= {topic_of("health", service) for service in services}
             topics |= _states(then, now)
-        self.change_index.advance(topics, revision)
+        self._advance(topics, revision)
 
 
 def _attributes(node: ConsulNode) -> tuple[Any, ...]:
@@ -555,7 +579,5 @@ def _status_topics(
     now = after.checks if after is not None else {}
     if then == now:
         return set()
-    visible = after or before
-    assert visible is not None
-    topics = {topic_of("health", label), topic_of("checks", label), topic_of("node", visible.node)}
-    return topics | _states(then, now)
+    nodes = {topic_of("node", each.node) for each in (before, after) if each is not None}
+    return {topic_of("health", label), topic_of("checks", label)} | nodes | _states(then, now)

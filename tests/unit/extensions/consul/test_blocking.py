@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from collections.abc import Awaitable
 from pathlib import Path
+from typing import Any
 
 from tests.support.event_loops import on_loop
+from tests.support.frontend_users import Users
 from tests.support.frontends import HttpResponse
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
+from tests.unit.store.node.nodes import put
 
 
 class BlockingQuery:
@@ -199,3 +204,79 @@ async def test_index_is_valid_on_another_member(tmp_path: Path) -> None:
         moved = BlockingQuery(api("b"), "health/service/web", client_index, "30s")
         await api("c").register("web", Port=81)
         assert json_of(await moved.woken())[0]["Service"]["Port"] == 81
+
+
+async def store_instance(api: ConsulClient, path: str, address: str, **fields: Any) -> None:
+    """Stores an instance as an etcd client would."""
+    value = json.dumps({"address": address, "ports": {"http": 80}, **fields}).encode()
+    key = f"/kvstore/services/default/{path}".encode()
+    await put(api.opened.world.nodes.by_name["a"], key, value)
+
+
+@on_loop
+async def test_changes_of_nodes_and_output_wake_queries(tmp_path: Path) -> None:
+    async def wakes(change: Awaitable[None], *paths: str) -> None:
+        queries = [await waiting(api, path) for path in paths]
+        await change
+        for each in queries:
+            await each.woken()
+
+    async with serving(tmp_path) as api:
+        await store_instance(api, "web/1", "10.0.0.1", status="DOWN")
+        moved = store_instance(api, "web/1", "10.0.0.2", status="DOWN")
+        await wakes(moved, "health/checks/web", "health/state/critical")
+        node_check = api.put("agent/check/register", {"Name": "disk", "TTL": "1h"})
+        await wakes(node_check, "catalog/nodes", "health/state/passing")
+        await wakes(api.put("agent/check/deregister/disk"), "catalog/nodes", "health/state/passing")
+
+        # A node without a record takes its address from an instance of another service.
+        await store_instance(api, "web/1", "10.0.0.2", consul={"node": "n"})
+        lower = store_instance(api, "db/1", "10.0.0.1", consul={"node": "n"})
+        await wakes(lower, "catalog/nodes", "catalog/service/web", "health/service/web")
+
+        for output in "ab":
+            body = {"Node": "far", "Address": "10.0.0.3", "Check": {"Name": "up", "Output": output}}
+            await wakes(api.put("catalog/register", body), "health/state/critical")
+
+
+@on_loop
+async def test_a_node_that_becomes_visible_wakes_its_user(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        await api.register("db")
+        users = Users(api.opened)
+        await users.add("al", b"/kvstore/services/default/web/")
+        await users.enable()
+        root, al = [api("", **{"X-Consul-Token": await users.token(u)}) for u in ("root", "al")]
+        queries = [await waiting(al, path) for path in ("catalog/nodes", "health/state/passing")]
+        await root.register("web")
+        for each in queries:
+            assert len(json_of(await each.woken())) == 1
+
+
+@on_loop
+async def test_a_change_before_a_restart_ends_the_next_query(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        await api.put("catalog/register", {"Node": "n", "Address": "10.0.0.1"})
+        await api.put("catalog/register", {"Node": "gone", "Address": "10.0.0.2"})
+        index = await api.index("catalog/nodes")
+        await api.put("catalog/deregister", {"Node": "gone"})
+        await api.opened.restart("a")
+        assert len(json_of(await BlockingQuery(api, "catalog/nodes", index, "30s").woken())) == 1
+
+
+@on_loop
+async def test_services_with_one_id_are_all_listed(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        await api.register("own", ID="db:host")
+        for name, status in (("web", "UP"), ("db", "DOWN"), ("pay", "UP")):
+            await store_instance(api, f"{name}/host", "127.0.0.1", status=status)
+        for _ in range(2):
+            on_node = (await api.get("catalog/node/127.0.0.1"))["Services"]
+            for services in (on_node, await api.get("agent/services")):
+                names = {key: each["Service"] for key, each in services.items()}
+                assert names == {
+                    "host": "pay", "web:host": "web", "db:host": "own", "db:db:host": "db",
+                }  # fmt: skip
+            assert (await api.get("agent/service/host"))["Service"] == "pay"
+            assert sorted((await api.statuses()).values()) == ["critical", "passing", "passing"]
+            await api.opened.restart("a")
