@@ -4,21 +4,28 @@ Field names are case-insensitive (`ttl`, `TTL`). Check fields and some service f
 snake_case, because users submit their Consul agent configuration files. Invalid values and unknown
 fields are rejected, so that a misspelled field is not silently dropped. `null` is equivalent to
 omitting the field.
+
+Other APIs and earlier versions store values without this validation, and a Go client rejects a
+whole response for one wrong type. The `STORED_` schemas therefore filter what responses contain.
 """
 
 from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.base.go_values import BadValueError, format_duration, parse_duration
 from kvstore.frontends.http.api_base import ApiError
 
 FieldParser = Callable[[Any, str], Any]
 """Converts a JSON value, given the name of its field. Raises `ApiError`."""
+_DEPTH_MAX: Final = 64
+"""Maximum nesting of a free-form value, such as `Proxy.Config`."""
 
 
 def _decode_error(text: str) -> ApiError:
@@ -57,7 +64,25 @@ def _string(value: Any, field: str) -> str:
     return value
 
 
-_number: Final = _typed(int, "int")
+def _integer(start: int, end: int, type_name: str) -> FieldParser:
+    typed = _typed(int, type_name)
+
+    def reader(value: Any, field: str) -> Any:
+        if not start <= typed(value, field) < end:
+            raise _out_of_range(value, field, type_name)
+        return value
+
+    return reader
+
+
+def _out_of_range(value: Any, field: str, type_name: str) -> ApiError:
+    return _decode_error(
+        f"json: cannot unmarshal number {value!r:.40} into {field} of type {type_name}"
+    )
+
+
+_number: Final = _integer(-(2**63), 2**63, "int")
+_unsigned: Final = _integer(0, 2**64, "uint64")
 _boolean: Final = _typed(bool, "bool")
 _list: Final = _typed(list, "array")
 _object: Final = _typed(dict, "object")
@@ -73,7 +98,23 @@ def _string_map(value: Any, field: str) -> dict[str, str]:
 
 
 def _headers(value: Any, field: str) -> dict[str, list[str]]:
-    return {key: _strings(each or [], field) for key, each in _object(value, field).items()}
+    return {
+        key: [] if each is None else _strings(each, field)
+        for key, each in _object(value, field).items()
+    }
+
+
+def _free_form(value: Any, field: str) -> Any:
+    """Validates an object with arbitrary content, whose numbers Go decodes as floats."""
+    level = [_object(value, field)]
+    for _ in range(_DEPTH_MAX):
+        items = [item for each in level for item in (each.values() if type(each) is dict else each)]
+        for item in items:
+            if type(item) in (int, float) and not abs(item) <= sys.float_info.max:
+                raise _out_of_range(item, field, "float64")
+        if not (level := [item for item in items if type(item) in (dict, list)]):
+            return value
+    raise _decode_error(f"json: {field} is nested over {_DEPTH_MAX} levels deep")
 
 
 def _seconds(value: Any, field: str) -> float:
@@ -86,14 +127,26 @@ def _seconds(value: Any, field: str) -> float:
         raise _decode_error(f"time: invalid duration {json.dumps(value)}") from None
 
 
+def _duration_text(value: Any, field: str) -> Any:
+    """Returns a duration as a string, which is the only form that all clients decode."""
+    text = value if type(value) is str else format_duration(_seconds(value, field))
+    _seconds(text, field)
+    return text
+
+
 def _must_be_empty(value: Any, field: str) -> None:
     """Rejects any non-empty value of a field that belongs to an unsupported feature."""
     if value:
         raise _decode_error(f'json: unknown field "{field}"')
 
 
-def _ignored(_value: Any, _field: str) -> None:
-    """Ignores a field that clients copy from a response into a request."""
+def _unused(parser: FieldParser) -> FieldParser:
+    """Validates and drops a field, such as one that clients copy from a response."""
+
+    def reader(value: Any, field: str) -> None:
+        parser(value, field)
+
+    return reader
 
 
 _WORDS: Final = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
@@ -109,9 +162,11 @@ class ObjectSchema:
         for name in snake:
             self._fields[_with_underscores(name)] = self._fields[name.lower()]
 
-    def read_known(self, raw: Mapping[str, Any]) -> dict[str, Any]:
+    def read_known(self, raw: Any, field: str = "") -> dict[str, Any]:
         """Like `read`, but skips unknown fields."""
-        return self.read({name: raw[name] for name in raw if name.lower() in self._fields})
+        return self.read(
+            {k: v for k, v in _object(raw, field).items() if k.lower() in self._fields}
+        )
 
     def read(self, raw: Any, field: str = "") -> dict[str, Any]:
         """Returns the non-null fields under their canonical names. Raises `ApiError`."""
@@ -125,6 +180,17 @@ class ObjectSchema:
             name, reader = spec
             if value is not None:
                 found[name] = reader(value, name)
+        return found
+
+
+class _StoredSchema(ObjectSchema):
+    """Schema of a stored object, whose unknown and invalid fields are omitted."""
+
+    def read(self, raw: Any, field: str = "") -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        for name, value in _object(raw, field).items():
+            with suppress(ApiError):
+                found.update(super().read({name: value}))
         return found
 
 
@@ -180,12 +246,12 @@ _CHECK: Final[Mapping[str, FieldParser]] = {
     "FailuresBeforeCritical": _number,
     "DeregisterCriticalServiceAfter": _seconds,
     "OutputMaxSize": _number,
-    "ProxyHTTP": _ignored,  # Consul sets these two itself
-    "ProxyGRPC": _ignored,
+    "ProxyHTTP": _unused(_string),  # Consul sets these two itself
+    "ProxyGRPC": _unused(_string),
 }
 _CHECK_SNAKE: Final = (*_CHECK, "ServiceID")
 _SERVICE_CHECK: Final = ObjectSchema(
-    {**_CHECK, "CheckID": _string, "ServiceID": _ignored},  # implied by the enclosing service
+    {**_CHECK, "CheckID": _string, "ServiceID": _unused(_string)},  # implied by the service
     _CHECK_SNAKE,
 )
 AGENT_CHECK: Final = ObjectSchema(
@@ -193,7 +259,7 @@ AGENT_CHECK: Final = ObjectSchema(
         **_CHECK,
         "ID": _string,
         "ServiceID": _string,
-        "Token": _ignored,
+        "Token": _unused(_string),
         "Namespace": _must_be_empty,
         "Partition": _must_be_empty,
     },
@@ -203,60 +269,103 @@ AGENT_CHECK: Final = ObjectSchema(
 CHECK_UPDATE: Final = ObjectSchema({"Status": _string, "Output": _string})
 
 _WEIGHTS: Final = ObjectSchema({"Passing": _number, "Warning": _number})
-_TAGGED_ADDRESS: Final = ObjectSchema({"Address": _string, "Port": _number})
-_PORT: Final = ObjectSchema({"Name": _string, "Port": _number, "Default": _boolean})
-_LOCALITY: Final = ObjectSchema({"Region": _string, "Zone": _string})
 
 
-def _tagged_addresses(value: Any, field: str) -> dict[str, Any]:
-    """Parses a map of tagged addresses."""
+def _verbatim_fields(schema: type[ObjectSchema]) -> dict[str, FieldParser]:
+    """Returns the fields of a service that an instance stores as they are, with a `schema` for each
+    nested object. Consul 1.22's Go client defines them."""
+
+    def nested(strings: str, **others: FieldParser) -> ObjectSchema:
+        fields = {**dict.fromkeys(strings.split(), _string), **others}
+        return schema(fields, list(fields))
+
+    address, port = nested("Address", Port=_number), nested("Name", Port=_number, Default=_boolean)
+
+    def tagged_addresses(value: Any, field: str) -> dict[str, Any]:
+        return {
+            name: {"Address": "", "Port": 0, **address.read({} if each is None else each, field)}
+            for name, each in _object(value, field).items()
+        }
+
+    def ports(value: Any, field: str) -> list[dict[str, Any]]:
+        raw = _list_of(port)(value, field)
+        return [{"Name": "", "Port": 0, "Default": False, **each} for each in raw]
+
+    gateway = nested("Mode").read
+    upstream = nested(
+        "DestinationType DestinationPartition DestinationNamespace DestinationPeer DestinationName "
+        "DestinationPort Datacenter LocalBindAddress LocalBindSocketPath LocalBindSocketMode",
+        LocalBindPort=_number,
+        Config=_free_form,
+        MeshGateway=gateway,
+        CentrallyConfigured=_boolean,
+    )
+    path = nested(
+        "Path Protocol", ListenerPort=_number, LocalPathPort=_number, ParsedFromCheck=_boolean
+    )
+    extension = nested("Name ConsulVersion EnvoyVersion", Required=_boolean, Arguments=_free_form)
+    proxy = nested(
+        "DestinationServiceName DestinationServiceID LocalServiceAddress LocalServiceSocketPath "
+        "Mode MutualTLSMode",
+        LocalServicePort=_number,
+        Config=_free_form,
+        Upstreams=_list_of(upstream),
+        MeshGateway=gateway,
+        Expose=nested("", Checks=_boolean, Paths=_list_of(path)).read,
+        TransparentProxy=nested("", OutboundListenerPort=_number, DialedDirectly=_boolean).read,
+        AccessLogs=nested(
+            "Type Path JSONFormat TextFormat", Enabled=_boolean, DisableListenerLogs=_boolean
+        ).read,
+        EnvoyExtensions=_list_of(extension),
+    )
     return {
-        name: {"Address": "", "Port": 0, **_TAGGED_ADDRESS.read(each, field)}
-        for name, each in _object(value, field).items()
+        "Kind": _string,
+        "TaggedAddresses": tagged_addresses,
+        "SocketPath": _string,
+        "Ports": ports,
+        "EnableTagOverride": _boolean,
+        "Proxy": proxy.read,
+        "Connect": nested("", Native=_boolean).read,
+        "Locality": nested("Region Zone").read,
     }
 
 
-def _ports(value: Any, field: str) -> list[dict[str, Any]]:
-    """Parses the ports of a multi-port service."""
-    raw = _list_of(_PORT)(value, field)
-    return [{"Name": "", "Port": 0, "Default": False, **each} for each in raw]
-
-
-_CONNECT: Final = ObjectSchema({"Native": _boolean, "SidecarService": _object}, ("SidecarService",))
-_SERVICE: Final[Mapping[str, FieldParser]] = {
-    "Kind": _string,
+STORED_SERVICE: Final = _StoredSchema(_verbatim_fields(_StoredSchema))
+_COMMON_SERVICE: Final[Mapping[str, FieldParser]] = {
+    **_verbatim_fields(ObjectSchema),
     "ID": _string,
     "Tags": _strings,
     "Address": _string,
-    "TaggedAddresses": _tagged_addresses,
-    "SocketPath": _string,
     "Meta": _string_map,
     "Port": _number,
-    "Ports": _ports,
     "Weights": _WEIGHTS.read,
-    "EnableTagOverride": _boolean,
-    "Proxy": _object,
+}
+_AGENT_FIELDS: Final[Mapping[str, FieldParser]] = {
+    "Name": _string,
+    "Token": _unused(_string),
+    "Check": _SERVICE_CHECK.read,
+    "Checks": _list_of(_SERVICE_CHECK),
+}
+_CONNECT: Final = ObjectSchema(
+    {
+        "Native": _boolean,
+        "SidecarService": ObjectSchema({**_COMMON_SERVICE, **_AGENT_FIELDS}).read_known,
+    },
+    ("SidecarService",),
+)
+_SERVICE: Final[Mapping[str, FieldParser]] = {
+    **_COMMON_SERVICE,
     "Connect": _CONNECT.read,
-    "Locality": _LOCALITY.read,
     "Namespace": _must_be_empty,
     "Partition": _must_be_empty,
 }
 _SERVICE_SNAKE: Final = ("EnableTagOverride", "TaggedAddresses")
-AGENT_SERVICE: Final = ObjectSchema(
-    {
-        **_SERVICE,
-        "Name": _string,
-        "Token": _ignored,
-        "Check": _SERVICE_CHECK.read,
-        "Checks": _list_of(_SERVICE_CHECK),
-    },
-    _SERVICE_SNAKE,
-)
+AGENT_SERVICE: Final = ObjectSchema({**_SERVICE, **_AGENT_FIELDS}, _SERVICE_SNAKE)
 """The body of `agent/service/register`."""
 
 _INDEXES: Final[Mapping[str, FieldParser]] = {
-    "CreateIndex": _ignored,
-    "ModifyIndex": _ignored,
+    "CreateIndex": _unused(_unsigned),
+    "ModifyIndex": _unused(_unsigned),
     "PeerName": _must_be_empty,
     "Namespace": _must_be_empty,
     "Partition": _must_be_empty,
@@ -265,10 +374,16 @@ _CATALOG_SERVICE_FIELDS: Final[Mapping[str, FieldParser]] = {
     **_SERVICE,
     **_INDEXES,
     "Service": _string,
-    "ContentHash": _ignored,
-    "Datacenter": _ignored,
+    "ContentHash": _unused(_string),
+    "Datacenter": _unused(_string),
 }
 _CATALOG_SERVICE: Final = ObjectSchema(_CATALOG_SERVICE_FIELDS, _SERVICE_SNAKE)
+_DEFINITION: Final[Mapping[str, FieldParser]] = {
+    **{name: _duration_text if each is _seconds else each for name, each in _CHECK.items()},
+    "OutputMaxSize": _unsigned,
+    "SessionName": _string,
+}
+STORED_DEFINITION: Final = _StoredSchema(_DEFINITION)
 _CATALOG_CHECK_FIELDS: Final[Mapping[str, FieldParser]] = {
     **_INDEXES,
     "Node": _string,
@@ -278,13 +393,13 @@ _CATALOG_CHECK_FIELDS: Final[Mapping[str, FieldParser]] = {
     "Notes": _string,
     "Output": _string,
     "ServiceID": _string,
-    "ServiceName": _ignored,
-    "ServiceTags": _ignored,
+    "ServiceName": _unused(_string),
+    "ServiceTags": _unused(_strings),
     "Type": _string,
     "Interval": _string,
     "Timeout": _string,
-    "ExposedPort": _ignored,
-    "Definition": _object,
+    "ExposedPort": _unused(_number),
+    "Definition": ObjectSchema(_DEFINITION).read_known,
 }
 _CATALOG_CHECK: Final = ObjectSchema(_CATALOG_CHECK_FIELDS)
 CATALOG_REGISTRATION: Final = ObjectSchema(
@@ -295,13 +410,13 @@ CATALOG_REGISTRATION: Final = ObjectSchema(
         "Address": _string,
         "TaggedAddresses": _string_map,
         "NodeMeta": _string_map,
-        "Locality": _ignored,
+        "Locality": _unused(_object),
         "Service": _CATALOG_SERVICE.read,
         "Check": _CATALOG_CHECK.read,
         "Checks": _list_of(_CATALOG_CHECK),
         "SkipNodeUpdate": _boolean,
         "AgentTTL": _seconds,  # not in Consul: the heartbeat of a `local_agent`
-        "Token": _ignored,
+        "Token": _unused(_string),
         "PeerName": _must_be_empty,
         "Partition": _must_be_empty,
     }
@@ -310,18 +425,18 @@ CATALOG_DEREGISTRATION: Final = ObjectSchema(
     {
         "Datacenter": _string,
         "Node": _string,
-        "Address": _ignored,
+        "Address": _unused(_string),
         "AntiEntropy": _boolean,  # not in Consul: spares the services from other APIs
         "ServiceID": _string,
         "CheckID": _string,
-        "Token": _ignored,
+        "Token": _unused(_string),
         "PeerName": _must_be_empty,
         "Namespace": _must_be_empty,
         "Partition": _must_be_empty,
     }
 )
 
-_CAS_FIELDS: Final[Mapping[str, FieldParser]] = {"ModifyIndex": _number}
+_CAS_FIELDS: Final[Mapping[str, FieldParser]] = {"ModifyIndex": _unsigned}
 """The index that a check-and-set operation expects."""
 _TXN_NODE: Final = ObjectSchema(
     {
@@ -330,10 +445,10 @@ _TXN_NODE: Final = ObjectSchema(
         "ID": _string,
         "Node": _string,
         "Address": _string,
-        "Datacenter": _ignored,
+        "Datacenter": _unused(_string),
         "TaggedAddresses": _string_map,
         "Meta": _string_map,
-        "Locality": _ignored,
+        "Locality": _unused(_object),
     }
 )
 TXN_NODE: Final = ObjectSchema({"Verb": _string, "Node": _TXN_NODE.read})
@@ -355,6 +470,25 @@ TXN_CHECK: Final = ObjectSchema(
 """`TXN_NODE`, `TXN_SERVICE` and `TXN_CHECK` describe transaction operations."""
 
 
+def _query_service(schema: type[ObjectSchema]) -> ObjectSchema:
+    target = schema(dict.fromkeys(("Peer", "Datacenter", "Partition", "Namespace"), _string))
+    failover = {"NearestN": _number, "Datacenters": _strings, "Targets": _list_of(target)}
+    return schema(
+        {
+            **dict.fromkeys(("Service", "Near"), _string),
+            **dict.fromkeys(("OnlyPassing", "Connect"), _boolean),
+            **dict.fromkeys(("IgnoreCheckIDs", "Tags"), _strings),
+            **dict.fromkeys(("NodeMeta", "ServiceMeta"), _string_map),
+            "Failover": schema(failover).read,
+        }
+    )
+
+
+QUERY_SERVICE: Final = _query_service(ObjectSchema)
+"""The `Service` of a prepared query."""
+STORED_QUERY_SERVICE: Final = _query_service(_StoredSchema)
+
+
 # ---- ACL records ---------------------------------------------------------------------------------
 
 
@@ -366,7 +500,7 @@ def _unsupported(value: Any, field: str) -> None:
 _ACL_COMMON: Final[Mapping[str, FieldParser]] = {
     **_INDEXES,
     "Description": _string,
-    "Hash": _ignored,
+    "Hash": _unused(_string),
     "Imported": lambda value, _field: value,
     "Namespace": _must_be_empty,
     "Partition": _must_be_empty,

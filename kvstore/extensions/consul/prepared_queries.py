@@ -20,6 +20,7 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     Authorizer,
 )
+from kvstore.extensions.consul.body_fields import QUERY_SERVICE, STORED_QUERY_SERVICE
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.lookups import ServiceReader
@@ -179,7 +180,9 @@ class QueryEndpoints:
     async def all(self, _req: ConsulRequest) -> ConsulResult:
         """Lists all queries."""
         revision, queries = await self._read(only_readable=True)
-        return ConsulResult(list(filter(self._is_listed, queries)), revision)
+        return ConsulResult(
+            [_rendered(each) for each in queries if self._is_listed(each)], revision
+        )
 
     async def one(self, req: ConsulRequest) -> ConsulResult:
         """Gets, executes or explains one query, depending on the path."""
@@ -187,7 +190,7 @@ class QueryEndpoints:
         build = {"execute": self._execute, "explain": self._explain}.get(what)
         if build is None or not name_or_id:
             revision, query = await self._require(req.name)
-            return ConsulResult([query], revision)
+            return ConsulResult([_rendered(query)], revision)
         return await self._run(req, name_or_id, build)
 
     async def _run(
@@ -216,7 +219,7 @@ class QueryEndpoints:
     async def _explain(self, _req: ConsulRequest, query: Query) -> dict[str, Any]:
         if not self._is_listed(query):
             raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
-        return {"Query": query}
+        return {"Query": _rendered(query)}
 
     async def _execute(self, req: ConsulRequest, query: Query) -> dict[str, Any]:
         definition = query["Service"]
@@ -270,6 +273,15 @@ def _parse(kv: Any) -> Query | None:
     return query and {**query, "CreateIndex": kv.create_revision, "ModifyIndex": kv.mod_revision}
 
 
+def _rendered(query: Query) -> Query:
+    """Omits the values of a stored query that clients cannot decode. They still select."""
+    try:
+        QUERY_SERVICE.read(query["Service"])
+    except ApiError:
+        return {**query, "Service": STORED_QUERY_SERVICE.read(query["Service"])}
+    return query
+
+
 async def _remote_rows(
     remote: RemoteDatacenter, req: ConsulRequest, service: str, selector: QuerySelector
 ) -> list[dict[str, Any]]:
@@ -304,6 +316,7 @@ def _matches(row: dict[str, Any], selector: QuerySelector) -> bool:
 def _validated_query(body: Mapping[str, Any]) -> Query:
     """Parses and validates a query for storage. Raises `ApiError`."""
     query = read_query(body)
+    QUERY_SERVICE.read(query["Service"])
     ttl = query["DNS"]["TTL"]
     if ttl and ttl_s_of(query) is None:
         text = f"Invalid prepared query: Bad DNS TTL '{ttl:.100}': expected a duration such as 10s"

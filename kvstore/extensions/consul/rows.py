@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from kvstore.extensions.consul.body_fields import STORED_DEFINITION
 from kvstore.extensions.consul.check_states import CheckState, checks_of
 from kvstore.extensions.consul.model.services import (
     service_id_of,
@@ -143,7 +144,7 @@ def check_row(
         "Interval": check.interval,
         "Timeout": check.timeout,
         "ExposedPort": 0,
-        "Definition": dict(check.more),
+        "Definition": STORED_DEFINITION.read(check.more) if check.more else {},
         "CreateIndex": indexes[0],
         "ModifyIndex": indexes[1],
     }

@@ -291,10 +291,10 @@ def read_session(fields: Mapping[str, Any], agent: str) -> Session:
 
 
 def _text(fields: Mapping[str, Any], name: str) -> str:
-    value = fields.get(name.lower()) or ""
-    if not isinstance(value, str):
+    value = fields.get(name.lower())
+    if value is not None and not isinstance(value, str):
         raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {name} must be a string")
-    return value
+    return value or ""
 
 
 def _check_ids(fields: Mapping[str, Any], name: str) -> tuple[str, ...]:

@@ -147,14 +147,9 @@ class Authorizer:
             names.append(label)
         service = service_of(instance)
         if service.get("Kind") == "connect-proxy":
-            proxy = service.get("Proxy", {}).items()
-            names += (str(value) for key, value in proxy if _is_destination(key))
+            names += filter(None, [service.get("Proxy", {}).get("DestinationServiceName")])
         for each in names:
             self.require("service", each)
-
-
-def _is_destination(field: str) -> bool:
-    return field.lower().replace("_", "") == "destinationservicename"
 
 
 def _denial(resource: str, name: bytes, access: Access) -> EtcdError:

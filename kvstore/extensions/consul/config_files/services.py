@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.agent import limits
 from kvstore.agent.config import ConfigError, ServiceConfig
-from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, read
+from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, STORED_SERVICE, read
 from kvstore.extensions.consul.check_definitions import (
     CheckRequest,
     parse_service_checks,
@@ -193,6 +193,8 @@ def _read_service(raw: Mapping[str, Any], warn: Warn) -> dict[str, Any]:
     fields["meta"] = merged_blocks(fields.get("meta"), "meta")
     for key in ("weights", "locality", "proxy"):
         fields[key] = _normalized(merged_blocks(fields.get(key), key))
+    # `proxy` has no effect, and its nested blocks do not have the form that the API requires.
+    fields["proxy"] = STORED_SERVICE.read({"Proxy": fields["proxy"]})["Proxy"]
     fields["taggedaddresses"] = {
         name: _normalized(merged_blocks(each, "tagged_addresses"))
         for name, each in merged_blocks(fields.get("taggedaddresses"), "tagged_addresses").items()

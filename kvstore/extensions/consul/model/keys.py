@@ -158,7 +158,7 @@ def _read_note(value: bytes) -> tuple[int, int, int]:
 
 def _number(fields: Mapping[str, Any], name: str) -> int:
     number = fields.get(name)
-    return number if type(number) is int and number > 0 else 0
+    return number if type(number) is int and 0 < number < 2**64 else 0
 
 
 def key_text(key: bytes) -> str:
@@ -241,7 +241,7 @@ class Session(NamedTuple):
                 _of(str, fields, "ID"),
                 _of(str, fields, "Name"),
                 _of(str, fields, "Node"),
-                _of(int, fields, "LockDelay"),
+                min(max(_of(int, fields, "LockDelay"), 0), 2**63 - 1),
                 _of(str, fields, "Behavior"),
                 _of(str, fields, "TTL"),
                 tuple(map(str, _of(list, fields, "NodeChecks"))),

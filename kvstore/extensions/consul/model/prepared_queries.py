@@ -94,7 +94,7 @@ def _read(fields: Mapping[str, Any], raw: Any, where: str) -> dict[str, Any]:
     for name, default in fields.items():
         value = provided.pop(name.lower(), None)
         if isinstance(default, dict) and default:
-            found[name] = _read(default, value or {}, name)
+            found[name] = _read(default, {} if value is None else value, name)
         elif value is None:
             found[name] = default or (None if isinstance(default, (list, dict)) else default)
         elif type(value) is not type(default) or (

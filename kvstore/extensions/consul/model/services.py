@@ -26,6 +26,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeVar
 
+from kvstore.extensions.consul.body_fields import STORED_SERVICE
 from kvstore.model import limits
 from kvstore.model.checks.addresses import is_ip
 from kvstore.model.foreign_names import id_of, label_of
@@ -124,15 +125,14 @@ def service_of(instance: Instance) -> dict[str, Any]:
         "TaggedAddresses": _tagged(address, instance.port),
         "Weights": {
             "Passing": instance.weight,
-            "Warning": warning if type(warning) is int else 1,
+            "Warning": warning if type(warning) is int and abs(warning) < 2**63 else 1,
         },
         "EnableTagOverride": False,
     }
     if isinstance(more, dict):
-        tagged = more.get("TaggedAddresses")
-        service.update((field, value) for field, value in more.items() if field in _VERBATIM_FIELDS)
-        if isinstance(tagged, dict):
-            service["TaggedAddresses"] = {**_tagged(address, instance.port), **tagged}
+        valid = STORED_SERVICE.read(more)
+        tagged = service["TaggedAddresses"] | valid.get("TaggedAddresses", {})
+        service.update(valid, TaggedAddresses=tagged)
     return service
 
 
