@@ -379,7 +379,10 @@ _CATALOG_SERVICE_FIELDS: Final[Mapping[str, FieldParser]] = {
 }
 _CATALOG_SERVICE: Final = ObjectSchema(_CATALOG_SERVICE_FIELDS, _SERVICE_SNAKE)
 _DEFINITION: Final[Mapping[str, FieldParser]] = {
-    **{name: _duration_text if each is _seconds else each for name, each in _CHECK.items()},
+    **_CHECK,
+    **dict.fromkeys(
+        ("Interval", "Timeout", "TTL", "DeregisterCriticalServiceAfter"), _duration_text
+    ),
     "OutputMaxSize": _unsigned,
     "SessionName": _string,
 }

@@ -90,10 +90,11 @@ def by_id(rows: Sequence[Row], id_field: str, service_field: str) -> dict[str, R
     gets a key that also has its service's name."""
     ids = {row[id_field] for row in rows}
     found: dict[str, Row] = {}
-    for row in rows:
-        key = row[id_field]
-        while key in found or (key in ids and key != row[id_field]):
+    for position, row in enumerate(rows):
+        if (key := row[id_field]) in found:
             key = f"{row[service_field]}:{key}"
+            while key in found or key in ids:
+                key = f"{key}:{position}"
         found[key] = row
     return found
 

@@ -275,7 +275,7 @@ async def test_services_with_one_id_are_all_listed(tmp_path: Path) -> None:
             for services in (on_node, await api.get("agent/services")):
                 names = {key: each["Service"] for key, each in services.items()}
                 assert names == {
-                    "host": "pay", "web:host": "web", "db:host": "own", "db:db:host": "db",
+                    "host": "pay", "web:host": "web", "db:host": "own", "db:host:2": "db",
                 }  # fmt: skip
             assert (await api.get("agent/service/host"))["Service"] == "pay"
             assert sorted((await api.statuses()).values()) == ["critical", "passing", "passing"]
