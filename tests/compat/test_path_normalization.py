@@ -13,6 +13,7 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPResponse
 from itertools import chain, product
 from pathlib import Path
+from random import Random
 from typing import Any
 from urllib.parse import unquote
 
@@ -20,11 +21,19 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
+from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.explain.explanation import explain
+from kvstore.extensions.mesh.explain.request import Request
+from kvstore.model.instances import Instance
 from tests.support.checking_gateway import STAFF, Edited, Site, activate, custom, resource, route
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import Gateway
+from tests.support.policies.spellings import protected_hosts, resources_of, spelling
 from tests.support.ports import free_ports
+from tests.support.real_backends import Backend, flask, nginx, servlet_containers
+from tests.support.sample_mesh import services
+from tests.support.sizes import nightly
 from tests.support.streams import EchoCalls
 from tests.support.time_limits import until
 
@@ -34,6 +43,10 @@ MODES = ("DEFAULT", "NONE", "BASE", "MERGE_SLASHES", "DECODE_AND_MERGE_SLASHES")
 ODD = "/projects/a%2Fb//c%5Cd?next=%2F//x"
 DECODED = "/projects/a/b/c/d?next=%2F//x"
 EVERYTHING = {"uri": {"prefix": "/"}}
+GATEWAY = Instance(
+    *("shop", "gateway", "1", "127.0.0.1", {"http": 8080}),
+    metadata={"istio": "ingressgateway", "open": "true"},
+)
 SEPARATORS = ("/", "//", "%2F", "%2f", "%5C", "\\", "/%2F")
 SPELLINGS = (
     *(f"/{first}v1{second}admin" for first, second in product(("", *SEPARATORS), SEPARATORS)),
@@ -345,6 +358,115 @@ def test_all_proxies_apply_the_mesh_setting(
     until(lambda: received(inbound, "/files/a%2Fb") == kept, "the new listener is active")
     assert received(site.gateway.port, "/files/a%2Fb") == kept
     assert bypasses(inbound) == []
+
+
+@pytest.fixture(scope="module")
+def backends(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Backend]]:
+    with ExitStack() as stack:
+        yield {"Flask": flask(stack), "nginx": nginx(tmp_path_factory.mktemp("nginx"), stack)}
+
+
+def check_backends(
+    site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int
+) -> None:
+    """Sends `count` spellings to each kind of host, and has the backends read what is forwarded."""
+    rng, mode = Random(seed), MODES[seed % len(MODES)]
+    hosts = protected_hosts(rng)
+    translation = site.translation(*resources_of(hosts), paths=mode)
+    site.publish(translation)
+    sidecar.publish(translation)
+    push = PushContext(translation._push.policies, services(GATEWAY))
+    wrong, outcomes = [], Counter[str]()
+    for host in hosts:
+        paths = [*host.legitimate, *host.known, *(spelling(rng, host) for _ in range(count))]
+        for port in (site.gateway.port, sidecar.inbound)[: 1 + bool(host.action)]:
+            results = dict(zip(paths, all_received(port, paths, host.name), strict=True))
+            wrong += (
+                f"{host.title}: {path} got {results[path]}"
+                for path in host.legitimate
+                if isinstance(results[path], int)
+            )
+            for path, result in results.items():
+                outcomes[str(result) if isinstance(result, int) else "forwarded"] += 1
+                wrong += (
+                    f"{host.title}: {path} is forwarded as {result}, and {name} serves {served}"
+                    for name, backend in backends.items()
+                    if isinstance(result, str)
+                    and (served := backend.served(result))
+                    and not host.exposes(served)
+                )
+                if port == site.gateway.port and result not in (400, 401):
+                    request = Request(host=host.name, path=path)
+                    (verdict,) = explain(push, "gateway:80", "shop", request=request).verdicts
+                    if (verdict.status == 403) != (result == 403):
+                        wrong.append(f"{host.title}: {path} got {result}, explain: {verdict}")
+    assert not wrong, f"seed {seed}, {mode}:\n" + "\n".join(wrong)
+    assert min(outcomes["forwarded"], outcomes["403"]) > outcomes.total() / 10, outcomes
+
+
+@pytest.mark.parametrize(("seed", "count"), [(0, 6), *(nightly(it, 200) for it in range(10))])
+def test_backends_serve_only_what_was_authorized(
+    site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int
+) -> None:
+    assert backends["Flask"].served("/a%2Fb%3Ac") == "/a/b:c"
+    assert backends["nginx"].served("/a/..%2Fb//c") == "/b/c"
+    check_backends(site, sidecar, backends, seed, count)
+
+
+@pytest.fixture(scope="module")
+def containers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Backend]]:
+    with ExitStack() as stack:
+        yield servlet_containers(tmp_path_factory.mktemp("servlets"), stack)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(len(MODES)))
+def test_servlet_containers_serve_only_what_was_authorized(
+    site: Site,
+    sidecar: Sidecar,
+    backends: dict[str, Backend],
+    containers: dict[str, Backend],
+    seed: int,
+) -> None:
+    assert {each.served("/a;x/b;y") for each in containers.values()} == {"/a/b"}
+    check_backends(site, sidecar, backends | containers, seed, 30)
+
+
+def test_harmless_spellings_are_forwarded_unchanged(site: Site) -> None:
+    def service(name: str, *http: Any) -> str:
+        spec = {"hosts": [f"{name}.test"], "gateways": ["shop"], "http": http}
+        return resource("VirtualService", name, spec)
+
+    forward = {"route": [{"destination": {"host": "payment"}}]}
+    hidden = [{"uri": {"prefix": "/v1/admin"}}, {"uri": {"regex": "/users/[^/]+/secret"}}]
+    site.apply(
+        service("all", forward),
+        service(
+            "slow", {"match": [{"uri": {"regex": "/.+/x.*"}}], "timeout": "9s", **forward}, forward
+        ),
+        service("hides", {"match": hidden, "redirect": {"uri": "/"}}, forward),
+    )
+    harmless = [ODD, "/;jsessionid=1", "/v1;x/items", "/v1%2Fitems", "/users/1;2", "/a%3Ab?c=/../;"]
+    port, anything = site.gateway.port, [*harmless, "//v1;x/admin", "/a/..%2Fb"]
+    assert all_received(port, harmless, "hides.test") == harmless
+    assert [all_received(port, anything, it) for it in ("all.test", "slow.test")] == [anything] * 2
+
+
+def test_a_regex_rewrite_is_checked_with_other_limits(site: Site) -> None:
+    rewrite = {"uriRegexRewrite": {"match": "^/static(.*)", "rewrite": r"/public/\1"}}
+    http = [{"rewrite": rewrite, "route": [{"destination": {"host": "payment"}}]}]
+    spec = {"hosts": ["shop.test"], "gateways": ["shop"], "http": http}
+    site.apply(resource("VirtualService", "public", spec, max_body="1"))
+    assert site.status(path="/statica", body=iter([b"x"])) == 200
+    assert site.status(path="/statica", body=iter([b"xx"])) == 413
+    assert site.status(path="/static../a", body=iter([b"x"])) == 403
+    assert site.status({"x-kvstore-path": "/a"}, "/static../a") == 403
+    assert site.status(path="/static../" + "a" * 9_000) == 403
+    assert site.status(path="/static" + "a" * 9_000) == 200
+    echo = site.gateway.request("shop.test", "/statica..b?c=/../").payload
+    assert echo["path"] == "/public/a..b?c=/../"
+    assert "x-kvstore-path" not in echo["headers"]
 
 
 def test_one_teams_rules_do_not_disturb_another_teams_requests(site: Site) -> None:

@@ -2,7 +2,7 @@
 
 import ipaddress
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from string import punctuation
@@ -373,6 +373,31 @@ class Source:
     ] = ()
     not_remote_ip_blocks: Annotated[tuple[str, ...], _NETWORKS, "none may match"] = ()
 
+    @property
+    def conditions(self) -> list[Condition]:
+        """The fields that are set, as `when` conditions."""
+        return _as_conditions(
+            ("source.principal", self.principals, self.not_principals),
+            ("request.auth.principal", self.request_principals, self.not_request_principals),
+            ("source.namespace", self.namespaces, self.not_namespaces),
+            ("source.serviceAccount", self.service_accounts, self.not_service_accounts),
+            ("source.trustDomain", self.trust_domains, self.not_trust_domains),
+            ("source.ip", self.ip_blocks, self.not_ip_blocks),
+            ("remote.ip", self.remote_ip_blocks, self.not_remote_ip_blocks),
+        )
+
+
+def _as_conditions(*fields: tuple[str, Sequence[object], Sequence[object]]) -> list[Condition]:
+    return [
+        Condition(key, (), tuple(map(_as_pattern, values)), tuple(map(_as_pattern, not_values)))
+        for key, values, not_values in fields
+        if values or not_values
+    ]
+
+
+def _as_pattern(value: object) -> StringMatch:
+    return value if isinstance(value, StringMatch) else StringMatch(Match.EXACT, str(value))
+
 
 def _check_source(source: Source, _present: PresentFields) -> None:
     if (source.service_accounts or source.not_service_accounts) and any(
@@ -411,6 +436,16 @@ class Operation:
         tuple[StringMatch, ...], _PATHS, f"without the query{_WILDCARDS}; `/users/{{*}}/orders`"
     ] = ()
     not_paths: Annotated[tuple[StringMatch, ...], _PATHS, "none may match"] = ()
+
+    @property
+    def conditions(self) -> list[Condition]:
+        """The fields that are set, as conditions. The `request.` keys exist only here."""
+        return _as_conditions(
+            ("request.host", self.hosts, self.not_hosts),
+            ("destination.port", self.ports, self.not_ports),
+            ("request.method", self.methods, self.not_methods),
+            ("request.path", self.paths, self.not_paths),
+        )
 
     @property
     def is_http(self) -> bool:

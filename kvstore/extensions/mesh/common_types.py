@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from enum import StrEnum
 from functools import lru_cache
@@ -76,11 +77,27 @@ class Match(StrEnum):
     """Any string. In authorization policies, any non-empty string."""
 
 
+_REGEXES: Final = {
+    Match.PREFIX: "{}.*",
+    Match.PATH: "{}(/.*)?",
+    Match.SUFFIX: ".*{}",
+    Match.PRESENT: ".*",
+}
+
+
 class StringMatch(NamedTuple):
     """A case-sensitive string matcher."""
 
     how: Match
     text: str = ""
+
+    @property
+    def regex(self) -> str:
+        """The equivalent RE2 expression."""
+        text = self.text if self.how is Match.REGEX else re.escape(self.text)
+        if self.how is Match.TEMPLATE:
+            return text.replace(r"\{\*\}", "[^/]+").replace(r"\{\*\*\}", ".*")
+        return _REGEXES.get(self.how, "{}").format(text)
 
 
 class Protocol(StrEnum):

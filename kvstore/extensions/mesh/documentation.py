@@ -95,7 +95,7 @@ Gateway's `MUTUAL` within a second, including on open connections. Allowed calle
   connections. An HTTP connection serves one more request with the old settings. WebSockets,
   streams, downloads and TCP connections continue for up to a day, or ten minutes at a gateway.
 * When a sidecar gets its first rule on paths, it [normalizes](#path-normalization) them on new
-  connections. On a connection opened earlier, a path such as `//a` gets 403.
+  connections. On a connection opened earlier, an ambiguous path such as `//admin` gets 403.
 * In a container without the `SYS_PTRACE` capability, the agent cannot close individual connections.
   To disconnect a denied caller it replaces its Envoy, which closes all inbound and outbound
   connections of the instance within 30 seconds.
@@ -121,16 +121,25 @@ The default is `BASE`, but `DECODE_AND_MERGE_SLASHES` where a check depends on t
 * at a gateway, for a host whose routes match on paths and differ in API key requirements, rate
   limits, body limits or token claims, or reject some paths with a 4xx `directResponse`.
 
-Unlike in Istio, a weaker type cannot bypass a check. A path gets 403 if the strictest type could
-change it to one that the check treats differently. With `BASE` and a rule for `/files/*`,
-`/files/a%2Fb` is forwarded unchanged, but `/files%2Fa` and `/a/..%2Ffiles/b` are denied. A suffix,
-template or regular expression makes every `//`, `%2F` and `%5C` ambiguous.
+Unlike in Istio, no type lets another spelling bypass a check. A path gets 403 if an application
+could read it as one that a rule, or any route of a gateway's host, treats differently. That covers
+repeated and escaped slashes, remaining dot segments, escapes such as `%3A`, and path parameters,
+which servlet containers remove. Other paths pass, and so does everything on a host that has no
+such rule or route. With `BASE`:
 
-No type changes case or removes path parameters. If an application reads `/Files/a` or `/files;x/a`
-as `/files/a`, list the allowed paths instead of the denied ones.
+| pattern | forwarded unchanged | denied |
+|---|---|---|
+| `/files/*` | `/files/a%2Fb;v=1`, `/;v=1` | `/files%2Fa`, `/files;x/a`, `/a/..%2Ffiles/b` |
+| `/users/{*}` | `/users/1;v=1` | `/users/1%2Fsecret`, `/users/;x` |
+| `*.css` | `/a%2Fb;v=1/c.css` | `/admin;.css`, `/a.css;x` |
+| regex `/v[0-9]+/.*` | `/v1/a%2Fb;v=1` | `/v1%2Fa`, `/v1;x/a` |
 
-A gateway also denies dot segments that remain in a path, as in `/public/..%2Fadmin`, if the host
-has a route that matches or rewrites paths and needs no API key.
+Other wildcards make every `//`, `%2F`, `%5C` and `;` after a pattern's literal start ambiguous.
+As in HTTP, `/Files` and `/files/` are other paths than `/files`.
+
+A gateway also denies a path to which a rewrite would give a dot segment: if `/static` becomes
+`/public/`, it denies `/static../a`. If a rule or route examines paths below `/static/`, it also
+denies `/statica`, which the backend would receive as `/public/a`.
 
 ## JWT signing keys
 

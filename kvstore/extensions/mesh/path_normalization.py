@@ -6,35 +6,53 @@ a proxy therefore decodes and merges slashes only for the hosts that have such a
 `pathNormalization` selects one behavior for all hosts instead.
 
 In every mode, a path is denied if it is still ambiguous when it is checked. That also covers
-connections that were opened with other settings.
+connections that were opened with other settings, and what no mode normalizes: servlet containers
+read `/v1;x/admin` as `/v1/admin`, and most servers read `/a%3Ab` as `/a:b`.
+
+The regular expressions here are for RE2. A backtracking engine needs exponential time for some.
 """
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from enum import StrEnum
 from typing import Final
+from urllib.parse import quote, unquote
 
 from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, AuthorizationRule, Operation
 from kvstore.extensions.mesh.common_types import Match, StringMatch
 
-PATH_PREFIXES_CHARS_MAX: Final = 2_000
-"""Limit on the path prefixes in the regular expression for ambiguous paths, so that Envoy accepts
-it. Beyond that, all unnormalized paths are ambiguous."""
+LITERAL_CHARS_MAX: Final = 60
+"""Limit on the characters of a pattern that are analyzed together, so that Envoy accepts the
+resulting expression. What follows them counts as a wildcard."""
+_EXPRESSION_CHARS_MAX: Final = 4_000
+"""Size up to which the expressions of several patterns are joined."""
 
 _ESCAPED_SLASH: Final = "%2f|%5c"
-_EVASIVE: Final = (
-    rf"(/|{_ESCAPED_SLASH})\.\.?(/|{_ESCAPED_SLASH}|;|$)"
-    r"|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)"
-)
+_SLASH: Final = f"(/|{_ESCAPED_SLASH})"
+DOTS: Final = rf"(\.|%2e){{1,2}}([/\\;?]|{_ESCAPED_SLASH}|$)"
+"""Matches a dot segment and what ends it."""
+_EVASIVE: Final = rf"{_SLASH}{DOTS}|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)"
 """Dot segments, backslashes and escaped unreserved characters. After Envoy's basic normalization,
 only dot segments next to an escaped slash remain."""
-_LITERAL: Final = (Match.EXACT, Match.PREFIX, Match.PATH, Match.PRESENT)
 UNNORMALIZED: Final = f"(?i).*(//|{_ESCAPED_SLASH}|{_EVASIVE}).*"
 """Matches every path that the strictest normalization changes."""
+
+_PARAMETERS: Final = ";[^/]*"
+_SEPARATORS: Final = {
+    "/": f"{_PARAMETERS}/|({_PARAMETERS})?({_ESCAPED_SLASH})",
+    "": f"(({_PARAMETERS})?{_SLASH})+",
+    "?": _PARAMETERS,
+}
+"""The other spellings of a slash, of the start of a segment, and of the end of a path."""
+_LITERAL: Final = re.compile(
+    rf"\^?((?:[^\\.\[\](){{}}*+?^$|]|\\[^\w?]){{0,{LITERAL_CHARS_MAX}}})(?![?*{{])"
+)
+_FIXED_DEPTH: Final = re.compile(r"(?:[\w/-]|\\\.|\0|(?:\[\w[\w-]*\]|\\[dw])[+*]?)*")
+"""Matches a regular expression in which only a slash matches a slash. NUL stands for `[^/]+`."""
 
 
 class PathNormalization(StrEnum):
@@ -48,34 +66,81 @@ class PathNormalization(StrEnum):
     MERGE_SLASHES = "MERGE_SLASHES"
     DECODE_AND_MERGE_SLASHES = "DECODE_AND_MERGE_SLASHES"
 
-    @property
-    def decodes(self) -> bool:
-        """Whether checks see paths with decoded and merged slashes."""
-        return self in (self.DEFAULT, self.DECODE_AND_MERGE_SLASHES)
 
+def ambiguous_paths(patterns: Iterable[StringMatch]) -> list[str]:
+    """Returns regular expressions for the paths that may match one of these patterns as they are
+    sent but not as an application reads them, or the other way around.
 
-def ambiguous_paths(patterns: Sequence[StringMatch]) -> str:
-    """Returns a regular expression for the paths whose normalization could change which of these
-    patterns they match.
-
-    An escaped or repeated slash is harmless after the literal part of a pattern, and after a
-    segment that differs from it: `/files/*` matches `/files/a%2Fb` either way.
+    Other paths can have any spelling: `/files/*` matches `/files/a%2Fb;c` either way, and `/a%2Fb`
+    neither way.
     """
-    parents: set[str] = set()
-    for how, text in patterns:
-        if (
-            how not in _LITERAL
-            or "%" in text
-            or "//" in text
-            or len(text) > PATH_PREFIXES_CHARS_MAX
-        ):
-            return UNNORMALIZED
-        path = f"{text}/" if how is Match.PATH else text
-        parents.update(path[: slash.start()] for slash in re.finditer("/", path))
-        if sum(map(len, parents)) > PATH_PREFIXES_CHARS_MAX:
-            return UNNORMALIZED
-    early = f"|({'|'.join(map(re.escape, sorted(parents)))})(//|/?({_ESCAPED_SLASH}))"
-    return f"(?i)(.*({_EVASIVE}){early if parents else ''}).*"
+    found = [f"(?i).*({_EVASIVE}).*"]
+    for each in sorted({_ambiguous_for(*split_literal(it.regex)) for it in patterns}):
+        if len(found[-1]) + len(each) > _EXPRESSION_CHARS_MAX:
+            found.append(f"(?i){each}")
+        else:
+            found[-1] += f"|{each}"
+    return found
+
+
+def split_literal(regex: str) -> tuple[str, str]:
+    """Splits a regular expression into the text that all matches start with, and the rest."""
+    found = _LITERAL.match(regex)
+    if not found or "|" in re.sub(r"\([^()]*\)", "", re.sub(r"\\.|\[[^]]*\]", "", regex)):
+        return "", regex
+    return re.sub(r"\\(.)", r"\1", found[1]), regex[found.end() :].removesuffix("$")
+
+
+def _ambiguous_for(start: str, rest: str) -> str:
+    whole = _respelled(f"{start}?")
+    match rest:
+        case "":
+            return whole
+        case ".*":
+            return f"{_respelled(start)}.*"
+        case "(/.*)?":
+            return f"{whole}|{_respelled(f'{start}/')}.*"
+    return f"{whole}.*|{re.escape(start)}{_ambiguous_wildcards(rest)}"
+
+
+def _ambiguous_wildcards(regex: str) -> str:
+    """Like `_ambiguous_for`, from the first wildcard on. It may match more than necessary."""
+    suffix, rest = split_literal(regex.removeprefix(".*"))
+    if regex.startswith(".*") and not rest:
+        name = suffix.removeprefix("/")
+        slash, hiding = ("", _PARAMETERS) if name == suffix else (_SLASH, _ESCAPED_SLASH)
+        return f".*({slash}{_respelled(f'{name}?')}|({hiding}){re.escape(name)})"
+    characters = re.sub(r"(\[[^]]*\]|\\.)|\(\?\w*:|\{[\d,]*\}|[$()*+]", r"\1", regex)
+    escapes = "".join(f"|{quote(it)}" for it in sorted(set(characters) & set("!$&'()*+,:=@")))
+    escapes = "|%" if "%" in regex or not regex.isascii() else escapes
+    body = regex.removesuffix("/.*").removesuffix("(/.*)?").replace("[^/]+", "\0")
+    before, parameters = ".*", ";"
+    if len(body) <= LITERAL_CHARS_MAX and _FIXED_DEPTH.fullmatch(body):
+        before = f"([^/]*/){{0,{body.count('/')}}}[^/]*"
+        if not re.search(r"\[|\\[dw]|\0[^/]", body):
+            # Parameters after a wildcard leave the segment a match.
+            parameters = "|".join(f"{it};" for it in ("/", *re.findall("[^/\0]+", body)))
+    return f"{before}(//|{_ESCAPED_SLASH}|{parameters}{escapes}).*"
+
+
+def _respelled(text: str) -> str:
+    """Returns a regular expression for the spellings of a text other than the text itself. A final
+    `?` stands for the end of the path."""
+    found, exact = r"[^\s\S]", ""
+    for token in re.findall(r"(?as)(?<=/)(?=.)|%[0-9A-Fa-f]{2}|[\w.~-]+|.", text):
+        same = re.escape(token.removesuffix("?"))
+        other = _SEPARATORS.get(token) or _escapes(token)
+        found = f"({found}({same}|{other})|{exact}({other}))" if other else found + same
+        exact += same
+    return found
+
+
+def _escapes(token: str) -> str:
+    """Returns a regular expression for the other spellings of a character or an escape, if any."""
+    if unquote(token) == token:
+        return quote(token) if quote(token) != token else ""
+    cases = (token.upper(), token.lower(), token.title(), token.title().swapcase())
+    return f"(?-i:{'|'.join(map(re.escape, sorted({*cases, unquote(token)} - {token})))})"
 
 
 def path_scopes(
@@ -102,12 +167,10 @@ def path_scopes(
 
 
 def ambiguous_requests(
-    policies: Iterable[AuthorizationPolicy], ports: Container[int], mode: PathNormalization
+    policies: Iterable[AuthorizationPolicy], ports: Container[int]
 ) -> Iterator[AuthorizationRule]:
     """Yields rules for the requests that a listener must deny because of their paths."""
     enforced = (it for it in policies if not it.dry_run and it.action is not Action.AUDIT)
     for scope, patterns in path_scopes(enforced, ports).items():
-        paths = StringMatch(
-            Match.REGEX, UNNORMALIZED if mode.decodes else ambiguous_paths(patterns)
-        )
-        yield replace(scope, operations=(replace(scope.operations[0], paths=(paths,)),))
+        paths = tuple(StringMatch(Match.REGEX, each) for each in ambiguous_paths(patterns))
+        yield replace(scope, operations=(replace(scope.operations[0], paths=paths),))

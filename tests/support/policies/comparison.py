@@ -12,7 +12,16 @@ import yaml
 from kvstore.client import mesh
 from tests.support.policies.generator import Generator
 from tests.support.policies.layout import DETECTING, GATEWAY_IDENTITY, UNREACHABLE
-from tests.support.policies.model import Decision, Listener, Mesh, Outcome, Request, Resource, Route
+from tests.support.policies.model import (
+    Decision,
+    Listener,
+    Mesh,
+    Outcome,
+    Request,
+    Resource,
+    Route,
+    has_dot_segments,
+)
 from tests.support.policies.testbed import CLOSED, Observation, RejectedError, Testbed
 from tests.support.policies.tokens import on_the_wire
 
@@ -66,9 +75,9 @@ def _predict(bed: Testbed, model: Mesh, name: str, request: Request) -> _Predict
         return _Prediction(outcome, Observation(response, tuple(consulted), delivered), hops, route)
 
     if name == "gateway" and decision.outcome is Outcome.ALLOWED:
-        if model.hides_dot_segments(decision.request):
-            return result(Outcome.NO_ROUTE, "403")
         route = model.route(decision)
+        if response := _ambiguity(model, decision):
+            return result(Outcome.AMBIGUOUS, response)
         if route is None:
             return result(Outcome.NO_ROUTE, "404")
         if not route.destination:
@@ -93,6 +102,16 @@ def _predict(bed: Testbed, model: Mesh, name: str, request: Request) -> _Predict
             outcome, model.authorizer(decision.consulted[-1], at).get("statusOnError", "403")
         )
     return result(outcome, _RESPONSES[outcome])
+
+
+def _ambiguity(model: Mesh, decision: Decision) -> str:
+    """Returns the response if the gateway's routes reject an allowed request for its path."""
+    if model.is_ambiguous_for_routes(decision.request):
+        return "403"
+    route = model.route(decision)
+    if route and has_dot_segments(route.path) and not has_dot_segments(decision.request.path):
+        return _RESPONSES[Outcome.DENIED] if route.uses_regex else "403"
+    return ""
 
 
 def _forwarded(model: Mesh, to: Listener, request: Request) -> Request:
@@ -133,6 +152,9 @@ def _explain_disagrees(bed: Testbed, model: Mesh, hop: _Hop) -> str:
         token = token._replace(defect="")
     decision = model.decide(at, replace(request, providers={}, token=token))
     outcome, status = _VERDICTS[decision.outcome]
+    is_routed = at == bed.layout.listeners["gateway"] and decision.outcome is Outcome.ALLOWED
+    if is_routed and _ambiguity(model, decision):
+        outcome, status = _VERDICTS[Outcome.DENIED]
     expected = [(outcome, status if at.is_http else 0, decision.consulted)]
     path, headers = on_the_wire(request)
     # For the second hop, `mesh explain` works out by itself whether the gateway uses mutual TLS.

@@ -64,6 +64,13 @@ _ODD_PATHS = (
     *("/public/..%2Fadmin", "/%2fadmin", "/admin%5Cusers", "/admin\\users", "/%61dmin", "/ADMIN"),
     *("/admin/", "/admin/users/..", "/admin/../public/a", "/api//admin", "/public//../admin"),
 )
+_SPELLINGS = (
+    *("/admin;x", "/admin;x/users", "/admin/users;x", "/public;x/a", "/public/a;x"),
+    *("/api/v1;x/items", "/api../admin", "/api%2e%2E/admin", "/api./admin"),
+    *("/public%2Fa", "/public/a%2Fb", "//api/admin"),
+)
+"""Paths with parameters, and paths that are ambiguous for the routes or their rewrites."""
+_REGEX_REWRITES = (("/.*", "/admin"), ("^/(api|public)/?([^;]*)$", r"/public/\2"))
 _BLOCKS = ("127.0.0.1", "127.0.0.2", "127.0.1.0/24", "127.0.0.0/8", "10.0.0.0/8", "10.1.2.3", "::1")
 _VALUES: dict[str, Sequence[str]] = {
     "principals": (
@@ -162,6 +169,7 @@ class Generator:
 
     def __init__(self, seed: int, layout: Layout) -> None:
         self._rng = rng = Random(seed)
+        self._paths_rng = Random(f"paths {seed}")
         self._layout = layout
         ports = (layout.http, layout.tcp, layout.gateway_http, layout.gateway_tcp)
         ports += (layout.gateway_api,)
@@ -263,8 +271,14 @@ class Generator:
             "name": name,
             "route": [{"destination": {"host": host, "port": {"number": self._layout.http}}}],
             "headers": {"request": {"set": {"x-route": name}}},
-            **self._maybe(0.4, rewrite={"uri": self._rng.choice(("/", "/admin/", "/public/"))}),
+            **self._maybe(0.4, rewrite=self._rewrite()),
         }
+
+    def _rewrite(self) -> Resource:
+        prefix = {"uri": self._rng.choice(("/", "/admin/", "/public/"))}
+        match, rewrite = self._paths_rng.choice(_REGEX_REWRITES)
+        regex = {"uriRegexRewrite": {"match": match, "rewrite": rewrite}}
+        return self._paths_rng.choice((prefix, regex))
 
     def _peer_authentication(self, number: int) -> Resource:
         def mode() -> Resource:
@@ -379,6 +393,8 @@ class Generator:
             headers=self._headers(method),
             token=self._token() if self._chance(0.7) else None,
         )
+        if self._paths_rng.random() < (0.4 if name == "gateway" else 0.15):
+            request = replace(request, path=self._paths_rng.choice(_SPELLINGS))
         if name == DETECTING and self._chance(0.3):
             request = replace(request, is_disguised=True)
         return name, request

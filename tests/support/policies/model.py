@@ -10,8 +10,9 @@ The model follows docs/reference/mesh-resources.md instead of Istio in these pla
 - Where a policy matches on paths, normalization is Istio's strictest, DECODE_AND_MERGE_SLASHES.
   The application must receive exactly the path that was authorized. A gateway does this after the
   basic normalization, and only for the hosts that such a rule covers or whose routes differ in the
-  claims that they need. It rejects dot segments that remain hidden if a route matches or rewrites
-  paths.
+  claims that they need.
+- A path is rejected if a rule or a gateway's route would match it differently once an application
+  has decoded it and removed its parameters, or if it has dot segments before or after a rewrite.
 - A pattern in `trustDomains` that matches `cluster.local` means the mesh's domain and its aliases.
 - Where the oldest PeerAuthentication of a scope sets no mode, a newer one can set STRICT. Istio
   ignores the newer one.
@@ -46,6 +47,7 @@ class Outcome(StrEnum):
     DENIED = "denied by DENY"
     NOT_ALLOWED = "no ALLOW matched"
     NO_ROUTE = "no route"
+    AMBIGUOUS = "ambiguous for the routes"
 
 
 class Listener(NamedTuple):
@@ -103,6 +105,7 @@ class Route(NamedTuple):
     """Empty for a direct response."""
     path: str
     uses_claims: bool
+    uses_regex: bool
 
 
 # ---- matching -----------------------------------------------------------------------------------
@@ -152,6 +155,16 @@ def _normalize(path: str, *, strictly: bool) -> str:
     return re.sub("/+", "/", path) if strictly else path
 
 
+def _is_ambiguous(pattern: str, path: str) -> bool:
+    """Whether a pattern matches a path differently as a servlet container reads it."""
+    read = _normalize(re.sub(";[^/]*", "", path), strictly=True)
+    return _path_matches(pattern, path) != _path_matches(pattern, read)
+
+
+def has_dot_segments(path: str) -> bool:
+    return any(each in (".", "..") for each in re.split("(?i)/|%2f|%5c", path))
+
+
 _FIELDS = {
     "principals": "source.principal",
     "requestPrincipals": "request.auth.principal",
@@ -192,6 +205,10 @@ def _alternatives(rule: Resource) -> list[list[_Condition]]:
         for source in rule.get("from", [{}])
         for to in rule.get("to", [{}])
     ]
+
+
+def _is_dry_run(policy: Resource) -> bool:
+    return bool(policy["metadata"].get("annotations", {}).get("istio.io/dry-run") == "true")
 
 
 def _locations(rule: Resource) -> list[str]:
@@ -269,12 +286,12 @@ class Mesh:
         if not self._connects(at, request):
             return result(Outcome.CLOSED)
         path = _normalize(request.path, strictly=False) if at.is_gateway else request.path
-        is_strict = self._has_path_rules(at, request) or self._routes_differ(at, request)
+        is_strict = bool(self._path_patterns(at, request)) or self._routes_differ(at, request)
         request = replace(request, path=_normalize(path, strictly=is_strict))
         by_action: dict[str, list[Resource]] = {"ALLOW": [], "DENY": [], "AUDIT": []}
         by_provider: dict[str, list[Resource]] = {}
         for policy in self._attached("AuthorizationPolicy", at):
-            if policy["metadata"].get("annotations", {}).get("istio.io/dry-run") == "true":
+            if _is_dry_run(policy):
                 continue
             action = policy["spec"].get("action", "ALLOW")
             if action != "CUSTOM":
@@ -296,7 +313,10 @@ class Mesh:
             if isinstance(authenticated, Outcome):
                 return result(authenticated)
             request, claims = authenticated
-        if any_matches(by_action["DENY"]):
+        patterns = self._path_patterns(at, request, enforced=True) if at.is_http else []
+        if any(_is_ambiguous(it, request.path) for it in patterns) or any_matches(
+            by_action["DENY"]
+        ):
             return result(Outcome.DENIED)
         if by_action["ALLOW"] and not any_matches(by_action["ALLOW"]):
             return result(Outcome.NOT_ALLOWED)
@@ -315,11 +335,13 @@ class Mesh:
             return self.mtls_mode(at) != "STRICT"
         return self.mtls_mode(at) != "DISABLE" and request.identity.split("/")[0] in self._domains
 
-    def _has_path_rules(self, at: Listener, request: Request) -> bool:
-        """A gateway considers only the rules that can match this port and host."""
+    def _path_patterns(self, at: Listener, request: Request, enforced: bool = False) -> list[str]:
+        """Returns the patterns of the rules that can match this port and host. A sidecar normalizes
+        paths for other rules too."""
 
         def applies(condition: _Condition) -> bool:
-            if not at.is_gateway or condition.key not in ("request.host", "destination.port"):
+            is_scoped = at.is_gateway or enforced
+            if not is_scoped or condition.key not in ("request.host", "destination.port"):
                 return True
             test = self._test(condition.key, "", at, request, {})
             is_listed = not condition.values or any(map(test, condition.values))
@@ -329,13 +351,16 @@ class Mesh:
         operations = (
             to["operation"]
             for policy in self._attached("AuthorizationPolicy", at)
+            if not enforced or not (_is_dry_run(policy) or policy["spec"].get("action") == "AUDIT")
             for rule in policy["spec"].get("rules", ())
             for to in rule.get("to", ())
         )
-        return any(
-            ("paths" in each or "notPaths" in each) and all(map(applies, _conditions(each)))
+        return [
+            pattern
             for each in operations
-        )
+            if all(map(applies, _conditions(each)))
+            for pattern in (*each.get("paths", ()), *each.get("notPaths", ()))
+        ]
 
     def _routes(self, request: Request) -> list[Resource]:
         host = request.host.lower().partition(":")[0]
@@ -357,13 +382,14 @@ class Mesh:
         ]
         return any("uri" in it for it in matches) and any(it != claims[0] for it in claims)
 
-    def hides_dot_segments(self, request: Request) -> bool:
+    def is_ambiguous_for_routes(self, request: Request) -> bool:
         """Whether an application could resolve the path to one outside its route."""
-        routes = (each for each in self._routes(request) if "route" in each)
-        parts = (part for it in routes for part in (*it.get("match", ()), it.get("rewrite", {})))
-        return any("uri" in each for each in parts) and any(
-            each in (".", "..") for each in re.split("(?i)/|%2f|%5c", request.path)
-        )
+        routes = self._routes(request)
+        uris = (it["uri"] for each in routes for it in each.get("match", ()) if "uri" in it)
+        patterns = [each.get("exact") or f"{each['prefix']}*" for each in uris]
+        if has_dot_segments(request.path):
+            return bool(patterns) or any("rewrite" in each for each in routes)
+        return any(_is_ambiguous(each, request.path) for each in patterns)
 
     # ---- tokens --------------------------------------------------------------------------------
 
@@ -523,10 +549,14 @@ class Mesh:
         for route in self._routes(request):
             for match in filter(matches, route.get("match", [{}])):
                 path = request.path
-                if "rewrite" in route:
+                if regex := route.get("rewrite", {}).get("uriRegexRewrite"):
+                    path = re.sub(regex["match"], regex["rewrite"], path)
+                elif "rewrite" in route:
                     (matched,) = match.get("uri", {"prefix": "/"}).values()
                     path = route["rewrite"]["uri"] + path.removeprefix(matched)
                 destination = route["route"][0]["destination"]["host"] if "route" in route else ""
                 uses_claims = any(name.startswith("@") for name in match.get("headers", ()))
-                return Route(route["name"], destination.partition(".")[0], path, uses_claims)
+                return Route(
+                    route["name"], destination.partition(".")[0], path, uses_claims, bool(regex)
+                )
         return None

@@ -12,9 +12,8 @@ nothing, and a DENY rule applies without them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 from envoy.config.listener.v3.listener_components_pb2 import Filter
@@ -104,31 +103,19 @@ def rules_of(
     return [each for each in by_action.values() if each.enforced or each.dry_run]
 
 
-def matches_on_paths(resources: Iterable[MeshResource[AuthorizationPolicy]]) -> bool:
-    """Returns whether any rule matches on paths, in which case paths must be normalized."""
-    return any(
-        operation.paths or operation.not_paths
-        for each in resources
-        for rule in each.spec.rules
-        for operation in rule.operations
-    )
-
-
 # ---- individual rules ---------------------------------------------------------------------------
 
 
 def _policy(rule: AuthorizationRule, inbound: Inbound, namespace: str) -> Policy:
     of_permissions = [each for each in rule.conditions if each.key in _OF_REQUESTS]
     of_principals = [each for each in rule.conditions if each.key not in _OF_REQUESTS]
-    extra_permissions = list(_permissions(of_permissions, inbound))
-    extra_principals = list(_callers(of_principals, namespace))
     return Policy(
         permissions=[
-            _every([*_operation(each, inbound), *extra_permissions])
+            _every([*_permissions([*each.conditions, *of_permissions], inbound)])
             for each in rule.operations or (Operation(),)
         ],
         principals=[
-            principals.every([*principals.fields(each), *extra_principals])
+            principals.every([*_callers([*each.conditions, *of_principals], namespace)])
             for each in rule.sources or (Source(),)
         ],
     )
@@ -164,31 +151,6 @@ def _one_of(found: Sequence[Permission]) -> Permission:
     return found[0] if len(found) == 1 else Permission(or_rules=Permission.Set(rules=found))
 
 
-def _with_negation(
-    included: Sequence[Permission], excluded: Sequence[Permission]
-) -> Iterator[Permission]:
-    if included:
-        yield _one_of(included)
-    if excluded:
-        yield Permission(not_rule=_one_of(excluded))
-
-
-def _operation(found: Operation, inbound: Inbound) -> Iterator[Permission]:
-    yield from _with_negation(
-        [_header(":authority", each, ignore_case=True) for each in found.hosts],
-        [_header(":authority", each, ignore_case=True) for each in found.not_hosts],
-    )
-    yield from _with_negation(
-        [_port(each, inbound) for each in found.ports],
-        [_port(each, inbound) for each in found.not_ports],
-    )
-    yield from _with_negation(
-        [_header(":method", each) for each in found.methods],
-        [_header(":method", each) for each in found.not_methods],
-    )
-    yield from _with_negation(list(map(_path, found.paths)), list(map(_path, found.not_paths)))
-
-
 def _header(name: str, found: StringMatch, *, ignore_case: bool = False) -> Permission:
     matcher = header_match(name, found)
     if ignore_case and found.how is not Match.PRESENT:
@@ -204,41 +166,36 @@ def _port(number: int, inbound: Inbound) -> Permission:
     return Permission(any=True) if is_match else Permission(not_rule=Permission(any=True))
 
 
-def _path(found: StringMatch) -> Permission:
-    return Permission(url_path=PathMatcher(path=text_match(found)))
-
-
-# ---- when conditions ----------------------------------------------------------------------------
+# ---- conditions ---------------------------------------------------------------------------------
 
 _OF_REQUESTS: Final = ("request.headers", "destination.ip", "destination.port", "connection.sni")
 """Condition keys that become RBAC permissions. The others become principals."""
 
 
 def _permissions(found: Iterable[Condition], inbound: Inbound) -> Iterator[Permission]:
-    for key, names, included, excluded in found:
-        make: Callable[[StringMatch], Permission]
-        match key:
-            case "request.headers":
-                make = partial(_header, names[0])
-            case "destination.ip":
-                make = _destination
-            case "destination.port":
-                make = partial(_port_like, inbound)
-            case _:
-                make = _server_name
-        yield from _with_negation(list(map(make, included)), list(map(make, excluded)))
+    for each in found:
+        if included := [_permission(each, value, inbound) for value in each.values]:
+            yield _one_of(included)
+        if excluded := [_permission(each, value, inbound) for value in each.not_values]:
+            yield Permission(not_rule=_one_of(excluded))
 
 
-def _destination(value: StringMatch) -> Permission:
-    return Permission(destination_ip=principals.network(value.text))
-
-
-def _port_like(inbound: Inbound, value: StringMatch) -> Permission:
-    return _port(int(value.text), inbound)
-
-
-def _server_name(value: StringMatch) -> Permission:
-    return Permission(requested_server_name=text_match(value))
+def _permission(condition: Condition, value: StringMatch, inbound: Inbound) -> Permission:
+    match condition.key:
+        case "request.host":
+            return _header(":authority", value, ignore_case=True)
+        case "request.method":
+            return _header(":method", value)
+        case "request.path":
+            return Permission(url_path=PathMatcher(path=text_match(value)))
+        case "request.headers":
+            return _header(condition.names[0], value)
+        case "destination.ip":
+            return Permission(destination_ip=principals.network(value.text))
+        case "destination.port":
+            return _port(int(value.text), inbound)
+        case _:
+            return Permission(requested_server_name=text_match(value))
 
 
 def _callers(found: Iterable[Condition], namespace: str) -> Iterator[Principal]:
@@ -273,8 +230,6 @@ def _caller(condition: Condition, value: StringMatch, namespace: str) -> Princip
             return principals.request_principal(value)
 
 
-NORMALIZE_PATHS: Final = PATH_OPTIONS[PathNormalization.DECODE_AND_MERGE_SLASHES]
-"""Options that normalize `//admin` and `/%2Fadmin` to `/admin`, also for the application."""
 _PLAINTEXT: Final = Policy(
     permissions=[Permission(any=True)],
     principals=[principals.none_of([principals.WITH_CERTIFICATE])],
@@ -306,7 +261,7 @@ class InboundPolicies:
         if is_strict:
             denied["plain"] = _PLAINTEXT
         specs = (each.spec for each in self._resources if sees_requests)
-        for at, rule in enumerate(ambiguous_requests(specs, self._ports, self._normalization)):
+        for at, rule in enumerate(ambiguous_requests(specs, self._ports)):
             denied[f"ambiguous-path[{at}]"] = _policy(rule, self._inbound, "")
         if sees_requests:
             denied.update(unchecked(self.external_checks(sees_requests=True)))
@@ -343,13 +298,15 @@ class InboundPolicies:
     @property
     def paths(self) -> Mapping[str, Message]:
         """A sidecar's connection manager options for path normalization."""
-        if self._normalization is PathNormalization.DEFAULT and matches_on_paths(self._resources):
-            return NORMALIZE_PATHS
+        if self._normalization is PathNormalization.DEFAULT and any(
+            each.spec.matches_paths for each in self._resources
+        ):
+            return PATH_OPTIONS[PathNormalization.DECODE_AND_MERGE_SLASHES]
         return PATH_OPTIONS[self._normalization]
 
     @property
-    def path_scopes(self) -> Iterable[AuthorizationRule]:
-        """The hosts for which a rule depends on the path."""
+    def path_scopes(self) -> Mapping[AuthorizationRule, list[StringMatch]]:
+        """The hosts for which a rule depends on the path, with the rules' patterns."""
         return path_scopes((each.spec for each in self._resources), self._ports)
 
     def tokens(self) -> tuple[JwtAuthentication | None, list[str]]:

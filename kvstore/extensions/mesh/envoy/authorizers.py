@@ -16,7 +16,6 @@ from typing import Final, NamedTuple
 from envoy.config.accesslog.v3.accesslog_pb2 import AccessLogFilter, MetadataFilter
 from envoy.config.core.v3.base_pb2 import HeaderValue
 from envoy.config.core.v3.config_source_pb2 import ApiVersion
-from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.core.v3.grpc_service_pb2 import GrpcService
 from envoy.config.core.v3.http_uri_pb2 import HttpUri
 from envoy.config.listener.v3.listener_components_pb2 import Filter
@@ -39,7 +38,14 @@ from envoy.type.v3.http_status_pb2 import HttpStatus
 
 from kvstore.extensions.mesh.common_types import StringMatch
 from kvstore.extensions.mesh.envoy.matching import text_match
-from kvstore.extensions.mesh.envoy.messages import Message, boolean, duration, packed, struct
+from kvstore.extensions.mesh.envoy.messages import (
+    Message,
+    boolean,
+    duration,
+    extension,
+    packed,
+    struct,
+)
 from kvstore.extensions.mesh.envoy.names import ClusterName, by_grpc
 from kvstore.extensions.mesh.envoy.principals import every, none_of
 from kvstore.extensions.mesh.settings import Authorizer, HttpAuthorizer
@@ -99,7 +105,7 @@ class ExternalCheck(NamedTuple):
 # ---- requests -----------------------------------------------------------------------------------
 
 
-def http_authz_filters(checks: Iterable[ExternalCheck]) -> Iterator[TypedExtensionConfig]:
+def http_authz_filters(checks: Iterable[ExternalCheck]) -> Iterator[Message]:
     """Builds three HTTP filters per external authorization provider.
 
     The first two record whether a request needs the provider. The third, `ext_authz`, calls it and
@@ -109,12 +115,12 @@ def http_authz_filters(checks: Iterable[ExternalCheck]) -> Iterator[TypedExtensi
         record = set_metadata.Metadata(
             metadata_namespace=_EVALUATED, allow_overwrite=True, value=struct({each.name: "yes"})
         )
-        yield _config(f"{_HTTP}.set_metadata", set_metadata.Config(metadata=[record]))
+        yield extension(f"{_HTTP}.set_metadata", set_metadata.Config(metadata=[record]))
         shadow = request_rules.RBAC(
             shadow_rules=each.shadow_rules, shadow_rules_stat_prefix=_PREFIX
         )
-        yield _config(f"{_HTTP}.rbac", shadow)
-        yield _config(f"{_HTTP}.ext_authz", _ext_authz(each))
+        yield extension(f"{_HTTP}.rbac", shadow)
+        yield extension(f"{_HTTP}.ext_authz", _ext_authz(each))
 
 
 def unchecked(checks: Iterable[ExternalCheck]) -> Iterator[tuple[str, Policy]]:
@@ -129,10 +135,6 @@ def unchecked(checks: Iterable[ExternalCheck]) -> Iterator[tuple[str, Policy]]:
         for name, policy in each.about.policies.items():
             callers = [every([skipped, caller]) for caller in policy.principals]
             yield f"unchecked-{name}", Policy(permissions=policy.permissions, principals=callers)
-
-
-def _config(name: str, config: Message) -> TypedExtensionConfig:
-    return TypedExtensionConfig(name=name, typed_config=packed(config))
 
 
 def _ext_authz(check: ExternalCheck) -> ExtAuthz:

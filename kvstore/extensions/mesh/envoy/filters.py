@@ -78,9 +78,11 @@ of getting 403. Apache HttpClient 5.4 offers `TLS/1.2` by default. Only `websock
 and RE2 cannot negate a word."""
 
 
-def http_filter(name: str, config: Message) -> http.HttpFilter:
+def http_filter(name: str, config: Message, *, disabled: bool = False) -> http.HttpFilter:
     """Builds an HTTP filter."""
-    return http.HttpFilter(name=f"envoy.filters.http.{name}", typed_config=packed(config))
+    return http.HttpFilter(
+        name=f"envoy.filters.http.{name}", typed_config=packed(config), disabled=disabled
+    )
 
 
 def outbound_filters() -> list[http.HttpFilter]:
@@ -90,19 +92,17 @@ def outbound_filters() -> list[http.HttpFilter]:
     The other filters do nothing unless a route configures them.
     """
     stats = GrpcStats(stats_for_all_methods=boolean(False))
-    web = grpc_web()
-    web.disabled = True
     return [
-        web,
+        grpc_web(disabled=True),
         http_filter("grpc_stats", stats),
         http_filter("fault", HTTPFault()),
         http_filter("cors", Cors()),
     ]
 
 
-def grpc_web() -> http.HttpFilter:
+def grpc_web(*, disabled: bool = False) -> http.HttpFilter:
     """Builds the filter that translates gRPC-Web to gRPC."""
-    return http_filter("grpc_web", GrpcWeb())
+    return http_filter("grpc_web", GrpcWeb(), disabled=disabled)
 
 
 def on_demand() -> http.HttpFilter:

@@ -14,16 +14,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Final, TypeAlias
 
 from envoy.config.rbac.v3.rbac_pb2 import RBAC, Permission, Policy, Principal
 from envoy.extensions.string_matcher.lua.v3.lua_pb2 import Lua
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
-from xds.core.v3.extension_pb2 import TypedExtensionConfig
 
 from kvstore.extensions.mesh.envoy.access import RbacRules
-from kvstore.extensions.mesh.envoy.messages import packed
+from kvstore.extensions.mesh.envoy.messages import extension
 
 Condition: TypeAlias = bool | str
 Identity: TypeAlias = Callable[[StringMatcher], Condition]
@@ -41,12 +39,8 @@ def allowed_identities(rules: Iterable[RbacRules], *domains: str) -> StringMatch
         return trusted[0]
     condition = _every([_any(map(_lua_match, trusted)), found])
     source = f"function envoy_match(name) return {str(condition).lower()} end"
-    return StringMatcher(
-        custom=TypedExtensionConfig(
-            name="envoy.string_matcher.lua",
-            typed_config=packed(Lua(source_code={"inline_string": source})),
-        )
-    )
+    script = Lua(source_code={"inline_string": source})
+    return StringMatcher(custom=extension("envoy.string_matcher.lua", script))
 
 
 def allows_unauthenticated(rules: Iterable[RbacRules]) -> bool:
@@ -85,41 +79,23 @@ def _may_call(rules: Iterable[RbacRules], identity: Identity) -> Condition:
 
 
 def _policy(policy: Policy, identity: Identity, *, is_sure: bool) -> Condition:
-    return _every(
-        [
-            _any([_permission(each, is_sure) for each in policy.permissions]),
-            _any([_principal(each, identity, is_sure) for each in policy.principals]),
-        ]
-    )
+    parts = (policy.permissions, policy.principals)
+    return _every(_any(_condition(it, identity, is_sure) for it in each) for each in parts)
 
 
-def _permission(found: Permission, is_sure: bool) -> Condition:
-    match found.WhichOneof("rule"):
+def _condition(found: Permission | Principal, identity: Identity, is_sure: bool) -> Condition:
+    ((field, value),) = found.ListFields()
+    match field.name:
         case "any":
             return True
-        case "and_rules":
-            return _every([_permission(each, is_sure) for each in found.and_rules.rules])
-        case "or_rules":
-            return _any([_permission(each, is_sure) for each in found.or_rules.rules])
-        case "not_rule":
-            return _not(_permission(found.not_rule, not is_sure))
-        case _:
-            return not is_sure
-
-
-def _principal(found: Principal, identity: Identity, is_sure: bool) -> Condition:
-    among = partial(_principal, identity=identity, is_sure=is_sure)
-    match found.WhichOneof("identifier"):
-        case "any":
-            return True
-        case "and_ids":
-            return _every([among(each) for each in found.and_ids.ids])
-        case "or_ids":
-            return _any([among(each) for each in found.or_ids.ids])
-        case "not_id":
-            return _not(_principal(found.not_id, identity, not is_sure))
+        case "and_rules" | "and_ids" | "or_rules" | "or_ids":
+            parts = value.ids if isinstance(found, Principal) else value.rules
+            join = _every if field.name.startswith("and") else _any
+            return join(_condition(each, identity, is_sure) for each in parts)
+        case "not_rule" | "not_id":
+            return _not(_condition(value, identity, not is_sure))
         case "authenticated":
-            return identity(found.authenticated.principal_name)
+            return identity(value.principal_name)
         case _:
             return not is_sure
 

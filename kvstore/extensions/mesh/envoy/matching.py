@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Final
 
 from envoy.config.route.v3.route_components_pb2 import (
     HeaderMatcher,
@@ -18,8 +17,6 @@ from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.messages import boolean
 from kvstore.extensions.mesh.routing import HttpMatch
 
-_WILDCARDS: Final = {"{*}": "[^/]+", "{**}": ".*"}
-
 
 def text_match(found: StringMatch, *, before: str = "", ignore_case: bool = False) -> StringMatcher:
     """Builds a string matcher. `before` is prepended to exact and prefix values."""
@@ -31,32 +28,15 @@ def text_match(found: StringMatch, *, before: str = "", ignore_case: bool = Fals
             return StringMatcher(prefix=before + text, ignore_case=ignore_case)
         case Match.SUFFIX:
             return StringMatcher(suffix=text, ignore_case=ignore_case)
-        case Match.REGEX:
-            return StringMatcher(safe_regex=RegexMatcher(regex=text))
-        case Match.TEMPLATE:
-            return StringMatcher(safe_regex=RegexMatcher(regex=_of_template(text)))
-        case Match.PATH:
-            return StringMatcher(safe_regex=RegexMatcher(regex=below(text)))
         case Match.PRESENT:
             return StringMatcher(safe_regex=RegexMatcher(regex=".+"))
-
-
-def below(path: str) -> str:
-    """Returns a regular expression for a path and everything below it."""
-    return f"{re.escape(path)}(/.*)?"
+    return StringMatcher(safe_regex=RegexMatcher(regex=found.regex))
 
 
 def without_prefix(path: str) -> RegexMatchAndSubstitute:
     """Builds a rewrite that strips a path prefix: `/api/x` becomes `/x`, and `/api` becomes `/`."""
     pattern = RegexMatcher(regex=f"^{re.escape(path)}/*")
     return RegexMatchAndSubstitute(pattern=pattern, substitution="/")
-
-
-def _of_template(text: str) -> str:
-    """Converts a template such as `/users/{*}/orders` to a regular expression. `{*}` matches one
-    segment, and `{**}` any number."""
-    parts = re.split(r"(\{\*\*?\})", text)
-    return "".join(_WILDCARDS.get(part) or re.escape(part) for part in parts)
 
 
 def header_match(name: str, found: StringMatch) -> HeaderMatcher:

@@ -28,6 +28,7 @@ __all__ = (
     "boolean",
     "duration",
     "embedded",
+    "extension",
     "finished",
     "number",
     "packed",
@@ -44,6 +45,11 @@ def packed(message: Message) -> Any:
     found = Any()
     found.Pack(message, deterministic=True)
     return found
+
+
+def extension(name: str, config: Message) -> Message:
+    """Returns the fields of a `TypedExtensionConfig`, Envoy's or xDS's, for its parent message."""
+    return {"name": name, "typed_config": packed(config)}
 
 
 def finished(kind: ResourceType, name: str, message: Message) -> Resource:

@@ -7,9 +7,9 @@ identity and matches no identity rule.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from ipaddress import ip_network
-from typing import Final, TypeVar
+from typing import Final
 
 from envoy.config.core.v3.address_pb2 import CidrRange
 from envoy.config.rbac.v3.rbac_pb2 import Principal, SourcedMetadata
@@ -19,11 +19,9 @@ from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from envoy.type.matcher.v3.value_pb2 import ListMatcher, OrMatcher, ValueMatcher
 
-from kvstore.extensions.mesh.access import Source
 from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import number
-from kvstore.model.names import ServiceName
 
 _SPIFFE: Final = "spiffe://"
 TOKEN_FILTER: Final = "envoy.filters.http.jwt_authn"
@@ -34,7 +32,6 @@ WITH_CERTIFICATE: Final = Principal(
 )
 """Matches any caller that presented a certificate. Envoy sets this header and strips
 client-supplied values."""
-ValueT = TypeVar("ValueT")
 _ANY: Final = StringMatch(Match.PRESENT)
 
 
@@ -61,36 +58,6 @@ def none_of(found: Sequence[Principal]) -> Principal:
 # ---- sources ------------------------------------------------------------------------------------
 
 
-def fields(found: Source) -> Iterator[Principal]:
-    """Yields one principal for each set field of a source. All of them must match."""
-    yield from _with_negation(found.principals, found.not_principals, peer)
-    yield from _with_negation(
-        found.request_principals, found.not_request_principals, request_principal
-    )
-    yield from _with_negation(found.namespaces, found.not_namespaces, namespace)
-    yield from _with_negation(found.service_accounts, found.not_service_accounts, account)
-    yield from _with_negation(found.trust_domains, found.not_trust_domains, trust_domain)
-    yield from _with_negation(
-        found.ip_blocks,
-        found.not_ip_blocks,
-        lambda block: Principal(direct_remote_ip=network(block)),
-    )
-    yield from _with_negation(
-        found.remote_ip_blocks,
-        found.not_remote_ip_blocks,
-        lambda block: Principal(remote_ip=network(block)),
-    )
-
-
-def _with_negation(
-    included: Iterable[ValueT], excluded: Iterable[ValueT], make: Callable[[ValueT], Principal]
-) -> Iterator[Principal]:
-    if values := [make(each) for each in included]:
-        yield one_of(values)
-    if values := [make(each) for each in excluded]:
-        yield none_of(values)
-
-
 def peer(found: StringMatch) -> Principal:
     """Matches the identity in the caller's certificate."""
     if found.how is Match.SUFFIX:
@@ -103,11 +70,6 @@ def peer(found: StringMatch) -> Principal:
 def namespace(found: StringMatch) -> Principal:
     """Matches the caller's namespace."""
     return _pattern(f"[^/]+/ns/{_part(found)}/sa/.+")
-
-
-def account(found: ServiceName) -> Principal:
-    """Matches the calling service."""
-    return _pattern(f"[^/]+/ns/{re.escape(found.namespace)}/sa/{re.escape(found.service)}")
 
 
 def account_like(found: StringMatch, own: str) -> Principal:
@@ -134,16 +96,7 @@ def network(block: str) -> CidrRange:
 
 def _part(found: StringMatch) -> str:
     """Returns a regular expression for one segment of an identity."""
-    text = re.escape(found.text)
-    match found.how:
-        case Match.PREFIX:
-            return f"{text}[^/]*"
-        case Match.SUFFIX:
-            return f"[^/]*{text}"
-        case Match.PRESENT:
-            return "[^/]+"
-        case _:
-            return text
+    return "[^/]+" if found.how is Match.PRESENT else found.regex.replace(".*", "[^/]*")
 
 
 def _pattern(rest: str) -> Principal:

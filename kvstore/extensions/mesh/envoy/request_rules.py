@@ -13,9 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Final
+from typing import Final, TypeAlias
 
-from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.config.route.v3.route_components_pb2 import FilterConfig, Route
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
@@ -34,15 +33,19 @@ from envoy.extensions.filters.http.rbac.v3.rbac_pb2 import RBAC, RBACPerRoute
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
-from xds.core.v3.extension_pb2 import TypedExtensionConfig as Extension
+from envoy.type.matcher.v3.http_inputs_pb2 import HttpRequestHeaderMatchInput
 from xds.type.matcher.v3.matcher_pb2 import Matcher
+from xds.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.extensions.mesh.access import Action
+from kvstore.extensions.mesh.common_types import StringMatch
 from kvstore.extensions.mesh.envoy.access import DRY_RUN_PREFIX, RbacRules
 from kvstore.extensions.mesh.envoy.authorizers import ExternalCheck, http_authz_filters
-from kvstore.extensions.mesh.envoy.messages import Message, packed, struct
+from kvstore.extensions.mesh.envoy.matching import text_match
+from kvstore.extensions.mesh.envoy.messages import Message, extension, packed, struct
 from kvstore.extensions.mesh.envoy.principals import TOKEN_FILTER
 
+Predicate: TypeAlias = Matcher.MatcherList.Predicate
 _ORDER: Final = (Action.AUDIT, Action.DENY, Action.ALLOW)
 _NAMES: Final = {action: f"access.{action.lower()}" for action in _ORDER}
 """The filter names, by which a route configuration assigns rules to filters."""
@@ -65,9 +68,7 @@ def authorizer_filters(providers: int) -> list[http.HttpFilter]:
 def authorizer_filter(slot: int = 0) -> http.HttpFilter:
     """Builds the filter that calls one provider. It is disabled unless the route configuration
     fills its slot."""
-    found = composite_filter(_slot_name(slot))
-    found.disabled = True
-    return found
+    return composite_filter(_slot_name(slot), disabled=True)
 
 
 def _slot_name(slot: int) -> str:
@@ -98,29 +99,60 @@ def disable_tokens(table: RouteConfiguration) -> None:
 
 
 def _verifying(found: JwtAuthentication) -> ExecuteFilterAction:
-    checking = TypedExtensionConfig(name=TOKEN_FILTER, typed_config=packed(found))
-    return ExecuteFilterAction(typed_config=checking)
+    return ExecuteFilterAction(typed_config=extension(TOKEN_FILTER, found))
 
 
-def composite_filter(name: str, default: ExecuteFilterAction | None = None) -> http.HttpFilter:
+def composite_filter(
+    name: str, default: ExecuteFilterAction | None = None, *, disabled: bool = False
+) -> http.HttpFilter:
     """Builds a composite filter whose action is set by the route configuration."""
-    config = ExtensionWithMatcher(
-        xds_matcher=_always("check", default) if default else _always("skip", SkipFilter()),
-        extension_config=TypedExtensionConfig(name=name, typed_config=packed(Composite())),
-    )
-    return http.HttpFilter(name=name, typed_config=packed(config))
+    matcher = _always("check", default) if default else _always("skip", SkipFilter())
+    return matched_filter(name, matcher, extension(name, Composite()), disabled=disabled)
+
+
+def matched_filter(
+    name: str, matcher: Matcher, wrapped: Message, *, disabled: bool = False
+) -> http.HttpFilter:
+    """Wraps an `extension` in a filter whose matcher selects what it does."""
+    config = ExtensionWithMatcher(xds_matcher=matcher, extension_config=wrapped)
+    return http.HttpFilter(name=name, typed_config=packed(config), disabled=disabled)
 
 
 def set_action(scope: RouteConfiguration | Route, name: str, action: Message) -> None:
     """Sets the action of a composite filter for a route configuration or one of its routes."""
-    config = ExtensionWithMatcherPerRoute(xds_matcher=_always("check", action))
+    set_matcher(scope, name, _always("check", action))
+
+
+def set_matcher(scope: RouteConfiguration | Route, name: str, matcher: Matcher) -> None:
+    """Replaces the matcher of a `matched_filter` for a route configuration or one of its routes."""
+    config = ExtensionWithMatcherPerRoute(xds_matcher=matcher)
     scope.typed_per_filter_config[name].CopyFrom(packed(config))
 
 
 def _always(name: str, action: Message) -> Matcher:
     """Builds a matcher that always selects one action."""
-    chosen = Extension(name=name, typed_config=packed(action))
-    return Matcher(on_no_match=Matcher.OnMatch(action=chosen))
+    return Matcher(on_no_match=Matcher.OnMatch(action=extension(name, action)))
+
+
+def skip_unless(needed: Predicate) -> Matcher:
+    """Builds a matcher that skips a filter unless a predicate holds."""
+    others = Matcher.MatcherList.FieldMatcher(
+        predicate=Predicate(not_matcher=needed),
+        on_match=Matcher.OnMatch(action=extension("skip", SkipFilter())),
+    )
+    return Matcher(matcher_list=Matcher.MatcherList(matchers=[others]))
+
+
+def header_predicate(
+    name: str, value: StringMatch, ignore_case: bool = False, label: str = ""
+) -> Predicate:
+    """Builds a predicate on a request header. `label` names its input."""
+    # Envoy's and xDS's string matchers have the same encoding, but the latter needs an engine.
+    text = StringMatcher.FromString(text_match(value, ignore_case=ignore_case).SerializeToString())
+    if text.HasField("safe_regex"):
+        text.safe_regex.google_re2.SetInParent()
+    header = extension(label or name, HttpRequestHeaderMatchInput(header_name=name))
+    return Predicate(single_predicate={"input": header, "value_match": text})
 
 
 def rule_filters() -> list[http.HttpFilter]:

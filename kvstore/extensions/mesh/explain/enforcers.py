@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore.extensions.mesh.access import MutualTls
 from kvstore.extensions.mesh.envoy.backends import Backend, is_address
+from kvstore.extensions.mesh.envoy.gateway.host_routes import merged_routes
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort, gateway_ports_of
 from kvstore.extensions.mesh.envoy.node_metadata import (
     Address,
@@ -29,6 +30,7 @@ from kvstore.extensions.mesh.precedence import (
     mutual_tls_of,
 )
 from kvstore.extensions.mesh.workloads import labels_of
+from kvstore.model.gateway_hostnames import OPEN_LABEL
 from kvstore.model.instances import Instance
 
 _NEEDS_CERTIFICATE: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL)
@@ -45,6 +47,7 @@ class RequestCheck:
         analysis: ConnectionAnalysis,
         request: Request,
     ) -> None:
+        self._push = context.push
         self._policies = context.push.policies
         self._backend = backend
         self._analysis = analysis
@@ -106,10 +109,14 @@ class RequestCheck:
 
     def _at_gateway(self, instance: Instance, port: int) -> Verdict:
         request = replace(self._request, host=self._request.host.removesuffix("."))
-        listener = self._gateway_listener(instance, port)
+        proxy = _gateway_client(instance)
+        listeners = gateway_ports_of(self._policies, proxy).values() if instance.ports else ()
+        matching = (each for each in listeners if port in (each.port, each.well_known))
+        listener = next((each for each in matching if not each.is_udp), None)
         if listener is None:
             return Verdict(Outcome.CLOSED, f"the gateway does not listen on TCP port {port}")
-        served = _server_for(listener, request.sni or request.host.partition(":")[0].lower())
+        host = request.host.partition(":")[0].lower()
+        served = _server_for(listener, request.sni or host)
         tls = served.server.tls if served and served.decrypts else None
         principal = request.principal if tls and tls.mode in _READS_CERTIFICATE else ""
         if principal == "" and tls and tls.mode in _NEEDS_CERTIFICATE:
@@ -123,28 +130,29 @@ class RequestCheck:
             principal,
             sni=(request.sni or None) if is_encrypted else "",
         )
+        servers = listener.tables.get(listener.table_of(served) if served else listener.name, ())
+        routes = merged_routes(TranslationContext(self._push, proxy), servers)
+        domains = (each for each in routes if covers(each, host))
+        domain = max(domains, key=lambda each: len(each.lstrip("*")), default="")
         enforcer = self._enforcer(instance, connection)._replace(
             trusted_hops=self._policies.settings.num_trusted_proxies,
             is_gateway=True,
+            routes=routes.get(domain, ()) if connection.is_http else (),
+            is_open=OPEN_LABEL in instance.metadata.items(),
         )
         return decide(enforcer, request)
 
-    def _gateway_listener(self, instance: Instance, port: int) -> GatewayPort | None:
-        """Returns the gateway's TCP listener on a port. A gateway registers its `--listen` ports as
-        `http` and `https`."""
-        listen = tuple(
-            ListenAddress(
-                Address(instance.address, number), name if name.startswith("https") else ""
-            )
-            for name, number in instance.ports.items()
-        )
-        labels = tuple(labels_of(instance).items())
-        proxy = XdsClient(
-            instance.namespace, GATEWAY, labels=labels, gateway=GatewaySettings(listen, "")
-        )
-        listeners = gateway_ports_of(self._policies, proxy).values() if listen else ()
-        matching = (each for each in listeners if port in (each.port, each.well_known))
-        return next((each for each in matching if not each.is_udp), None)
+
+def _gateway_client(instance: Instance) -> XdsClient:
+    """Describes a gateway, which registers its `--listen` ports as `http` and `https`."""
+    listen = tuple(
+        ListenAddress(Address(instance.address, number), name if name.startswith("https") else "")
+        for name, number in instance.ports.items()
+    )
+    labels = tuple(labels_of(instance).items())
+    return XdsClient(
+        instance.namespace, GATEWAY, labels=labels, gateway=GatewaySettings(listen, "")
+    )
 
 
 def _server_for(listener: GatewayPort, name: str) -> BoundServer | None:

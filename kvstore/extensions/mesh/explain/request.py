@@ -24,6 +24,8 @@ _CLOCK_SKEW_S: Final = 60
 _PRINCIPAL: Final = re.compile(r"[^/]+/ns/[^/]+/sa/[^/]+")
 _ESCAPE: Final = re.compile(r"%([0-9A-Fa-f]{2})")
 _DOTS_WITH_PARAMETERS: Final = re.compile(r"(/\.\.?);[^/]*")
+_NESTED_ESCAPE: Final = re.compile(r"(?i)%(?![0-9a-f]{2})(?=([0-9a-f]|%3[0-9]|%[46][1-6]){2})")
+"""Matches a percent sign that would start an escape once the following ones are decoded."""
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9._~-]")
 _BEARER: Final = TokenHeader("authorization", "Bearer ")
 
@@ -80,8 +82,9 @@ def parse_claims(text: str | bytes) -> dict[str, Any]:
     return claims
 
 
-def normalized_path(path: str, mode: PathNormalization) -> str:
-    """Returns the path without its query after Envoy's normalization. `DEFAULT` is `BASE`."""
+def normalized_path(path: str, mode: PathNormalization, *, by_script: bool = False) -> str:
+    """Returns the path without its query after Envoy's normalization. `DEFAULT` is `BASE`. Unlike
+    Envoy, a gateway's script keeps the parameters of dot segments."""
     if mode is PathNormalization.NONE:
         return path.partition("?")[0]
     decodes = mode is PathNormalization.DECODE_AND_MERGE_SLASHES
@@ -91,7 +94,8 @@ def normalized_path(path: str, mode: PathNormalization) -> str:
         is_decoded = _UNRESERVED.match(character) or (decodes and character in "/\\")
         return character if is_decoded else escape[0]
 
-    path = _DOTS_WITH_PARAMETERS.sub(r"\1", path.partition("?")[0])
+    path = _NESTED_ESCAPE.sub("%25", path.partition("?")[0])
+    path = path if by_script else _DOTS_WITH_PARAMETERS.sub(r"\1", path)
     segments = _ESCAPE.sub(decoded, path).replace("\\", "/").split("/")[1:]
     if segments[-1] in (".", ".."):
         segments.append("")

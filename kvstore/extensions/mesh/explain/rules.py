@@ -5,8 +5,7 @@ The result is True, False or None. None means that it depends on an unknown attr
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, TypeAlias
@@ -26,7 +25,6 @@ Truth: TypeAlias = bool | None
 
 _HTTP_ONLY: Final = "request."
 """The prefix of the keys that only HTTP has."""
-_TEMPLATE_OPERATORS: Final = {"{*}": "[^/]+", "{**}": ".*"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +74,8 @@ def evaluate(
         return False
     return _every(
         (
-            _some(holds(_of_source(each)) for each in rule.sources or (Source(),)),
-            _some(holds(_of_operation(each)) for each in rule.operations or (Operation(),)),
+            _some(holds(each.conditions) for each in rule.sources or (Source(),)),
+            _some(holds(each.conditions) for each in rule.operations or (Operation(),)),
             holds(rule.conditions),
         )
     )
@@ -89,43 +87,9 @@ def missing_attributes(rule: AuthorizationRule, seen: Attributes) -> list[str]:
     return list(dict.fromkeys(unknown))
 
 
-# ---- fields of `from` and `to` as conditions ----------------------------------------------------
-
-
-def _all_conditions(rule: AuthorizationRule) -> Iterator[Condition]:
-    for source in rule.sources:
-        yield from _of_source(source)
-    for operation in rule.operations:
-        yield from _of_operation(operation)
-    yield from rule.conditions
-
-
-def _of_source(source: Source) -> Iterator[Condition]:
-    yield from _field("source.principal", source.principals, source.not_principals)
-    yield from _field("source.namespace", source.namespaces, source.not_namespaces)
-    yield from _field("source.trustDomain", source.trust_domains, source.not_trust_domains)
-    yield from _field("source.serviceAccount", source.service_accounts, source.not_service_accounts)
-    yield from _field("source.ip", source.ip_blocks, source.not_ip_blocks)
-    yield from _field("remote.ip", source.remote_ip_blocks, source.not_remote_ip_blocks)
-    yield from _field(
-        "request.auth.principal", source.request_principals, source.not_request_principals
-    )
-
-
-def _of_operation(operation: Operation) -> Iterator[Condition]:
-    yield from _field("destination.port", operation.ports, operation.not_ports)
-    yield from _field("request.host", operation.hosts, operation.not_hosts)
-    yield from _field("request.method", operation.methods, operation.not_methods)
-    yield from _field("request.path", operation.paths, operation.not_paths)
-
-
-def _field(key: str, values: Sequence[object], not_values: Sequence[object]) -> Iterator[Condition]:
-    if values or not_values:
-        yield Condition(key, (), tuple(map(_pattern, values)), tuple(map(_pattern, not_values)))
-
-
-def _pattern(value: object) -> StringMatch:
-    return value if isinstance(value, StringMatch) else StringMatch(Match.EXACT, str(value))
+def _all_conditions(rule: AuthorizationRule) -> list[Condition]:
+    parts = (*rule.sources, *rule.operations, rule)
+    return [condition for each in parts for condition in each.conditions]
 
 
 # ---- conditions ---------------------------------------------------------------------------------
@@ -232,19 +196,18 @@ def matches(pattern: StringMatch, value: str) -> bool:
     if not value:
         return False
     match pattern.how:
+        case Match.EXACT:
+            return value == pattern.text
         case Match.PREFIX:
             return value.startswith(pattern.text)
-        case Match.SUFFIX:
-            return value.endswith(pattern.text)
-        case Match.PRESENT:
-            return True
-        case Match.REGEX:  # generated for hostnames and ambiguous paths; users cannot write one
-            return re.fullmatch(pattern.text, value) is not None
-        case Match.TEMPLATE:
-            parts = (_TEMPLATE_OPERATORS.get(it, re.escape(it)) for it in pattern.text.split("/"))
-            return re.fullmatch("/".join(parts), value) is not None
-        case _:
-            return value == pattern.text
+    return is_match(pattern.regex, value)
+
+
+def is_match(regex: str, value: str) -> bool:
+    """Whether a whole value matches an RE2 expression."""
+    import re2  # imported lazily: only a request's explanation needs it
+
+    return re2.fullmatch(f"(?s){regex}", value) is not None
 
 
 def _is_account(pattern: StringMatch, namespace: str, service: str, policy_namespace: str) -> bool:

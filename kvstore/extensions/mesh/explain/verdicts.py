@@ -1,6 +1,7 @@
 """Evaluates the security policies of a sidecar or gateway for one specific request.
 
-The order is the proxy's: PeerAuthentication, CUSTOM, RequestAuthentication, DENY, ALLOW.
+The order is the proxy's: PeerAuthentication, CUSTOM, RequestAuthentication, DENY, ALLOW, and at a
+gateway the check for ambiguous paths in its routes.
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.mesh.access import Action, AuthorizationPolicy
+from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, is_split
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding
+from kvstore.extensions.mesh.explain.paths import is_ambiguous_for_routes
 from kvstore.extensions.mesh.explain.request import Request, authenticate, normalized_path
 from kvstore.extensions.mesh.explain.rules import (
     Attributes,
@@ -26,7 +29,11 @@ from kvstore.extensions.mesh.explain.rules import (
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.path_normalization import PathNormalization, ambiguous_requests
+from kvstore.extensions.mesh.path_normalization import (
+    PathNormalization,
+    ambiguous_requests,
+    path_scopes,
+)
 from kvstore.extensions.mesh.precedence import JwtRules
 from kvstore.extensions.mesh.settings import MeshSettings
 
@@ -73,6 +80,10 @@ class Enforcer(NamedTuple):
     trusted_hops: int = 1
     """How many entries of X-Forwarded-For it trusts, counted from the right."""
     is_gateway: bool = False
+    routes: Sequence[RouteEntry] = ()
+    """A gateway's routes for the request's host."""
+    is_open: bool = False
+    """Whether the gateway runs with `--open`."""
 
 
 class _Match(NamedTuple):
@@ -111,9 +122,11 @@ def decide(at: Enforcer, request: Request) -> Verdict:
         token = authenticate((*at.jwt_rules.common, *next(by_host, ())), request)
         if token.status:
             return verdict(Outcome.INVALID_TOKEN, token.remark, token.status)
-        seen = replace(seen, headers={**token.headers, **_pseudo(request)}, claims=token.claims)
+        seen = replace(
+            seen, headers={**token.headers, **_pseudo(request, seen.path)}, claims=token.claims
+        )
         remarks += filter(None, (token.remark,))
-        if policy := next((it for it in enforced if _is_ambiguous(at, it, seen)), None):
+        if policy := next((it for it in enforced if _is_ambiguous(it, seen)), None):
             reason = f"the path is ambiguous for {policy}; see pathNormalization"
             return verdict(Outcome.DENIED, reason, _FORBIDDEN)
     denied, allowed = _first_match(denying, seen), _first_match(allowing, seen)
@@ -122,15 +135,18 @@ def decide(at: Enforcer, request: Request) -> Verdict:
     if allowing and allowed.truth is False:
         reason = f"it matches no rule of {format_list(map(str, allowing))}"
         return verdict(Outcome.NOT_ALLOWED, reason, _FORBIDDEN)
+    patterns = path_scopes((each.spec for each in at.policies), seen.ports).values()
+    if is_ambiguous_for_routes(at.routes, at.is_open, patterns, seen):
+        reason = f"the path is ambiguous for the routes of {request.host}; see pathNormalization"
+        return verdict(Outcome.DENIED, reason, _FORBIDDEN)
     undecided = next((it.reason for it in (denied, allowed) if it.truth is None), undecided)
     if undecided:
         return verdict(Outcome.UNKNOWN, undecided)
     return verdict(Outcome.ALLOWED, allowed.reason or "no ALLOW policy applies and no DENY matches")
 
 
-def _is_ambiguous(at: Enforcer, policy: _Policy, seen: Attributes) -> bool:
-    rules = ambiguous_requests([policy.spec], seen.ports, at.settings.path_normalization)
-    return any(evaluate(policy, rule, seen) for rule in rules)
+def _is_ambiguous(policy: _Policy, seen: Attributes) -> bool:
+    return any(evaluate(policy, it, seen) for it in ambiguous_requests([policy.spec], seen.ports))
 
 
 def _first_match(policies: Iterable[_Policy], seen: Attributes) -> _Match:
@@ -163,16 +179,31 @@ def _attributes(at: Enforcer, request: Request) -> Attributes:
         with suppress(ValueError):
             seen = replace(seen, remote_ip=str(ip_address(forwarded[-at.trusted_hops].strip())))
     mode, path = at.settings.path_normalization, request.path
-    if mode is PathNormalization.DEFAULT and any(each.spec.matches_paths for each in at.policies):
-        # A gateway decodes in a second step, and not for hosts whose paths no rule examines.
+    seen = replace(seen, path=path, headers={**request.headers, **_pseudo(request, path)})
+    if mode is PathNormalization.DEFAULT and _decodes(at, seen):
+        # A gateway decodes in a second step.
         path = normalized_path(path, mode) if at.is_gateway else path
-        mode = PathNormalization.DECODE_AND_MERGE_SLASHES
-    path = normalized_path(path, mode)
-    return replace(seen, path=path, headers={**request.headers, **_pseudo(request)})
+        path = normalized_path(
+            path, PathNormalization.DECODE_AND_MERGE_SLASHES, by_script=at.is_gateway
+        )
+    else:
+        path = normalized_path(path, mode)
+    return replace(seen, path=path, headers={**request.headers, **_pseudo(request, path)})
 
 
-def _pseudo(request: Request) -> dict[str, str]:
-    return {":method": request.method, ":authority": request.host, ":path": request.path}
+def _decodes(at: Enforcer, seen: Attributes) -> bool:
+    if not at.is_gateway:
+        return any(each.spec.matches_paths for each in at.policies)
+    return is_split(at.routes, at.is_open) or any(
+        evaluate(policy, scope, seen)
+        for policy in at.policies
+        for scope in path_scopes([policy.spec], seen.ports)
+    )
+
+
+def _pseudo(request: Request, path: str | None) -> dict[str, str]:
+    _, mark, query = request.path.partition("?")
+    return {":method": request.method, ":authority": request.host, ":path": f"{path}{mark}{query}"}
 
 
 # ---- presentation -------------------------------------------------------------------------------

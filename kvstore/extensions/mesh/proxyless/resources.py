@@ -36,7 +36,6 @@ from envoy.config.cluster.v3.circuit_breaker_pb2 import CircuitBreakers
 from envoy.config.cluster.v3.cluster_pb2 import Cluster, LoadBalancingPolicy
 from envoy.config.cluster.v3.outlier_detection_pb2 import OutlierDetection as WireOutlierDetection
 from envoy.config.core.v3.base_pb2 import RuntimeFractionalPercent, TransportSocket
-from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.config.listener.v3.api_listener_pb2 import ApiListener
 from envoy.config.listener.v3.listener_components_pb2 import Filter, FilterChain
@@ -69,16 +68,16 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.extensions.mesh.access import Action, MutualTls
-from kvstore.extensions.mesh.common_types import Labels
+from kvstore.extensions.mesh.common_types import Labels, Match, StringMatch
 from kvstore.extensions.mesh.envoy.access import rules_of
 from kvstore.extensions.mesh.envoy.backends import Backend
 from kvstore.extensions.mesh.envoy.filters import http_filter
 from kvstore.extensions.mesh.envoy.limits import UNLIMITED
-from kvstore.extensions.mesh.envoy.matching import below
 from kvstore.extensions.mesh.envoy.messages import (
     ADS,
     Message,
     boolean,
+    extension,
     number,
     packed,
     socket_address,
@@ -158,8 +157,7 @@ def _balance(cluster: Cluster, balancer: LoadBalancer) -> None:
 
 
 def _lb_policy(config: Message) -> LoadBalancingPolicy.Policy:
-    name = config.DESCRIPTOR.full_name
-    typed = TypedExtensionConfig(name=name, typed_config=packed(config))
+    typed = extension(config.DESCRIPTOR.full_name, config)
     return LoadBalancingPolicy.Policy(typed_extension_config=typed)
 
 
@@ -267,7 +265,7 @@ def routes_of(builder: RouteBuilder, host: Host) -> Iterator[Route]:
                 total = sum(each.weight.value for each in weighted)
                 route.route.weighted_clusters.total_weight.value = total
         if prefix := route.match.path_separated_prefix:  # not supported by gRPC
-            route.match.safe_regex.regex = below(prefix)
+            route.match.safe_regex.regex = StringMatch(Match.PATH, prefix).regex
         yield route
     for cluster in dict.fromkeys(builder.idle(host)):
         yield Route(match=_NEVER, route=RouteAction(cluster=cluster))

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.common_types import Match, StringMatch
-from kvstore.extensions.mesh.envoy.gateway.routes import longest_first
+from kvstore.extensions.mesh.envoy.gateway.host_routes import longest_first
 from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute
 from tests.support.sizes import sized
 

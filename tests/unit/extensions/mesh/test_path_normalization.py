@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from itertools import product
+import re
+from itertools import product, starmap
+from urllib.parse import unquote
 
 import pytest
 import re2
@@ -15,8 +17,7 @@ from kvstore.extensions.mesh.explain.verdicts import Enforcer, Outcome, decide
 from kvstore.extensions.mesh.model import of_kind
 from kvstore.extensions.mesh.names import Scope, parse_host
 from kvstore.extensions.mesh.path_normalization import (
-    PATH_PREFIXES_CHARS_MAX,
-    UNNORMALIZED,
+    LITERAL_CHARS_MAX,
     PathNormalization,
     ambiguous_paths,
 )
@@ -24,37 +25,74 @@ from kvstore.extensions.mesh.precedence import JwtRules
 from kvstore.extensions.mesh.settings import MeshSettings
 from tests.unit.extensions.mesh.builders import document
 
-PARTS = ("a", "b", "/", "%2F", "..", "%61")
+PARTS = ("a", "b", "/", "%2F", "..", "%61", ";", "%3A")
+PATTERNS = (
+    *product((Match.EXACT, Match.PREFIX, Match.PATH), ("/a", "/a/", "/a/b", "/a:")),
+    *product([Match.SUFFIX], ("a", "/a", "a/b", ":")),
+    *product([Match.TEMPLATE], ("/{*}", "/a/{*}", "/{*}/b", "/{*}/{**}", "/{**}/a", "/{**}/a/b")),
+    *product([Match.REGEX], ("/a?b", "/a|/b/a", "/(a|b)/.*", "/[ab]+(/.*)?", "/[^/]+:", "/a[^/]+")),
+)
 
 
-@pytest.mark.parametrize("parts_max", [4, pytest.param(5, marks=pytest.mark.nightly)])
-@pytest.mark.parametrize("how", [Match.EXACT, Match.PREFIX, Match.PATH])
-@pytest.mark.parametrize("text", ["/a", "/a/", "/a/b"])
-def test_normalizing_an_unambiguous_path_does_not_change_the_match(
-    parts_max: int, how: Match, text: str
-) -> None:
-    def matches(path: str) -> bool:
-        below = {Match.PREFIX: text, Match.PATH: f"{text}/"}.get(how)
-        return path == text or bool(below and path.startswith(below))
+def readings(path: str) -> set[str]:
+    """Returns what applications may make of a path."""
+    sent = (path, re.sub(";[^/]*", "", path))
+    normalized = {normalized_path(each, mode) for each in sent for mode in PathNormalization}
+    return normalized | set(map(unquote, normalized))
 
-    ambiguous = re2.compile(ambiguous_paths([StringMatch(how, text)]))
+
+def is_ambiguous(path: str, *patterns: StringMatch) -> bool:
+    return any(re2.fullmatch(each, path) for each in ambiguous_paths(patterns))
+
+
+@pytest.mark.parametrize("parts_max", [3, pytest.param(5, marks=pytest.mark.nightly)])
+def test_every_reading_of_an_unambiguous_path_matches_alike(parts_max: int) -> None:
     parts = (each for size in range(parts_max + 1) for each in product(PARTS, repeat=size))
-    paths = ("/" + "".join(each) for each in parts)
-    forwarded = [each for each in paths if not ambiguous.fullmatch(each)]
-    assert not ambiguous.fullmatch("/a/b/a%2Fb")
-    for path in forwarded:
-        assert len({matches(normalized_path(path, mode)) for mode in PathNormalization}) == 1, path
+    paths = {path: readings(path) for path in ("/" + "".join(each) for each in parts)}
+    for pattern in starmap(StringMatch, PATTERNS):
+        (ambiguous,) = map(re2.compile, ambiguous_paths([pattern]))
+        for path, read in paths.items():
+            if len({not re.fullmatch(pattern.regex, each) for each in read}) > 1:
+                assert ambiguous.fullmatch(path), (pattern, path)
 
 
-def test_many_prefixes_do_not_exceed_envoys_limit() -> None:
-    def patterns(count: int, length: int) -> list[StringMatch]:
-        return [StringMatch(Match.PATH, f"/{at:θ>{length - 1}}") for at in range(count)]
+@pytest.mark.parametrize(
+    ("how", "text", "harmless", "ambiguous"),
+    [
+        (Match.PREFIX, "/a/", "/a//b%2Fc;d", "/a;x/b"),
+        (Match.PREFIX, "/a/b", "/a;x/c", "/;x/a/b"),
+        (Match.EXACT, "/a", "/a/;x", "/a;x"),
+        (Match.EXACT, "/%C3%BC", "/%C3%BC", "/%c3%bC"),
+        (Match.PATH, "/a", "/a//b;x", "/a%2Fb"),
+        (Match.SUFFIX, ".css", "/a;x/b%2Fc.css", "/a;.css"),
+        (Match.TEMPLATE, "/a/{*}/b", "/a/1;x/b", "/a/1/b;x"),
+        (Match.REGEX, "^/a/.*$", "/a/b%2Fc;x", "//a/b"),
+        (Match.REGEX, "/v[0-9]+/.*", "/v1/b%2Fc;x", "/v1;x/b"),
+        (Match.REGEX, "/a/(b|c)", "/b//c;x", "/a/b;x"),
+    ],
+)
+def test_only_spellings_that_affect_a_pattern_are_ambiguous(
+    how: Match, text: str, harmless: str, ambiguous: str
+) -> None:
+    assert not is_ambiguous(harmless, StringMatch(how, text))
+    assert is_ambiguous(ambiguous, StringMatch(how, text))
 
-    for count in (1, PATH_PREFIXES_CHARS_MAX // 5):
-        length = PATH_PREFIXES_CHARS_MAX // count
-        largest = ambiguous_paths(patterns(count, length))
-        assert largest != UNNORMALIZED and re2.compile(largest).programsize < 32_768
-        assert ambiguous_paths(patterns(count + 1, length)) == UNNORMALIZED
+
+@pytest.mark.parametrize("unit", ["/", "/k", "/θ", "/𐐀", "θ", "%aB", "/{*}"])
+def test_long_patterns_do_not_exceed_envoys_limit(unit: str) -> None:
+    sizes = (LITERAL_CHARS_MAX // len(unit), 1_000)
+    kinds = (Match.PATH, Match.SUFFIX, Match.TEMPLATE)
+    patterns = [StringMatch(how, unit * size) for how in kinds for size in sizes]
+    both = unit * sizes[0] + "{**}" + unit * sizes[0]
+    for each in ambiguous_paths([*patterns, StringMatch(Match.TEMPLATE, both)]):
+        assert re2.compile(each).programsize < 32_768
+
+
+def test_many_patterns_stay_exact() -> None:
+    patterns = [StringMatch(Match.PREFIX, f"/team/{at}/") for at in range(100)]
+    assert all(re2.compile(each).programsize < 32_768 for each in ambiguous_paths(patterns))
+    assert is_ambiguous("/team/99;x/a", *patterns)
+    assert not is_ambiguous("/team/99/a%2Fb;x", *patterns)
 
 
 @pytest.mark.parametrize(
@@ -63,6 +101,7 @@ def test_many_prefixes_do_not_exceed_envoys_limit() -> None:
         ("DEFAULT", "/files%2Fa", "DENY rule"),
         ("DEFAULT", "/other/a%2Fb", ""),
         ("DEFAULT", "/other/..;x/a", ""),
+        ("DEFAULT", "/files;x/a", "the path is ambiguous"),
         ("BASE", "/files%2Fa", "the path is ambiguous"),
         ("BASE", "/other/a%2Fb", ""),
         ("MERGE_SLASHES", "//files/a", "DENY rule"),

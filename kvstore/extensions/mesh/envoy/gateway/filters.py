@@ -24,13 +24,10 @@ from envoy.config.accesslog.v3.accesslog_pb2 import (
 )
 from envoy.config.common.mutation_rules.v3.mutation_rules_pb2 import HeaderMutation
 from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption, RuntimeUInt32
-from envoy.config.core.v3.extension_pb2 import TypedExtensionConfig
 from envoy.config.core.v3.substitution_format_string_pb2 import SubstitutionFormatString
 from envoy.config.listener.v3.listener_components_pb2 import Filter
 from envoy.config.route.v3.route_components_pb2 import Route
 from envoy.extensions.access_loggers.filters.cel.v3.cel_pb2 import ExpressionFilter
-from envoy.extensions.common.matching.v3.extension_matcher_pb2 import ExtensionWithMatcher
-from envoy.extensions.filters.common.matcher.action.v3.skip_action_pb2 import SkipFilter
 from envoy.extensions.filters.http.composite.v3.composite_pb2 import ExecuteFilterAction
 from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2 as late
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
@@ -39,27 +36,30 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 from envoy.extensions.http.early_header_mutation.header_mutation.v3 import (
     header_mutation_pb2 as early,
 )
-from envoy.type.matcher.v3.http_inputs_pb2 import HttpRequestHeaderMatchInput
-from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
-from envoy.type.matcher.v3.string_pb2 import StringMatcher
-from xds.core.v3.extension_pb2 import TypedExtensionConfig as Extension
-from xds.type.matcher.v3 import regex_pb2, string_pb2
-from xds.type.matcher.v3.matcher_pb2 import Matcher
 from xds.type.v3.typed_struct_pb2 import TypedStruct
 
+from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.authorizers import NOT_CHECKED
 from kvstore.extensions.mesh.envoy.connection_reports import request_reports
 from kvstore.extensions.mesh.envoy.filters import manager
+from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import (
     Message,
     boolean,
     duration,
+    extension,
     number,
     packed,
     struct,
 )
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
-from kvstore.extensions.mesh.envoy.request_rules import composite_filter, set_action
+from kvstore.extensions.mesh.envoy.request_rules import (
+    composite_filter,
+    header_predicate,
+    matched_filter,
+    set_action,
+    skip_unless,
+)
 
 HEADERS_KIB: Final = 60
 """Default request header size limit of a gateway."""
@@ -91,23 +91,26 @@ NO_ROUTE: Final = (
 
 
 def body_limit() -> http.HttpFilter:
-    """Builds the filter that limits bodies of unknown length. It is disabled unless the route
-    configuration has a limit."""
-    found = composite_filter(BODY_FILTER)
-    found.disabled = True
-    return found
+    """Builds the filter that limits bodies of unknown length. It is disabled unless a route uses
+    `set_last_filters`."""
+    return composite_filter(BODY_FILTER, disabled=True)
 
 
-def limit_body(route: Route, max_bytes: int) -> None:
-    """Configures a route to count a body while forwarding it, and to abort it with 413.
+def set_last_filters(route: Route, filters: Iterable[Message]) -> None:
+    """Runs filters for a route in the place of `body_limit`, where the route can no longer change.
+    None of them may wait. A filter of their own would change the listener and drain it."""
+    set_action(route, BODY_FILTER, ExecuteFilterAction(filter_chain={"typed_config": filters}))
+
+
+def body_counter(max_bytes: int) -> Message:
+    """Builds the filter that counts a body while forwarding it, and aborts it with 413.
 
     Buffering the body instead can stall: Envoy stops reading while an earlier filter waits for a
     check, and may never resume.
     """
     # `xds-protos` has no class for this message.
     config = TypedStruct(type_url=_BODY_LIMIT, value=struct({"max_request_bytes": str(max_bytes)}))
-    counter = TypedExtensionConfig(name=BODY_FILTER, typed_config=packed(config))
-    set_action(route, BODY_FILTER, ExecuteFilterAction(typed_config=counter))
+    return extension(BODY_FILTER, config)
 
 
 # ---- retries ------------------------------------------------------------------------------------
@@ -115,32 +118,16 @@ def limit_body(route: Route, max_bytes: int) -> None:
 
 def retry_filter() -> http.HttpFilter:
     """Builds the filter that enables retries on connection reset for idempotent methods."""
-    method = HttpRequestHeaderMatchInput(header_name=":method")
-    pattern = regex_pb2.RegexMatcher(google_re2=regex_pb2.RegexMatcher.GoogleRE2(), regex=_METHODS)
-    predicate = Matcher.MatcherList.Predicate
-    is_idempotent = predicate(
-        single_predicate=predicate.SinglePredicate(
-            input=Extension(name="method", typed_config=packed(method)),
-            value_match=string_pb2.StringMatcher(safe_regex=pattern),
-        )
-    )
-    skipped = Extension(name="skip", typed_config=packed(SkipFilter()))
-    others = Matcher.MatcherList.FieldMatcher(
-        predicate=predicate(not_matcher=is_idempotent), on_match=Matcher.OnMatch(action=skipped)
-    )
+    is_idempotent = header_predicate(":method", StringMatch(Match.REGEX, _METHODS), label="method")
     header = HeaderValueOption(
         header=HeaderValue(key=RETRY_HEADER, value="reset"),
         append_action=HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD,
     )
     mutations = late.Mutations(request_mutations=[HeaderMutation(append=header)])
-    config = ExtensionWithMatcher(
-        xds_matcher=Matcher(matcher_list=Matcher.MatcherList(matchers=[others])),
-        extension_config=TypedExtensionConfig(
-            name="envoy.filters.http.header_mutation",
-            typed_config=packed(late.HeaderMutation(mutations=mutations)),
-        ),
+    config = extension(
+        "envoy.filters.http.header_mutation", late.HeaderMutation(mutations=mutations)
     )
-    return http.HttpFilter(name="repeating", typed_config=packed(config))
+    return matched_filter("repeating", skip_unless(is_idempotent), config)
 
 
 # ---- local replies ------------------------------------------------------------------------------
@@ -221,18 +208,16 @@ REPLIES: Final = http.LocalReplyConfig(
 
 # ---- connection manager -------------------------------------------------------------------------
 
-_CLEANED: Final = TypedExtensionConfig(
-    name="envoy.http.early_header_mutation.header_mutation",
-    typed_config=packed(
-        early.HeaderMutation(
-            mutations=[
-                HeaderMutation(
-                    remove_on_match=HeaderMutation.RemoveOnMatch(
-                        key_matcher=StringMatcher(safe_regex=RegexMatcher(regex=_RESERVED_HEADERS))
-                    )
+_CLEANED: Final = extension(
+    "envoy.http.early_header_mutation.header_mutation",
+    early.HeaderMutation(
+        mutations=[
+            HeaderMutation(
+                remove_on_match=HeaderMutation.RemoveOnMatch(
+                    key_matcher=text_match(StringMatch(Match.REGEX, _RESERVED_HEADERS))
                 )
-            ]
-        )
+            )
+        ]
     ),
 )
 _RETRY_FILTER: Final = retry_filter()

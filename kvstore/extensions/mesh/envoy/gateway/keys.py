@@ -109,9 +109,7 @@ def key_check_filters(settings: GatewaySettings) -> Iterator[http.HttpFilter]:
     if not settings.is_open:
         config.filter_enabled_metadata.CopyFrom(NEEDS_CHECK)
         yield ahead(_MEMBERS, KEY_HEADER)
-    found = http_filter("ext_authz", config)
-    found.disabled = settings.is_open
-    yield found
+    yield http_filter("ext_authz", config, disabled=settings.is_open)
 
 
 def require_key(service: str, route: str) -> Any:

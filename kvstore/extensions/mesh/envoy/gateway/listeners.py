@@ -43,10 +43,10 @@ from kvstore.extensions.mesh.envoy.backends import port_of
 from kvstore.extensions.mesh.envoy.filters import PATH_OPTIONS, outbound_filters
 from kvstore.extensions.mesh.envoy.gateway.client_certificates import ClientCertificates
 from kvstore.extensions.mesh.envoy.gateway.filters import gateway_manager
+from kvstore.extensions.mesh.envoy.gateway.host_routes import services_of
 from kvstore.extensions.mesh.envoy.gateway.key_in_url import key_from_url
 from kvstore.extensions.mesh.envoy.gateway.paths import path_filter
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort
-from kvstore.extensions.mesh.envoy.gateway.routes import services_of
 from kvstore.extensions.mesh.envoy.gateway.security import (
     policies_of,
     request_rules_of,

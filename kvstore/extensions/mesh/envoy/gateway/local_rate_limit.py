@@ -44,9 +44,7 @@ _SECOND_MS: Final = 1_000
 
 def rate_limit_filter() -> http.HttpFilter:
     """Builds the rate limit filter. It is disabled unless a route configuration has limits."""
-    found = http_filter("local_ratelimit", LocalRateLimit(stat_prefix="visitors"))
-    found.disabled = True
-    return found
+    return http_filter("local_ratelimit", LocalRateLimit(stat_prefix="visitors"), disabled=True)
 
 
 def add_rate_limits(

@@ -30,20 +30,19 @@ from kvstore.extensions.mesh.common_types import (
     protocol_of,
 )
 from kvstore.extensions.mesh.envoy.backends import backend_of
-from kvstore.extensions.mesh.envoy.gateway.filters import BODY_FILTER, RETRY_HEADER
+from kvstore.extensions.mesh.envoy.gateway.filters import RETRY_HEADER
+from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, merged_routes
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_token_buckets
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort
 from kvstore.extensions.mesh.envoy.gateway.routes import (
     AMBIGUOUS_PATH,
     GatewayRoutes,
-    RouteEntry,
-    merged_routes,
     misdirected,
     to_https,
     unknown_host,
 )
-from kvstore.extensions.mesh.envoy.gateway.security import secure_table
+from kvstore.extensions.mesh.envoy.gateway.security import policies_of, secure_table
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import duration, embedded
 from kvstore.extensions.mesh.envoy.names import DEFAULT_PORT, KEY_FILTER, ClusterName, by_grpc
@@ -102,6 +101,7 @@ class _Table:
         self._settings: GatewaySettings = settings
         self._context = context
         self._port = gateway_port
+        self._policy_paths = policies_of(context, gateway_port).path_scopes.values()
         self._taken: set[str] = set()
         self.hosts: list[VirtualHost] = []
         self.serialized_hosts: list[bytes] = []
@@ -126,7 +126,7 @@ class _Table:
             else:
                 routed.append(each)
         port = routed[0].server.port if routed else DEFAULT_PORT
-        routes = GatewayRoutes(self._context, port)
+        routes = GatewayRoutes(self._context, port, self._policy_paths)
         web = {
             host.name
             for it in routed
@@ -149,7 +149,7 @@ class _Table:
         if self._context.trusted_hops:
             for each in redirects:
                 each.match.headers.append(_IS_PLAINTEXT)
-            routes = GatewayRoutes(self._context, bound.server.port)
+            routes = GatewayRoutes(self._context, bound.server.port, self._policy_paths)
             for domain, entries in merged_routes(self._context, [bound]).items():
                 self._add(domain, [domain], [*redirects, *routes.of(entries)])
             self._lead_to(routes)
@@ -203,7 +203,7 @@ class _Table:
                 host and any(covers(it, host.name) for it in patterns)
             )
             if host and is_routed and (entries := self._mesh_routes(host, port)):
-                routes = GatewayRoutes(context, port)
+                routes = GatewayRoutes(context, port, self._policy_paths)
                 self._add(
                     str(service),
                     fixed_names(service, naming.namespace, suffix),
@@ -288,12 +288,13 @@ def _with_web_calls(routes: Iterable[Route]) -> Iterator[Route]:
             calls = route
         elif route.name == AMBIGUOUS_PATH:
             translate_web_calls(route)  # only a request's first route can enable the filter
-        elif calls and route.HasField("route") and BODY_FILTER not in route.typed_per_filter_config:
+        elif calls and route.HasField("route"):
             found = Route()
             found.CopyFrom(calls)
             found.match.ClearField("grpc")
             found.match.headers.append(_IS_WEB_CALL)
             translate_web_calls(found)
+            calls = None
             yield found
         yield route
 

@@ -7,10 +7,8 @@ direct responses.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
-from typing import Final, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final
 
 from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
 from envoy.config.core.v3.substitution_format_string_pb2 import SubstitutionFormatString
@@ -24,34 +22,43 @@ from envoy.config.route.v3.route_components_pb2 import (
 
 from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.gateway.client_certificates import ClientCertificates
-from kvstore.extensions.mesh.envoy.gateway.filters import NO_ROUTE, RETRY_HEADER, limit_body
+from kvstore.extensions.mesh.envoy.gateway.filters import (
+    NO_ROUTE,
+    RETRY_HEADER,
+    body_counter,
+    set_last_filters,
+)
+from kvstore.extensions.mesh.envoy.gateway.host_routes import (
+    RouteEntry,
+    ambiguous_for_host,
+    ambiguous_for_rewrite,
+    checked_directories,
+    is_catch_all,
+    is_split,
+)
 from kvstore.extensions.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_rate_limits
-from kvstore.extensions.mesh.envoy.gateway.paths import normalize_route
-from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
+from kvstore.extensions.mesh.envoy.gateway.paths import normalize_route, rewrite_checks
 from kvstore.extensions.mesh.envoy.matching import header_match
-from kvstore.extensions.mesh.envoy.messages import struct
+from kvstore.extensions.mesh.envoy.messages import Message, struct
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, by_grpc
 from kvstore.extensions.mesh.envoy.principals import claim
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder
-from kvstore.extensions.mesh.gateway import GatewayAnnotations
-from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.path_normalization import (
     UNNORMALIZED,
     PathNormalization,
-    ambiguous_paths,
 )
-from kvstore.extensions.mesh.precedence import Routes, bound_to, hosts_of, virtual_service_of
-from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, VirtualService
+from kvstore.extensions.mesh.precedence import virtual_service_of
+from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute
 
 MAINTENANCE_S: Final = 60
 """The `Retry-After` value for a service under maintenance."""
 
 AMBIGUOUS_PATH: Final = "ambiguous_path"
-"""The name of the route that takes a host's requests before their paths are normalized."""
+"""The name of the routes for ambiguous paths. One may take requests before they are normalized."""
 _UNKNOWN_LENGTH: Final = (
     HeaderMatcher(name="content-length", present_match=True, invert_match=True),
     HeaderMatcher(name="upgrade", present_match=True, invert_match=True),
@@ -63,13 +70,16 @@ _UNKNOWN_LENGTH: Final = (
     ),
 )
 """Matches non-streaming requests whose body length is unknown."""
-_DENIALS: Final = range(400, 500)
 
 
 class GatewayRoutes:
     """A builder for the routes on one port that records the clusters they use."""
 
-    def __init__(self, context: TranslationContext, port: int) -> None:
+    def __init__(
+        self, context: TranslationContext, port: int, policy_paths: Collection[list[StringMatch]]
+    ) -> None:
+        """`policy_paths` are the path patterns of the port's authorization policies."""
+        self._policy_paths = policy_paths
         settings = context.client.gateway
         assert settings is not None
         self._is_open = settings.is_open
@@ -87,18 +97,24 @@ class GatewayRoutes:
     def of(self, entries: Sequence[RouteEntry]) -> list[Route]:
         """Builds routes in evaluation order. The first catch-all route is placed last and any
         others are dropped, as are routes that follow one in the same resource."""
-        found = list(self._path_guard(entries))
+        found = list(self._path_guards(entries))
         rest: list[Route] = []
         ended, parameter = b"", ""
-        for resource, route in entries:
+        checked = checked_directories(*self._policy_paths, *(each.paths for each in entries))
+        for entry in entries:
+            resource, annotations = entry.resource, entry.annotations
             if resource.key == ended:
                 continue
-            matches = route.match or (HttpMatch(),)
-            for match, built in zip(matches, self._builder.routes(route), strict=True):
+            for match, built in zip(entry.matches, self._builder.routes(entry.route), strict=True):
                 _match_claims(built, match)
                 self._certificates.add_to_route(resource, built)
-                finished = [*self._finished(RouteEntry(resource, route), built)]
-                annotations = RouteEntry(resource, route).annotations
+                finished = [*self._finished(entry, built)]
+                if paths := ambiguous_for_rewrite(entry.rewrite, match, checked):
+                    guard = _ambiguous(built.match)
+                    guard.match.headers.append(
+                        header_match(":path", StringMatch(Match.REGEX, paths))
+                    )
+                    finished.insert(0, guard)
                 if annotations.key_parameter or annotations.key_header:
                     parameter = annotations.key_parameter or parameter
                     for each in finished:
@@ -115,21 +131,15 @@ class GatewayRoutes:
             take_from_url(rest[0], parameter)
         return found + rest
 
-    def _path_guard(self, entries: Sequence[RouteEntry]) -> Iterator[Route]:
-        """Builds a host's first route, for the paths that could avoid the checks of another route.
-
-        Even if all routes have the same checks, a path must not escape from one that needs no key,
-        as `/public/..%2Fadmin` would.
-        """
-        patterns = [pattern for each in entries for pattern in each.paths]
+    def _path_guards(self, entries: Sequence[RouteEntry]) -> Iterator[Route]:
+        """Builds a host's first routes, for the paths that could evade another route."""
         mode = self._context.push.policies.settings.path_normalization
-        if patterns and is_split(entries, self._is_open):
-            found = _ambiguous(UNNORMALIZED if mode.decodes else ambiguous_paths(patterns))
-            if mode is PathNormalization.DEFAULT:
-                normalize_route(found)
+        if mode is PathNormalization.DEFAULT and is_split(entries, self._is_open):
+            found = _ambiguous(RouteMatch(safe_regex={"regex": UNNORMALIZED}))
+            normalize_route(found)
             yield found
-        elif any(it.confines_paths and not it.requires_key(self._is_open) for it in entries):
-            yield _ambiguous(ambiguous_paths(()))
+        for paths in ambiguous_for_host(entries, self._is_open):
+            yield _ambiguous(RouteMatch(safe_regex={"regex": paths}))
 
     def _finished(self, entry: RouteEntry, built: Route) -> Iterator[Route]:
         annotations = entry.annotations
@@ -148,9 +158,12 @@ class GatewayRoutes:
                 add_rate_limits(built, entry.resource, annotations)
             if entry.route.retries != DEFAULT_RETRIES:
                 built.request_headers_to_remove.append(RETRY_HEADER)
+            checks = rewrite_checks(built) if entry.copies_path else []
+            if checks:
+                set_last_filters(built, checks)
             yield _for_grpc(built)
             if annotations.body_bytes_max:
-                yield from _limits(built, annotations.body_bytes_max)
+                yield from _limits(built, annotations.body_bytes_max, checks)
         yield built
 
     def _maintenance_message(self, route: HttpRoute) -> str:
@@ -167,13 +180,13 @@ class GatewayRoutes:
         return self._closed[host]
 
 
-def _limits(built: Route, max_bytes: int) -> Iterator[Route]:
+def _limits(built: Route, max_bytes: int, checks: Iterable[Message]) -> Iterator[Route]:
     """Builds the routes that precede a route with a body size limit."""
     yield too_large(built.match, max_bytes)
     counted = Route()
     counted.CopyFrom(built)
     counted.match.headers.extend(_UNKNOWN_LENGTH)
-    limit_body(counted, max_bytes)
+    set_last_filters(counted, [*checks, body_counter(max_bytes)])
     yield counted
 
 
@@ -204,94 +217,6 @@ def _match_claims(built: Route, match: HttpMatch) -> None:
             matcher = claim(path, expected).sourced_metadata.metadata_matcher
             matcher.invert = is_absent
             built.match.dynamic_metadata.append(matcher)
-
-
-class RouteEntry(NamedTuple):
-    """A route together with its resource."""
-
-    resource: MeshResource[VirtualService]
-    route: HttpRoute
-
-    @property
-    def annotations(self) -> GatewayAnnotations:
-        """The annotations that apply to this route."""
-        return self.route.annotations or self.resource.spec.annotations
-
-    @property
-    def paths(self) -> list[StringMatch]:
-        """The patterns that this route compares paths with."""
-        return [pattern for each in self.route.match for pattern in each.paths]
-
-    @property
-    def confines_paths(self) -> bool:
-        """Whether this route may expose only some paths of its backend, by a match or a rewrite."""
-        rewrite = self.route.rewrite
-        return bool(
-            self.route.route
-            and (self.paths or (rewrite and (rewrite.uri or rewrite.uri_regex_rewrite)))
-        )
-
-    def requires_key(self, is_gateway_open: bool) -> bool:
-        """Returns whether this route requires an API key."""
-        is_open = self.route.name in self.annotations.open_routes or self.annotations.is_open
-        return not (is_gateway_open if is_open is None else is_open)
-
-
-def is_split(entries: Iterable[RouteEntry], is_gateway_open: bool) -> bool:
-    """Returns whether the routes of a host differ in their checks: API keys, rate limits, body
-    limits, token claims, or the rejection of certain paths."""
-    checks = [
-        (
-            each.requires_key(is_gateway_open),
-            (each.annotations.limit or each.annotations.limit_by_address)
-            and (each.annotations.owner or each.resource.key),
-            each.annotations.body_bytes_max,
-            [
-                (it.claims, it.without_claims)
-                for it in each.route.match
-                if it.claims or it.without_claims
-            ],
-            bool(
-                each.paths
-                and (response := each.route.direct_response)
-                and response.status in _DENIALS
-            ),
-        )
-        for each in entries
-    ]
-    return any(each != checks[0] for each in checks)
-
-
-def merged_routes(
-    context: TranslationContext, servers: Iterable[BoundServer]
-) -> dict[str, list[RouteEntry]]:
-    """Merges the routes of these servers by host name."""
-    found: dict[str, dict[bytes, list[RouteEntry]]] = {}
-    for each in servers:
-        for resource, routes in services_of(context, each):
-            for host in hosts_of(each.server, resource) if routes.http else ():
-                # A resource may be bound to several Gateways that share a port.
-                known = found.setdefault(host, {}).setdefault(resource.key, [])
-                new = (RouteEntry(resource, route) for route in routes.http)
-                known += [entry for entry in new if entry not in known]
-    return {
-        host: _ordered(sorted(by_key.values(), key=lambda entries: entries[0].resource.age))
-        for host, by_key in found.items()
-    }
-
-
-def _ordered(resources: list[list[RouteEntry]]) -> list[RouteEntry]:
-    routes = [[entry.route for entry in entries] for entries in resources]
-    return [RouteEntry(resources[at][0].resource, route) for at, route in longest_first(routes)]
-
-
-def services_of(
-    context: TranslationContext, bound: BoundServer
-) -> Iterator[tuple[MeshResource[VirtualService], Routes]]:
-    """Yields the VirtualServices bound to a server, with their routes for it."""
-    for found in bound_to(context.push.policies, bound.gateway, bound.server, context.caller):
-        context.depend_on(found[0])
-        yield found
 
 
 _ANYTHING: Final = RouteMatch(prefix="/")
@@ -354,14 +279,14 @@ def too_large(match: RouteMatch, max_bytes: int) -> Route:
     return _error_route(413, "too_large", text, "send a smaller request body", built)
 
 
-def _ambiguous(paths: str) -> Route:
-    """Builds the 403 route for the paths that match a regular expression."""
+def _ambiguous(match: RouteMatch) -> Route:
+    """Builds a 403 route for ambiguous paths."""
     return _error_route(
         403,
         AMBIGUOUS_PATH,
         "the path could select another route once it is normalized",
-        "remove dot segments, and repeated or escaped slashes",
-        RouteMatch(safe_regex={"regex": paths}),
+        "remove dot segments, path parameters, repeated slashes and unnecessary escapes",
+        match,
     )
 
 
@@ -399,106 +324,3 @@ def _error_route(
 def _escaped(text: str) -> str:
     """Escapes percent signs, which Envoy treats as command operators."""
     return text.replace("%", "%%")
-
-
-# ---- route order --------------------------------------------------------------------------------
-# Orders the routes of several VirtualServices for one host.
-#
-# As in Istio, each resource keeps its own order. Istio leaves the order between resources
-# undefined; here the longer path wins, then the older resource. One team's `/pay` therefore does
-# not capture another team's `/pay/cards`.
-
-
-_ANY: Final = StringMatch(Match.PREFIX, "/")
-
-
-class _SingleMatch(NamedTuple):
-    """A route with a single match."""
-
-    route: HttpRoute
-    text: str
-    """The path or prefix, or empty if it is unknown."""
-    is_exact: bool
-    ignores_case: bool
-    takes_path: bool
-    """Whether it has no condition other than the path."""
-
-
-def is_catch_all(match: HttpMatch) -> bool:
-    """Returns whether a match accepts every request. Its port and gateway have already been
-    checked."""
-    return replace(match, port=0, gateways=(), source_labels={}, source_namespace="").is_catch_all
-
-
-def longest_first(resources: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:
-    """Returns the routes of all resources in evaluation order, each with its resource's index.
-    `resources` must be sorted oldest first."""
-    if len(resources) == 1:
-        return [(0, route) for route in resources[0]]
-    found = [
-        (-rank, number, at, single.route)
-        for number, routes in enumerate(resources)
-        for at, (rank, single) in enumerate(
-            _ranked(single for route in routes for single in _split_matches(route))
-        )
-    ]
-    found.sort(key=lambda each: each[:3])
-    return [(number, route) for _, number, _, route in found]
-
-
-def _split_matches(route: HttpRoute) -> Iterator[_SingleMatch]:
-    for match in route.match or (HttpMatch(),):
-        uri = match.uri or _ANY
-        is_known = uri.how in (Match.EXACT, Match.PREFIX, Match.PATH)
-        others = replace(match, uri=None, ignore_uri_case=False)
-        yield _SingleMatch(
-            replace(route, match=(match,)),
-            uri.text if is_known and uri != _ANY else "",
-            uri.how is Match.EXACT,
-            match.ignore_uri_case,
-            is_catch_all(match)
-            or (uri.how in (Match.EXACT, Match.PREFIX) and is_catch_all(others)),
-        )
-
-
-def _ranked(singles: Iterable[_SingleMatch]) -> list[tuple[int, _SingleMatch]]:
-    """Ranks the routes of one resource by path length. A rank is raised where necessary so that a
-    route stays ahead of later overlapping routes of the same resource."""
-    prefixes: dict[str, int] = defaultdict(int)
-    """The highest rank of the prefix routes for each path."""
-    exact: dict[str, int] = defaultdict(int)
-    """The highest rank of the exact routes for each path."""
-    below: dict[str, int] = defaultdict(int)
-    """The highest rank of all routes whose path starts with each string."""
-    found: list[tuple[int, _SingleMatch]] = []
-    for single in reversed(_reachable(singles)):
-        path = single.text.lower()
-        overlapping = exact if single.is_exact else below
-        length = 2 * len(path) + single.is_exact
-        rank = max(length, overlapping[path], *(prefixes[each] for each in _prefixes(path)))
-        for each in _prefixes(path):
-            below[each] = max(below[each], rank)
-        ranks = exact if single.is_exact else prefixes
-        ranks[path] = max(ranks[path], rank)
-        found.append((rank, single))
-    return found[::-1]
-
-
-def _reachable(singles: Iterable[_SingleMatch]) -> list[_SingleMatch]:
-    """Drops routes that are unreachable because an earlier route captures all their requests."""
-    found: list[_SingleMatch] = []
-    taken: set[tuple[str, bool]] = set()
-    """Captured paths, and whether each is a prefix."""
-    for single in singles:
-        is_taken = any((each, True) in taken for each in _prefixes(single.text))
-        is_taken = is_taken or (single.is_exact and (single.text, False) in taken)
-        if is_taken and not single.ignores_case:
-            continue
-        found.append(single)
-        if single.takes_path:
-            taken.add((single.text, not single.is_exact))
-    return found
-
-
-def _prefixes(path: str) -> Iterator[str]:
-    return (path[:end] for end in range(len(path) + 1))

@@ -1,0 +1,281 @@
+"""Collects and orders the routes of a host at a gateway, and finds the paths that could evade them.
+
+`mesh explain` shares this module, so it imports none of Envoy's messages.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
+from kvstore.extensions.mesh.envoy.push_context import TranslationContext
+from kvstore.extensions.mesh.gateway import GatewayAnnotations
+from kvstore.extensions.mesh.model import MeshResource
+from kvstore.extensions.mesh.path_normalization import DOTS, ambiguous_paths, split_literal
+from kvstore.extensions.mesh.precedence import Routes, bound_to, hosts_of
+from kvstore.extensions.mesh.routing import (
+    DEFAULT_RETRIES,
+    HttpMatch,
+    HttpRoute,
+    Rewrite,
+    VirtualService,
+)
+
+_DENIALS: Final = range(400, 500)
+DOT_SEGMENT: Final = rf"(?i)(.*([/\\]|%2f|%5c))?{DOTS}.*"
+"""Matches a rewritten path that has a dot segment."""
+
+
+class RouteEntry(NamedTuple):
+    """A route together with its resource."""
+
+    resource: MeshResource[VirtualService]
+    route: HttpRoute
+
+    @property
+    def annotations(self) -> GatewayAnnotations:
+        """The annotations that apply to this route."""
+        return self.route.annotations or self.resource.spec.annotations
+
+    @property
+    def paths(self) -> list[StringMatch]:
+        """The patterns that this route compares paths with."""
+        return [pattern for each in self.route.match for pattern in each.paths]
+
+    @property
+    def matches(self) -> Sequence[HttpMatch]:
+        """The alternative matches; at least one."""
+        return self.route.match or (HttpMatch(),)
+
+    @property
+    def rewrite(self) -> Rewrite:
+        """The route's rewrite, which may be empty."""
+        return self.route.rewrite or Rewrite()
+
+    @property
+    def copies_path(self) -> bool:
+        """Whether a regular expression puts parts of the request's path into the new one."""
+        found = self.rewrite.uri_regex_rewrite
+        return found is not None and (found.match != "/.*" or r"\0" in found.rewrite)
+
+    def requires_key(self, is_gateway_open: bool) -> bool:
+        """Returns whether this route requires an API key."""
+        is_open = self.route.name in self.annotations.open_routes or self.annotations.is_open
+        return not (is_gateway_open if is_open is None else is_open)
+
+
+def is_split(entries: Sequence[RouteEntry], is_gateway_open: bool) -> bool:
+    """Returns whether the routes of a host match on paths and differ in their checks: API keys,
+    rate limits, body limits, token claims, or the rejection of certain paths."""
+    checks = [
+        (
+            each.requires_key(is_gateway_open),
+            (each.annotations.limit or each.annotations.limit_by_address)
+            and (each.annotations.owner or each.resource.key),
+            each.annotations.body_bytes_max,
+            [
+                (it.claims, it.without_claims)
+                for it in each.route.match
+                if it.claims or it.without_claims
+            ],
+            bool(
+                each.paths
+                and (response := each.route.direct_response)
+                and response.status in _DENIALS
+            ),
+        )
+        for each in entries
+    ]
+    return any(each.paths for each in entries) and any(each != checks[0] for each in checks)
+
+
+def merged_routes(
+    context: TranslationContext, servers: Iterable[BoundServer]
+) -> dict[str, list[RouteEntry]]:
+    """Merges the routes of these servers by host name."""
+    found: dict[str, dict[bytes, list[RouteEntry]]] = {}
+    for each in servers:
+        for resource, routes in services_of(context, each):
+            for host in hosts_of(each.server, resource) if routes.http else ():
+                # A resource may be bound to several Gateways that share a port.
+                known = found.setdefault(host, {}).setdefault(resource.key, [])
+                new = (RouteEntry(resource, route) for route in routes.http)
+                known += [entry for entry in new if entry not in known]
+    return {
+        host: _ordered(sorted(by_key.values(), key=lambda entries: entries[0].resource.age))
+        for host, by_key in found.items()
+    }
+
+
+def _ordered(resources: list[list[RouteEntry]]) -> list[RouteEntry]:
+    routes = [[entry.route for entry in entries] for entries in resources]
+    return [RouteEntry(resources[at][0].resource, route) for at, route in longest_first(routes)]
+
+
+def services_of(
+    context: TranslationContext, bound: BoundServer
+) -> Iterator[tuple[MeshResource[VirtualService], Routes]]:
+    """Yields the VirtualServices bound to a server, with their routes for it."""
+    for found in bound_to(context.push.policies, bound.gateway, bound.server, context.caller):
+        context.depend_on(found[0])
+        yield found
+
+
+# ---- ambiguous paths ----------------------------------------------------------------------------
+
+
+def ambiguous_for_host(entries: Sequence[RouteEntry], is_gateway_open: bool) -> list[str]:
+    """Returns regular expressions for the paths that could reach a backend through a route that is
+    not meant for them. Any route can hide a path, by answering it or by sending it elsewhere."""
+    effects = [
+        (
+            it.annotations,
+            replace(it.route, name="", match=(), timeout_ms=0, retries=DEFAULT_RETRIES),
+        )
+        for it in entries
+    ]
+    is_uniform = (
+        all(each == effects[0] for each in effects)
+        and any(map(is_catch_all, (it for each in entries for it in each.matches)))
+        and not is_split(entries, is_gateway_open)
+    )
+    patterns = [pattern for each in entries for pattern in each.paths]
+    rewrites = any(each.rewrite.uri or each.rewrite.uri_regex_rewrite for each in entries)
+    return ambiguous_paths(patterns) if rewrites or (patterns and not is_uniform) else []
+
+
+def checked_directories(*patterns: Iterable[StringMatch]) -> set[str]:
+    """Returns the paths below which a pattern examines the next segment. `*` stands for those that
+    a wildcard matches."""
+    found = set()
+    for start, rest in (split_literal(it.regex) for each in patterns for it in each):
+        found.update(start[: slash.start()] for slash in re.finditer("/", start))
+        if re.search(r"/[\w\\]", rest):
+            found.add("*")
+    return found
+
+
+def ambiguous_for_rewrite(rewrite: Rewrite, match: HttpMatch, checked: Container[str]) -> str:
+    """Returns a regular expression for the paths that a rewrite splits within a segment, if that
+    evades a check; otherwise an empty string. `checked` is from `checked_directories`.
+
+    Replacing `/static` with `/public/` turns `/static../a` into `/public/../a`. It also gives
+    `/staticadmin` the meaning of `/static/admin`, without the checks of that path.
+    """
+    if regex := rewrite.uri_regex_rewrite:
+        start, _ = split_literal(regex.match)
+        is_alias = bool(start) and start in checked and re.search(r"/(\\\d|$)", regex.rewrite)
+        return f"{re.escape(start)}[^/?].*" if is_alias else ""
+    how, start = match.uri or _ANY
+    if how is not Match.PREFIX or start.endswith("/") or not rewrite.uri.endswith(("/", "/.")):
+        return ""
+    is_alias = start in checked or ("*" in checked and start[-1:].isalnum())
+    return f"(?i){re.escape(start)}{'[^/?]' if is_alias else DOTS}.*"
+
+
+# ---- route order --------------------------------------------------------------------------------
+# Orders the routes of several VirtualServices for one host.
+#
+# As in Istio, each resource keeps its own order. Istio leaves the order between resources
+# undefined; here the longer path wins, then the older resource. One team's `/pay` therefore does
+# not capture another team's `/pay/cards`.
+
+
+_ANY: Final = StringMatch(Match.PREFIX, "/")
+
+
+class _SingleMatch(NamedTuple):
+    """A route with a single match."""
+
+    route: HttpRoute
+    text: str
+    """The path or prefix, or empty if it is unknown."""
+    is_exact: bool
+    ignores_case: bool
+    takes_path: bool
+    """Whether it has no condition other than the path."""
+
+
+def is_catch_all(match: HttpMatch) -> bool:
+    """Returns whether a match accepts every request. Its port and gateway have already been
+    checked."""
+    return replace(match, port=0, gateways=(), source_labels={}, source_namespace="").is_catch_all
+
+
+def longest_first(resources: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:
+    """Returns the routes of all resources in evaluation order, each with its resource's index.
+    `resources` must be sorted oldest first."""
+    if len(resources) == 1:
+        return [(0, route) for route in resources[0]]
+    found = [
+        (-rank, number, at, single.route)
+        for number, routes in enumerate(resources)
+        for at, (rank, single) in enumerate(
+            _ranked(single for route in routes for single in _split_matches(route))
+        )
+    ]
+    found.sort(key=lambda each: each[:3])
+    return [(number, route) for _, number, _, route in found]
+
+
+def _split_matches(route: HttpRoute) -> Iterator[_SingleMatch]:
+    for match in route.match or (HttpMatch(),):
+        uri = match.uri or _ANY
+        is_known = uri.how in (Match.EXACT, Match.PREFIX, Match.PATH)
+        others = replace(match, uri=None, ignore_uri_case=False)
+        yield _SingleMatch(
+            replace(route, match=(match,)),
+            uri.text if is_known and uri != _ANY else "",
+            uri.how is Match.EXACT,
+            match.ignore_uri_case,
+            is_catch_all(match)
+            or (uri.how in (Match.EXACT, Match.PREFIX) and is_catch_all(others)),
+        )
+
+
+def _ranked(singles: Iterable[_SingleMatch]) -> list[tuple[int, _SingleMatch]]:
+    """Ranks the routes of one resource by path length. A rank is raised where necessary so that a
+    route stays ahead of later overlapping routes of the same resource."""
+    prefixes: dict[str, int] = defaultdict(int)
+    """The highest rank of the prefix routes for each path."""
+    exact: dict[str, int] = defaultdict(int)
+    """The highest rank of the exact routes for each path."""
+    below: dict[str, int] = defaultdict(int)
+    """The highest rank of all routes whose path starts with each string."""
+    found: list[tuple[int, _SingleMatch]] = []
+    for single in reversed(_reachable(singles)):
+        path = single.text.lower()
+        overlapping = exact if single.is_exact else below
+        length = 2 * len(path) + single.is_exact
+        rank = max(length, overlapping[path], *(prefixes[each] for each in _prefixes(path)))
+        for each in _prefixes(path):
+            below[each] = max(below[each], rank)
+        ranks = exact if single.is_exact else prefixes
+        ranks[path] = max(ranks[path], rank)
+        found.append((rank, single))
+    return found[::-1]
+
+
+def _reachable(singles: Iterable[_SingleMatch]) -> list[_SingleMatch]:
+    """Drops routes that are unreachable because an earlier route captures all their requests."""
+    found: list[_SingleMatch] = []
+    taken: set[tuple[str, bool]] = set()
+    """Captured paths, and whether each is a prefix."""
+    for single in singles:
+        is_taken = any((each, True) in taken for each in _prefixes(single.text))
+        is_taken = is_taken or (single.is_exact and (single.text, False) in taken)
+        if is_taken and not single.ignores_case:
+            continue
+        found.append(single)
+        if single.takes_path:
+            taken.add((single.text, not single.is_exact))
+    return found
+
+
+def _prefixes(path: str) -> Iterator[str]:
+    return (path[:end] for end in range(len(path) + 1))

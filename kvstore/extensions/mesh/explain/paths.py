@@ -1,0 +1,67 @@
+"""Finds out whether a gateway's routes deny a request because its path is ambiguous."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from urllib.parse import parse_qsl
+
+from kvstore.extensions.mesh.common_types import StringMatch
+from kvstore.extensions.mesh.envoy.gateway.host_routes import (
+    DOT_SEGMENT,
+    RouteEntry,
+    ambiguous_for_host,
+    ambiguous_for_rewrite,
+    checked_directories,
+    is_catch_all,
+)
+from kvstore.extensions.mesh.explain.rules import Attributes, claim_values, is_match
+from kvstore.extensions.mesh.routing import HttpMatch
+
+
+def is_ambiguous_for_routes(
+    entries: Sequence[RouteEntry],
+    is_gateway_open: bool,
+    policy_paths: Iterable[list[StringMatch]],
+    seen: Attributes,
+) -> bool:
+    """Whether the routes of a host deny a request's normalized path."""
+    import re2  # imported lazily: only a request's explanation needs it
+
+    path = seen.path or ""
+    if any(is_match(each, path) for each in ambiguous_for_host(entries, is_gateway_open)):
+        return True
+    selected = [(it, match) for it in entries for match in it.matches if _selects(match, seen)]
+    if not selected:
+        return False
+    entry, match = min(selected, key=lambda each: is_catch_all(each[1]))
+    checked = checked_directories(*policy_paths, *(each.paths for each in entries))
+    if is_match(ambiguous_for_rewrite(entry.rewrite, match, checked), path):
+        return True
+    if not (regex := entry.rewrite.uri_regex_rewrite):
+        return False
+    template = re2.sub(r"(\\\\)|\\(\d)", lambda it: it[1] or rf"\g<{it[2]}>", regex.rewrite)
+    return entry.copies_path and is_match(DOT_SEGMENT, re2.sub(regex.match, template, path))
+
+
+def _selects(match: HttpMatch, seen: Attributes) -> bool:
+    """Whether a request matches a route. The scheme is not known, and always matches."""
+    headers = seen.headers or {}
+    query = dict(parse_qsl(headers[":path"].partition("?")[2], keep_blank_values=True)[::-1])
+    case = "(?i)" if match.ignore_uri_case else ""
+    conditions = (
+        (match.method, [headers[":method"]], True),
+        (match.authority, [headers[":authority"]], True),
+        *((it, [headers.get(name)], True) for name, it in match.headers.items()),
+        *((it, [headers.get(name)], False) for name, it in match.without_headers.items()),
+        *((it, [query.get(name)], True) for name, it in match.query_params.items()),
+        *((it, claim_values(seen.claims or {}, at), True) for at, it in match.claims.items()),
+        *(
+            (it, claim_values(seen.claims or {}, at), False)
+            for at, it in match.without_claims.items()
+        ),
+    )
+    return (not match.uri or is_match(case + match.uri.regex, seen.path or "")) and all(
+        any(it is not None and is_match(pattern.regex, it) for it in values) is expected
+        for pattern, values, expected in conditions
+        if pattern
+    )
