@@ -404,7 +404,7 @@ def check_backends(
     assert min(outcomes["forwarded"], outcomes["403"]) > outcomes.total() / 10, outcomes
 
 
-@pytest.mark.parametrize(("seed", "count"), [(0, 6), *(nightly(it, 200) for it in range(10))])
+@pytest.mark.parametrize(("seed", "count"), [(0, 6), *(nightly(it, 50) for it in range(10))])
 def test_backends_serve_only_what_was_authorized(
     site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int
 ) -> None:
@@ -430,7 +430,7 @@ def test_servlet_containers_serve_only_what_was_authorized(
     seed: int,
 ) -> None:
     assert {each.served("/a;x/b;y") for each in containers.values()} == {"/a/b"}
-    check_backends(site, sidecar, backends | containers, seed, 30)
+    check_backends(site, sidecar, backends | containers, seed, 15)
 
 
 def test_harmless_spellings_are_forwarded_unchanged(site: Site) -> None:

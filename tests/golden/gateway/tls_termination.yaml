@@ -106,7 +106,7 @@ gateway:
                   - url_path:
                       path:
                         safe_regex:
-                          regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
+                          regex: (?i).*((/|%2f|%5c)(\.|%2e){1,2}([/\\;?]|%2f|%5c|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*|(([^\s\S](/|;[^/]*/|(;[^/]*)?(%2f|%5c))|(;[^/]*/|(;[^/]*)?(%2f|%5c)))(|((;[^/]*)?(/|%2f|%5c))+)|/(((;[^/]*)?(/|%2f|%5c))+))admin.*
                 principals:
                   - any: true
               ns[shop]-policy[office]-rule[0]:
@@ -580,12 +580,12 @@ gateway:
         routes:
           - match:
               safe_regex:
-                regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
+                regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)(\.|%2e){1,2}([/\\;?]|%2f|%5c|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
             direct_response:
               status: 403
               body_format:
                 json_format:
-                  do: remove dot segments, and repeated or escaped slashes
+                  do: remove dot segments, path parameters, repeated slashes and unnecessary escapes
                   error: ambiguous_path
                   message: the path could select another route once it is normalized
                 content_type: application/json
@@ -613,6 +613,23 @@ gateway:
                           action:
                             name: skip
                             typed_config: {}
+            name: ambiguous_path
+          - match:
+              safe_regex:
+                regex: (?i).*((/|%2f|%5c)(\.|%2e){1,2}([/\\;?]|%2f|%5c|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*|((([^\s\S](/|;[^/]*/|(;[^/]*)?(%2f|%5c))|(;[^/]*/|(;[^/]*)?(%2f|%5c)))(|((;[^/]*)?(/|%2f|%5c))+)|/(((;[^/]*)?(/|%2f|%5c))+))health(|;[^/]*)|/health(;[^/]*))
+            direct_response:
+              status: 403
+              body_format:
+                json_format:
+                  do: remove dot segments, path parameters, repeated slashes and unnecessary escapes
+                  error: ambiguous_path
+                  message: the path could select another route once it is normalized
+                content_type: application/json
+            typed_per_filter_config:
+              envoy.filters.http.ext_authz:
+                disabled: true
+              envoy.filters.http.lua:
+                disabled: true
             name: ambiguous_path
           - match:
               path: /health
@@ -713,12 +730,13 @@ gateway:
                     action:
                       name: check
                       typed_config:
-                        typed_config:
-                          name: body_limit
+                        filter_chain:
                           typed_config:
-                            type_url: type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit
-                            value:
-                              max_request_bytes: '10000000'
+                            - name: body_limit
+                              typed_config:
+                                type_url: type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit
+                                value:
+                                  max_request_bytes: '10000000'
               envoy.filters.http.ext_authz:
                 check_settings:
                   context_extensions:
@@ -833,12 +851,13 @@ gateway:
                     action:
                       name: check
                       typed_config:
-                        typed_config:
-                          name: body_limit
+                        filter_chain:
                           typed_config:
-                            type_url: type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit
-                            value:
-                              max_request_bytes: '10000000'
+                            - name: body_limit
+                              typed_config:
+                                type_url: type.googleapis.com/envoy.extensions.filters.http.body_size_limit.v3.BodySizeLimit
+                                value:
+                                  max_request_bytes: '10000000'
               envoy.filters.http.cors:
                 allow_origin_string_match:
                   - exact: https://www.example.com
@@ -913,7 +932,7 @@ gateway:
                   - url_path:
                       path:
                         safe_regex:
-                          regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
+                          regex: (?i).*((/|%2f|%5c)(\.|%2e){1,2}([/\\;?]|%2f|%5c|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*|(([^\s\S](/|;[^/]*/|(;[^/]*)?(%2f|%5c))|(;[^/]*/|(;[^/]*)?(%2f|%5c)))(|((;[^/]*)?(/|%2f|%5c))+)|/(((;[^/]*)?(/|%2f|%5c))+))admin.*
                 principals:
                   - any: true
               ns[shop]-policy[office]-rule[0]:
@@ -1088,7 +1107,7 @@ gateway:
                   - url_path:
                       path:
                         safe_regex:
-                          regex: (?i).*(//|%2f|%5c|(/|%2f|%5c)\.\.?(/|%2f|%5c|;|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*
+                          regex: (?i).*((/|%2f|%5c)(\.|%2e){1,2}([/\\;?]|%2f|%5c|$)|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)).*|(([^\s\S](/|;[^/]*/|(;[^/]*)?(%2f|%5c))|(;[^/]*/|(;[^/]*)?(%2f|%5c)))(|((;[^/]*)?(/|%2f|%5c))+)|/(((;[^/]*)?(/|%2f|%5c))+))admin.*
                 principals:
                   - any: true
               ns[shop]-policy[office]-rule[0]:

@@ -48,7 +48,7 @@ def _selects(match: HttpMatch, seen: Attributes) -> bool:
     headers = seen.headers or {}
     query = dict(parse_qsl(headers[":path"].partition("?")[2], keep_blank_values=True)[::-1])
     case = "(?i)" if match.ignore_uri_case else ""
-    conditions = (
+    conditions: Sequence[tuple[StringMatch | None, Sequence[str | None], bool]] = (
         (match.method, [headers[":method"]], True),
         (match.authority, [headers[":authority"]], True),
         *((it, [headers.get(name)], True) for name, it in match.headers.items()),

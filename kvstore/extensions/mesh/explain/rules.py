@@ -88,7 +88,11 @@ def missing_attributes(rule: AuthorizationRule, seen: Attributes) -> list[str]:
 
 
 def _all_conditions(rule: AuthorizationRule) -> list[Condition]:
-    parts = (*rule.sources, *rule.operations, rule)
+    parts: tuple[Source | Operation | AuthorizationRule, ...] = (
+        *rule.sources,
+        *rule.operations,
+        rule,
+    )
     return [condition for each in parts for condition in each.conditions]
 
 

@@ -880,11 +880,16 @@ def test_escaped_slashes_cannot_bypass_the_key_check() -> None:
         assert listener(ALL, config) == listener(ALL)
         return hosts(ALL, config)["a.b.c"]["routes"][0]
 
-    split, public, keyed = map(first_route, ("health", "true", ""))
-    assert [each["name"] for each in (split, public)] == ["ambiguous_path"] * 2
+    split, uniform = map(first_route, ("health", "true"))
+    only_health = TWO.rpartition("\n")[0]
+    public, keyed = (
+        hosts(ALL, annotated("open", each, only_health))["a.b.c"]["routes"][0]
+        for each in ("true", "false")
+    )
+    assert [each["name"] for each in (split, public, keyed)] == ["ambiguous_path"] * 3
     assert "normalize_path" in split["typed_per_filter_config"]
     assert "normalize_path" not in public["typed_per_filter_config"]
-    assert keyed["name"] == "health"
+    assert uniform["name"] == "health"
 
 
 def test_maintenance_applies_to_every_route_to_the_service() -> None:
@@ -913,7 +918,7 @@ def test_max_body_annotation() -> None:
     action = counted["typed_per_filter_config"]["body_limit"]["xds_matcher"]["on_no_match"][
         "action"
     ]
-    limit = action["typed_config"]["typed_config"]["typed_config"]["value"]
+    limit = action["typed_config"]["filter_chain"]["typed_config"][0]["typed_config"]["value"]
     assert limit == {"max_request_bytes": "10000"}
     assert [each["name"] for each in counted["match"]["headers"]] == [
         "content-length", "upgrade", "content-type"

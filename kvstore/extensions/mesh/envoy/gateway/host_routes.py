@@ -152,7 +152,7 @@ def ambiguous_for_host(entries: Sequence[RouteEntry], is_gateway_open: bool) -> 
 def checked_directories(*patterns: Iterable[StringMatch]) -> set[str]:
     """Returns the paths below which a pattern examines the next segment. `*` stands for those that
     a wildcard matches."""
-    found = set()
+    found: set[str] = set()
     for start, rest in (split_literal(it.regex) for each in patterns for it in each):
         found.update(start[: slash.start()] for slash in re.finditer("/", start))
         if re.search(r"/[\w\\]", rest):
@@ -169,7 +169,7 @@ def ambiguous_for_rewrite(rewrite: Rewrite, match: HttpMatch, checked: Container
     """
     if regex := rewrite.uri_regex_rewrite:
         start, _ = split_literal(regex.match)
-        is_alias = bool(start) and start in checked and re.search(r"/(\\\d|$)", regex.rewrite)
+        is_alias = bool(start and start in checked and re.search(r"/(\\\d|$)", regex.rewrite))
         return f"{re.escape(start)}[^/?].*" if is_alias else ""
     how, start = match.uri or _ANY
     if how is not Match.PREFIX or start.endswith("/") or not rewrite.uri.endswith(("/", "/.")):
