@@ -91,10 +91,10 @@ def normalized_path(path: str, mode: PathNormalization, *, by_script: bool = Fal
 
     def decoded(escape: re.Match[str]) -> str:
         character = chr(int(escape[1], 16))
-        is_decoded = _UNRESERVED.match(character) or (decodes and character in "/\\")
-        return character if is_decoded else escape[0]
+        return character if _UNRESERVED.match(character) else escape[0]
 
     path = _NESTED_ESCAPE.sub("%25", path.partition("?")[0])
+    path = re.sub("%5[Cc]", r"\\", re.sub("%2[Ff]", "/", path)) if decodes else path
     path = path if by_script else _DOTS_WITH_PARAMETERS.sub(r"\1", path)
     segments = _ESCAPE.sub(decoded, path).replace("\\", "/").split("/")[1:]
     if segments[-1] in (".", ".."):
