@@ -49,7 +49,7 @@ COMPILED = {
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
     "kvstore/extensions/consul": "agent app body_fields catalog change_index check_definitions "
     "check_states filtering health key_index key_watches kv kv_operations kv_store lookups nodes "
-    "request response rows service_rows sessions txn view",
+    "request response row_filter rows service_rows sessions txn view",
     "kvstore/extensions/consul/acl": "__init__",
     "kvstore/frontends/http": "authentication connection fast_path messages replays",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",

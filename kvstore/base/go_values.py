@@ -26,6 +26,7 @@ _PART = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h)")
 _INT_END = 2**63
 _DIGITS_MAX = 40
 """The maximum length of an integer, including leading zeros. Longer input is not converted."""
+_DURATION_CHARS_MAX = 256
 DURATION_MAX_S = 9.2e9
 """The longest duration that Go can represent in 64-bit nanoseconds."""
 
@@ -71,7 +72,7 @@ def parse_duration(text: str) -> float:
         return 0.0
     end = 0
     seconds = 0.0
-    while end < len(body):
+    while end < len(body) <= _DURATION_CHARS_MAX:
         part = _PART.match(body, end)
         if part is None:
             break

@@ -16,6 +16,7 @@ from kvstore.model.limits import INSTANCE_ID_CHARS_MAX, LABEL_CHARS_MAX
 
 _LABEL_HASH_CHARS: Final = 8
 _ID_HASH_CHARS: Final = 16
+_LABEL_START: Final = re.compile(rf"(?s)([a-z0-9].{{0,{LABEL_CHARS_MAX - 1}}})[^a-z0-9]*+(.)?")
 _NOT_IN_LABELS: Final = re.compile(r"[^a-z0-9-]")
 _NOT_IN_IDS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 
@@ -26,7 +27,10 @@ def label_of(original: str) -> str:
 
     If the result is too long or empty, a hash of the full name is appended.
     """
-    label = _NOT_IN_LABELS.sub("-", original.lower()).strip("-")
+    lower = original.lower()
+    # Only the start of a long name is converted, and one more character if any would remain.
+    found = _LABEL_START.search(lower)
+    label = _NOT_IN_LABELS.sub("-", "".join(found.groups("")) if found else "").rstrip("-")
     if label and len(label) <= LABEL_CHARS_MAX:
         return label
     sanitized = label[: LABEL_CHARS_MAX - _LABEL_HASH_CHARS - 1].rstrip("-")
@@ -36,7 +40,7 @@ def label_of(original: str) -> str:
 def id_of(original: str) -> str:
     """Converts a string to an instance ID. An invalid ID is sanitized and gets a hash of the
     original appended, so that distinct instances stay distinct."""
-    sanitized = _NOT_IN_IDS.sub("-", original)
+    sanitized = _NOT_IN_IDS.sub("-", original, INSTANCE_ID_CHARS_MAX)  # the rest is truncated
     if sanitized and sanitized == original and len(sanitized) <= INSTANCE_ID_CHARS_MAX:
         return sanitized
     sanitized = sanitized[: INSTANCE_ID_CHARS_MAX - _ID_HASH_CHARS - 1].strip("-")

@@ -1,4 +1,4 @@
-"""Terminates a process that is blocked on a stalled disk.
+"""Terminates a process whose event loop is blocked on a stalled disk or stuck in a computation.
 
 If the store's disk stalls, the event loop blocks as soon as it reads a page of the store. The other
 members notice quickly, because heartbeats stop. Clients, however, stay connected to a member that
@@ -15,8 +15,10 @@ import contextlib
 import logging
 import os
 import socket
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Iterable
 from typing import Final, NoReturn
 
@@ -34,6 +36,8 @@ suspended is excluded.
 """
 SHUTDOWN_TIMEOUT_CHECKS: Final = 25
 """The number of checks that a shutdown may take. `kvstore/server/daemon.py` times out earlier."""
+BUSY_CPU_S: Final = 0.05
+"""A loop that uses more CPU time per check is computing. One that waits for a disk uses none."""
 _LOG_FLUSH_S: Final = 0.5
 
 
@@ -52,7 +56,10 @@ class Watchdog:
         deadline."""
         self._stop_requested = stop_requested
         self._beat(asyncio.get_running_loop())
-        threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
+        loop_thread = threading.get_ident()
+        threading.Thread(
+            target=self._watch, args=[loop_thread], name="watchdog", daemon=True
+        ).start()
 
     def begin_shutdown(self) -> None:
         """Starts the shutdown deadline for a shutdown that the process initiated itself."""
@@ -62,26 +69,39 @@ class Watchdog:
         self._beats += 1
         loop.call_later(CHECK_INTERVAL_S, self._beat, loop)
 
-    def _watch(self) -> None:
+    def _watch(self, loop_thread: int) -> None:
         assert self._stop_requested is not None
         seen = missed = shutdown_checks = 0
+        clock = time.pthread_getcpuclockid(loop_thread)
         while True:
+            cpu_s = time.clock_gettime(clock)
             time.sleep(CHECK_INTERVAL_S)
+            is_busy = time.clock_gettime(clock) - cpu_s > BUSY_CPU_S
             missed = missed + 1 if self._beats == seen else 0
             seen = self._beats
             if self._shutting_down or self._stop_requested.is_set():
                 # This limits the entire shutdown, including the part after the loop has stopped.
                 shutdown_checks += 1
                 if shutdown_checks > SHUTDOWN_TIMEOUT_CHECKS:
-                    self._terminate("shutdown timed out")
+                    self._terminate("shutdown timed out", loop_thread, is_busy=is_busy)
             if missed > LOOP_TIMEOUT_CHECKS:
-                self._terminate("the event loop is blocked")
+                self._terminate("the event loop is blocked", loop_thread, is_busy=is_busy)
 
-    def _terminate(self, reason: str) -> NoReturn:
-        _LOG.critical("%s, most likely because the disk is stalled; terminating", reason)
+    def _terminate(self, reason: str, loop_thread: int, *, is_busy: bool) -> NoReturn:
+        if is_busy:
+            # Formatting a traceback would read source files from the disk.
+            frames = traceback.walk_stack(sys._current_frames()[loop_thread])
+            stack = ", ".join(f"{frame.f_code.co_qualname}:{line}" for frame, line in frames)
+            _LOG.critical(
+                "%s, because of a computation in %s; terminating",
+                reason,
+                stack,
+            )
+        else:
+            _LOG.critical("%s, most likely because the disk is stalled; terminating", reason)
         self._log.stop(_LOG_FLUSH_S)
         shut_down_sockets(_connections())
-        os._exit(ExitCode.DISK_FAILED)
+        os._exit(ExitCode.FAILED if is_busy else ExitCode.DISK_FAILED)
 
 
 def shut_down_sockets(descriptors: Iterable[int]) -> None:

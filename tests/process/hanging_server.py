@@ -1,8 +1,8 @@
 """A server whose disk or event loop hangs while a marker file exists.
 
 Run it as `python hanging_server.py serve …` with HANG=PATH. `PATH.disk` blocks every file sync.
-`PATH.loop` blocks the event loop, like a read from a detached volume. `MAX_CHECKS` sets the
-watchdog's limit, as a number of checks.
+`PATH.loop` blocks the event loop, like a read from a detached volume, and `PATH.busy` keeps it
+computing. `MAX_CHECKS` sets the watchdog's limit, as a number of checks.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ def hang() -> None:
 
     def ticks(self: MemberLoop) -> None:
         wait_for("loop")
+        while os.path.exists(f"{HANG}.busy"):
+            sum(range(10_000))
         tick(self)
 
     OsFile.datasync = datasync  # type: ignore[method-assign]

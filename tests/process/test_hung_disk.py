@@ -161,6 +161,15 @@ def test_blocked_event_loop_terminates_the_process(tmp_path: Path) -> None:
             until(lambda: put_error(rpc) is None, "the remaining members accept writes")
 
 
+def test_busy_event_loop_is_not_blamed_on_the_disk(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, 1, MAX_CHECKS="1") as cluster:
+        [server] = cluster.servers
+        hang(server, "busy")
+        assert server.wait(timeout_s=30) == ExitCode.FAILED
+        assert "because of a computation in hang.<locals>.ticks" in server.log()
+        assert "disk is stalled" not in server.log()
+
+
 def test_hung_startup_can_be_stopped(tmp_path: Path) -> None:
     [server] = make_cluster(tmp_path, argv=SERVER).servers
     server.variables = {"HANG": str(flag(server)), "MAX_CHECKS": "2"}

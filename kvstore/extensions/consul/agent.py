@@ -29,13 +29,14 @@ from kvstore.extensions.consul.check_definitions import (
     parse_agent_check,
     parse_service_checks,
 )
-from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS, read_filter
+from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS
 from kvstore.extensions.consul.lookups import ServiceReader, rows_of
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import DENIED, EMPTY, ConsulResult, bytes_of, json_body
+from kvstore.extensions.consul.row_filter import filter_of
 from kvstore.extensions.consul.rows import (
     agent_service,
     node_checks,
@@ -271,7 +272,7 @@ class AgentReads:
         return ConsulResult(body=await self._reader.by_node.load(key, depends_on, render))
 
     async def _services(self, req: ConsulRequest) -> dict[str, Any]:
-        predicate = read_filter(req.text("filter"), AGENT_SERVICES)
+        predicate = await filter_of(req, AGENT_SERVICES)
         found = self._reader.on_node(req, self._agent(req).name)
         datacenter = self._context.datacenter
         rows = await rows_of(
@@ -280,12 +281,12 @@ class AgentReads:
         return {row["ID"]: row for row in rows}
 
     async def _checks(self, req: ConsulRequest) -> dict[str, Any]:
-        predicate = read_filter(req.text("filter"), CHECKS)
+        predicate = await filter_of(req, CHECKS)
         node = self._agent(req)
         rows = _own_checks(node) if is_visible(req.permissions, "node", node.name) else []
         async for entry in time_sliced(self._reader.on_node(req, node.name)):
             rows += service_checks(entry, node.name)
-        return {row["CheckID"]: row for row in rows if predicate is None or predicate(row)}
+        return {row["CheckID"]: row for row in await rows_of(rows, dict, predicate)}
 
     # ---- single service ------------------------------------------------------------------
 

@@ -18,8 +18,6 @@ from kvstore.extensions.consul.check_states import has_result
 from kvstore.extensions.consul.filtering import (
     CATALOG_SERVICE,
     SERVICE_NAMES,
-    Predicate,
-    read_filter,
 )
 from kvstore.extensions.consul.filtering import (
     NODES as NODE_FIELDS,
@@ -34,6 +32,7 @@ from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, agent_heartbeat
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody
+from kvstore.extensions.consul.row_filter import RowFilter, filter_of
 from kvstore.extensions.consul.rows import node_row, node_service, service_row
 from kvstore.extensions.consul.service_rows import json_item
 from kvstore.extensions.consul.view import NODES, SERVICES, topic_of
@@ -73,7 +72,7 @@ class CatalogEndpoints:
     async def _services(self, req: ConsulRequest) -> ConsulResult:
         """Lists service names with their tags. With `filter` or `node-meta`, only matching
         instances contribute names and tags."""
-        predicate = read_filter(req.text("filter"), SERVICE_NAMES)
+        predicate = await filter_of(req, SERVICE_NAMES)
         filtered = predicate is not None or req.has("node-meta")
 
         async def build() -> dict[str, list[str]]:
@@ -113,11 +112,11 @@ class CatalogEndpoints:
         )
 
     async def _service(self, req: ConsulRequest) -> ConsulResult:
-        predicate = read_filter(req.text("filter"), CATALOG_SERVICE)
+        predicate = await filter_of(req, CATALOG_SERVICE)
         return await self._reader.service_query(req, "catalog", predicate)
 
     async def _rows_of(
-        self, req: ConsulRequest, service: ServiceName, predicate: Predicate | None
+        self, req: ConsulRequest, service: ServiceName, predicate: RowFilter | None
     ) -> Rows:
         """Returns the service's instances that match the request. As in Consul, a list of service
         names needs no permission on nodes."""
@@ -125,7 +124,7 @@ class CatalogEndpoints:
         return await rows_of(found, lambda each: service_row(*each, self._datacenter), predicate)
 
     async def _nodes(self, req: ConsulRequest) -> ConsulResult:
-        predicate = read_filter(req.text("filter"), NODE_FIELDS)
+        predicate = await filter_of(req, NODE_FIELDS)
 
         async def build() -> SharedBody:
             pretty, parts, time_slice = req.has("pretty"), [], TimeSlice()
@@ -137,7 +136,7 @@ class CatalogEndpoints:
                     if (node := self._view.node(name)) is None:
                         continue
                     row = node_row(node, self._datacenter)
-                    if predicate is not None and not predicate(row):
+                    if predicate is not None and not await predicate.accepts(row):
                         continue
                     part = cached[name] = json_item(row, pretty=pretty)
                 parts.append(part)
@@ -174,7 +173,7 @@ class CatalogEndpoints:
     async def _on_node(self, req: ConsulRequest) -> tuple[dict[str, Any], Rows] | None:
         """Returns a node and its services, or None if no such node is visible to the client."""
         req.require_name("node name")
-        predicate = read_filter(req.text("filter"), SERVICE_FIELDS)
+        predicate = await filter_of(req, SERVICE_FIELDS)
         node = self._view.node(req.name)
         entries = self._reader.on_node(req, req.name)
         if node is None or not self._reader.is_node_visible(req, req.name):

@@ -7,10 +7,9 @@ go-bexpr 0.1.2, which Consul uses. A comparison through a list holds if it holds
 even with a negated operator: `Checks.Status != passing` means "some check is not passing". Error
 messages start with the same text as Consul's.
 
-Regular expressions are untrusted, so matching must take bounded time. The engine is RE2, which has
-the same syntax as Go and therefore Consul. It does not backtrack, so its running time is
-proportional to the input length times the pattern size. That product is limited, because matching
-blocks the event loop.
+The engine for regular expressions is RE2, which has the same syntax as Go and therefore Consul. It
+does not backtrack, so a search takes at most the input length times the pattern size. A filter
+counts such work before it does it, so that `row_filter.py` can keep it off the event loop.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ import re2
 
 from kvstore.base.go_values import BadValueError, parse_bool
 from kvstore.frontends.http.api_base import ApiError
+from kvstore.store.statemachine.jobs import Job, run
 
 Predicate: TypeAlias = Callable[[Any], bool]
 """Returns whether a row matches."""
@@ -141,10 +141,15 @@ CATALOG_SERVICE: Final[Fields] = {
 SERVICE_NAMES: Final = CATALOG_SERVICE
 """A service name is listed if any of its instances matches."""
 
+_FAILED: Final = "Failed to create boolean expression evaluator"
 _CHARS_MAX: Final = 4_096
 _DEPTH_MAX: Final = 50
 _PATTERNS_MAX: Final = 8
-"""Maximum number of regular expressions per filter. Each can take a few milliseconds per row."""
+"""Maximum number of regular expressions per filter."""
+_SLICE_WORK: Final = 500_000
+"""The work that a row may take on the event loop. A unit, such as one instruction of a pattern on
+one character, takes up to 10 ns."""
+_COMPARISON_WORK: Final = 200
 _TOKEN: Final = re.compile(
     r"""\s*(?:
         (?P<text>"(?:[^"\\]|\\.)*"|`[^`]*`)
@@ -163,26 +168,54 @@ class _Token(NamedTuple):
     at: int
 
 
-class _FilterError(Exception):
-    """The filter expression is invalid."""
+def _filter_error(text: str) -> ApiError:
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, f"{_FAILED}: {text}")
+
+
+def _limit_error(text: str) -> ApiError:
+    """Returns the error for a limit that Consul does not have."""
+    return ApiError(HTTPStatus.BAD_REQUEST, f"{_FAILED}: {text}")
+
+
+class FilterState:
+    """What the comparisons of one filter share."""
+
+    def __init__(self) -> None:
+        self.sources: list[str] = []
+        self.patterns: dict[str, Pattern] = {}
+        """The compiled `sources`."""
+        self.work = 0
+        self.on_long_work: Callable[[], None] = lambda: None
+        """Called before `work` exceeds a time slice. May raise to stop the evaluation."""
+
+    def charge(self, work: int) -> None:
+        """Counts work that is about to be done."""
+        self.work += work
+        if self.work > _SLICE_WORK:
+            self.work = 0
+            self.on_long_work()
 
 
 def read_filter(text: str, fields: Fields) -> Predicate | None:
     """Compiles a filter into a predicate, or returns None if it is empty. Raises `ApiError`."""
+    return run(compile_filter(text, fields, FilterState()))
+
+
+def compile_filter(text: str, fields: Fields, state: FilterState) -> Job[Predicate | None]:
+    """Like `read_filter`, in steps. The predicate counts its work in `state`."""
     if not text.strip():
         return None
-    try:
-        if len(text) > _CHARS_MAX:
-            raise _FilterError(f"filter is too long: {len(text)} characters (limit {_CHARS_MAX})")
-        return _Parser(_tokens(text), fields).read()
-    except _FilterError as error:
-        raise _filter_error(str(error)) from None
-
-
-def _filter_error(text: str) -> ApiError:
-    return ApiError(
-        HTTPStatus.INTERNAL_SERVER_ERROR, f"Failed to create boolean expression evaluator: {text}"
-    )
+    if len(text) > _CHARS_MAX:
+        raise _limit_error(f"filter is too long: {len(text)} characters (limit {_CHARS_MAX})")
+    predicate = _Parser(_tokens(text), fields, state).read()
+    for source in state.sources:
+        yield  # RE2 holds the GIL while it compiles, so a thread would not help
+        try:
+            state.patterns[source] = Pattern(source)
+        except PatternError as error:
+            quoted = json.dumps(source, ensure_ascii=False)
+            raise _filter_error(f"Failed to compile regular expression {quoted}: {error}") from None
+    return predicate
 
 
 def _tokens(text: str) -> list[_Token]:
@@ -192,7 +225,7 @@ def _tokens(text: str) -> list[_Token]:
         match = _TOKEN.match(text, at)
         if match is None:
             at += len(text[at:]) - len(text[at:].lstrip())
-            raise _FilterError(f"1:{at + 1} ({at}): no match found at {text[at : at + 20]!r}")
+            raise _filter_error(f"1:{at + 1} ({at}): no match found at {text[at : at + 20]!r}")
         kind = str(match.lastgroup)
         found.append(_Token(kind, match[kind], match.start(kind)))
         if kind == "end":
@@ -203,12 +236,12 @@ def _tokens(text: str) -> list[_Token]:
 class _Parser:
     """Recursive descent parser for one filter expression."""
 
-    def __init__(self, tokens: list[_Token], fields: Fields) -> None:
+    def __init__(self, tokens: list[_Token], fields: Fields, state: FilterState) -> None:
         self._tokens = tokens
+        self._state = state
         self._fields = fields
         self._number = 0
         self._depth = 0
-        self._patterns = 0
 
     def read(self) -> Predicate:
         predicate = self._disjunction()
@@ -220,10 +253,10 @@ class _Parser:
     def _next(self) -> _Token:
         return self._tokens[self._number]
 
-    def _unexpected(self, expected: str) -> _FilterError:
+    def _unexpected(self, expected: str) -> ApiError:
         token = self._next
         found = repr(token.text) if token.text else "end of input"
-        return _FilterError(
+        return _filter_error(
             f"1:{token.at + 1} ({token.at}): no match found, expected: {expected}, not {found}"
         )
 
@@ -252,7 +285,7 @@ class _Parser:
     def _negation(self) -> Predicate:
         self._depth += 1
         if self._depth > _DEPTH_MAX:
-            raise _FilterError(f"filter is nested more than {_DEPTH_MAX} levels deep")
+            raise _limit_error(f"filter is nested more than {_DEPTH_MAX} levels deep")
         try:
             if self._accept("not"):
                 predicate = self._negation()
@@ -288,9 +321,6 @@ class _Parser:
             (("not", "matches"), selector.matches, True),
         ):
             if self._accept(*words):
-                self._patterns += "matches" in words
-                if self._patterns > _PATTERNS_MAX:
-                    raise _FilterError(f"filter has more than {_PATTERNS_MAX} regular expressions")
                 return method(self._value(), negated=negated)
         raise self._unexpected('"==", "!=", "in", "contains", "matches", "is", "not"')
 
@@ -313,7 +343,7 @@ class _Parser:
         try:
             return str(json.loads(token.text))
         except ValueError:
-            raise _FilterError(
+            raise _filter_error(
                 f"1:{token.at + 1} ({token.at}): invalid string literal {token.text:.40}"
             ) from None
 
@@ -334,13 +364,14 @@ class _Parser:
                 self._number += 1
             elif not self._accept("]"):
                 raise self._unexpected('"]"')
-        return _Selector(path, self._fields)
+        return _Selector(path, self._fields, self._state)
 
 
 class _Selector:
     """A path into a row, with its comparison operators."""
 
-    def __init__(self, path: list[str], fields: Fields) -> None:
+    def __init__(self, path: list[str], fields: Fields, state: FilterState) -> None:
+        self._state = state
         self._name = ".".join(path)
         self._steps: list[_Step] = []
         schema: str | Fields | _Rows = fields
@@ -349,7 +380,7 @@ class _Selector:
             children = _children(schema)
             is_key = "*" in children
             if not is_key and name not in children:
-                raise _FilterError(f'Selector "{".".join(path[:depth])}" is not valid')
+                raise _filter_error(f'Selector "{".".join(path[:depth])}" is not valid')
             schema = children["*" if is_key else name]
             self._steps.append(_Step(name, in_list, is_key))
         self._kind = schema
@@ -358,9 +389,12 @@ class _Selector:
         """Applies `accepts` to the selected values. `if_missing` is the final result for a map
         that lacks the selected key."""
         zero = _ZERO_VALUES.get(self._kind, ()) if isinstance(self._kind, str) else ()
-        return self._at_path(
-            lambda value: accepts(zero if value is None else value) != negated, if_missing
-        )
+
+        def on_value(value: Any) -> bool:
+            self._state.charge(_COMPARISON_WORK + (len(value) if type(value) in (str, list) else 0))
+            return accepts(zero if value is None else value) != negated
+
+        return self._at_path(on_value, if_missing)
 
     def _at_path(self, predicate: Predicate, if_missing: bool) -> Predicate:
         # Compiled, this variable would form a reference cycle with a closure of the same function.
@@ -368,8 +402,8 @@ class _Selector:
             predicate = _descend(step, predicate, if_missing=if_missing)
         return predicate
 
-    def _invalid_operator(self, what: str) -> _FilterError:
-        return _FilterError(f'Invalid match operator "{what}" for selector "{self._name}"')
+    def _invalid_operator(self, what: str) -> ApiError:
+        return _filter_error(f'Invalid match operator "{what}" for selector "{self._name}"')
 
     def empty(self, *, negated: bool) -> Predicate:
         """Builds the predicate for `is empty`, which also matches a missing field."""
@@ -384,7 +418,7 @@ class _Selector:
             try:
                 operand = int(value, 8 if re.fullmatch("[+-]?0[0-9]+", value) else 0)
             except ValueError:
-                raise _FilterError(
+                raise _filter_error(
                     f'Failed to coerce value "{value}" for selector "{self._name}": '
                     f'strconv.ParseInt: parsing "{value}": invalid syntax'
                 ) from None
@@ -392,7 +426,7 @@ class _Selector:
             try:
                 operand = parse_bool(value.lower())
             except BadValueError:
-                raise _FilterError(
+                raise _filter_error(
                     f'Failed to coerce value "{value}" for selector "{self._name}": '
                     f'strconv.ParseBool: parsing "{value}": invalid syntax'
                 ) from None
@@ -412,19 +446,25 @@ class _Selector:
         """Builds the predicate for `matches`."""
         if self._kind != TEXT:
             raise self._invalid_operator("Matches")
-        quoted = json.dumps(value, ensure_ascii=False)
-        try:
-            pattern = Pattern(value)
-        except PatternError as error:
-            raise _FilterError(f"Failed to compile regular expression {quoted}: {error}") from None
+        if len(value) > _PATTERN_CHARS_MAX:
+            raise _limit_error(
+                f"pattern is too long: {len(value)} characters (limit {_PATTERN_CHARS_MAX})"
+            )
+        state = self._state
+        state.sources.append(value)
+        if len(state.sources) > _PATTERNS_MAX:
+            raise _limit_error(f"filter has more than {_PATTERNS_MAX} regular expressions")
 
         def predicate(found: Any) -> bool:
-            try:
-                return pattern.search(found)
-            except PatternError as error:
-                raise _filter_error(
-                    f"cannot evaluate regular expression {quoted}: {error}"
-                ) from None
+            pattern = state.patterns[value]
+            work = pattern.size * (len(found) + _SEARCH_SETUP_CHARS)
+            if work > _SEARCH_WORK_MAX:
+                raise _limit_error(
+                    f"pattern {value!r} is too large for a value of {len(found)} characters; use "
+                    "smaller repetition counts"
+                )
+            state.charge(work)
+            return pattern.search(found)
 
         # In Consul, a missing map key satisfies both `matches` and `not matches`.
         return self._predicate(predicate, negated=negated, if_missing=True)
@@ -466,35 +506,32 @@ def _descend(step: _Step, predicate: Predicate, *, if_missing: bool) -> Predicat
 
 _PATTERN_CHARS_MAX: Final = 256
 """Maximum length of a regular expression."""
-_WORK_MAX: Final = 2_000_000
-"""Limit on program size times input length. Bounds a search to a few milliseconds."""
+_SEARCH_WORK_MAX: Final = 10**10
+"""Limit on one search, which cannot be canceled. No value of a service reaches it."""
+_SEARCH_SETUP_CHARS: Final = 64
+"""The first match also compiles the reversed pattern, which costs as much as this much input."""
 _MEMORY_BYTES: Final = 1024 * 1024
 """Memory limit per compiled pattern. Expanding repetitions can grow a pattern a thousandfold."""
 
 
 class PatternError(ValueError):
-    """The regular expression is invalid or too expensive to evaluate."""
+    """The regular expression is invalid or too large."""
 
 
 class Pattern:
-    """A regular expression with resource limits. Raises `PatternError` if it is invalid."""
+    """A regular expression with a memory limit. Raises `PatternError` if it is invalid."""
 
     def __init__(self, text: str) -> None:
-        if len(text) > _PATTERN_CHARS_MAX:
-            raise PatternError(
-                f"pattern is too long: {len(text)} characters (limit {_PATTERN_CHARS_MAX})"
-            )
         options = re2.Options()
         options.log_errors = False
+        options.never_capture = True
         options.max_mem = _MEMORY_BYTES
         try:
-            self._compiled = re2.compile(text, options)
+            self._compiled = re2.compile(text.encode(errors="replace"), options)
         except re2.error as error:
             raise PatternError(error.args[0].decode(errors="replace")) from None
+        self.size: int = self._compiled.programsize
 
     def search(self, text: str) -> bool:
-        """Returns whether the pattern matches anywhere in `text`. Raises `PatternError` if the
-        search could take too long."""
-        if self._compiled.programsize * len(text) > _WORK_MAX:
-            raise PatternError(f"pattern is too large for an input of {len(text)} characters")
-        return self._compiled.search(text) is not None
+        """Returns whether the pattern matches anywhere in `text`. Releases the GIL."""
+        return self._compiled.search(text.encode(errors="replace")) is not None

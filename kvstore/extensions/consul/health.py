@@ -6,10 +6,17 @@ from functools import partial
 from typing import Any, Final
 
 from kvstore.extensions.consul.acl import is_service_visible, rules_of
-from kvstore.extensions.consul.filtering import CHECKS, HEALTH_SERVICE, Predicate, read_filter
-from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, joined, requested_service
+from kvstore.extensions.consul.filtering import CHECKS, HEALTH_SERVICE
+from kvstore.extensions.consul.lookups import (
+    EVERYTHING,
+    ServiceReader,
+    joined,
+    requested_service,
+    rows_of,
+)
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody
+from kvstore.extensions.consul.row_filter import RowFilter, filter_of
 from kvstore.extensions.consul.rows import node_checks, service_checks, sorted_checks
 from kvstore.extensions.consul.service_rows import json_item, json_items
 from kvstore.extensions.consul.view import ANY_STATE, FAILING, topic_of
@@ -38,19 +45,20 @@ class HealthEndpoints:
         }
 
     async def _service(self, req: ConsulRequest) -> ConsulResult:
-        predicate = read_filter(req.text("filter"), HEALTH_SERVICE)
+        predicate = await filter_of(req, HEALTH_SERVICE)
         return await self._reader.service_query(
             req, "health", predicate, passing=req.flag("passing")
         )
 
     async def _checks(self, req: ConsulRequest) -> ConsulResult:
-        predicate = read_filter(req.text("filter"), CHECKS)
+        predicate = await filter_of(req, CHECKS)
         service = requested_service(req)
 
         async def build() -> Rows:
             rows: Rows = []
             async for entry, node in time_sliced(await self._reader.of_service(req, service)):
-                rows += _filtered(predicate, service_checks(entry, node.name))
+                rows += service_checks(entry, node.name)
+            rows = await rows_of(rows, dict, predicate) if predicate else rows
             return self._reader.near_first(req, sorted_checks(rows), _node_of)
 
         return await self._reader.blocking_query(
@@ -62,7 +70,7 @@ class HealthEndpoints:
 
     async def _node(self, req: ConsulRequest) -> ConsulResult:
         req.require_name("node name")
-        predicate = read_filter(req.text("filter"), CHECKS)
+        predicate = await filter_of(req, CHECKS)
 
         async def build() -> SharedBody:
             is_visible = self._reader.is_node_visible(req, req.name)
@@ -74,7 +82,7 @@ class HealthEndpoints:
 
     async def _state(self, req: ConsulRequest) -> ConsulResult:
         state = req.require_name("check state")
-        predicate = read_filter(req.text("filter"), CHECKS)
+        predicate = await filter_of(req, CHECKS)
 
         async def build() -> SharedBody:
             nodes = await self._reader.node_names(req, only_failing=state not in _HEALTHY_TOO)
@@ -86,7 +94,7 @@ class HealthEndpoints:
         )
 
     async def _list(
-        self, req: ConsulRequest, nodes: list[str], state: str, predicate: Predicate | None
+        self, req: ConsulRequest, nodes: list[str], state: str, predicate: RowFilter | None
     ) -> SharedBody:
         """Lists the checks on some nodes. Only the nodes that have changed are rendered."""
         cache, pretty = self._reader.by_node, req.has("pretty")
@@ -102,7 +110,8 @@ class HealthEndpoints:
             items = [
                 json_item(row, pretty=pretty)
                 async for row in time_sliced(sorted_checks(rows))
-                if state in (ANY_STATE, row["Status"]) and (predicate is None or predicate(row))
+                if state in (ANY_STATE, row["Status"])
+                and (predicate is None or await predicate.accepts(row))
             ]
             return (text := json_items(items, pretty=pretty)), len(text)
 
@@ -124,8 +133,3 @@ class HealthEndpoints:
 
 def _node_of(check: dict[str, Any]) -> str:
     return str(check["Node"])
-
-
-def _filtered(predicate: Predicate | None, rows: Rows) -> Rows:
-    """Returns the checks that match the filter."""
-    return rows if predicate is None else [row for row in rows if predicate(row)]

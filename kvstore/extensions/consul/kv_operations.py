@@ -7,7 +7,8 @@ depends on. The writes are committed only if those have not changed since they w
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Container, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.consul.model.keys import (
@@ -18,6 +19,7 @@ from kvstore.extensions.consul.model.keys import (
     StoredEntry,
     key_text,
 )
+from kvstore.store.statemachine.jobs import Job
 
 
 class PreconditionError(Exception):
@@ -70,9 +72,8 @@ class PendingKeys:
         self.found = found
         self.sessions = sessions
         self.delayed = delayed
-        self.entries: dict[bytes, ConsulEntry | None] = {
-            key: each.entry for key, each in found.items()
-        }
+        self.written: dict[bytes, ConsulEntry | None] = {}
+        self._sorted_keys: list[bytes] = []
         self.cleared: list[bytes] = []
         """Prefixes that are deleted before any write."""
         self.auxiliary_prefixes = auxiliary_prefixes
@@ -83,7 +84,11 @@ class PendingKeys:
         self.relies_on_creation: dict[bytes, int] = {}
         """The keys that must not have been recreated, with their create revisions."""
 
-    def run(self, operations: Sequence[KvOperation]) -> KvOutcome:
+    def entry(self, key: bytes) -> ConsulEntry | None:
+        """Returns a key's entry after the operations so far."""
+        return self.written[key] if key in self.written else self.found[key].entry
+
+    def run(self, operations: Sequence[KvOperation]) -> Job[KvOutcome]:
         """Runs the operations in order. If any is rejected up front, none is run."""
         results: list[tuple[int, ConsulEntry, bool]] = []
         errors = [
@@ -97,7 +102,10 @@ class PendingKeys:
             try:
                 verb = VERBS[operation.verb]
                 with_value = operation.verb in _RETURNS_VALUE
-                results += [(position, entry, with_value) for entry in verb(self, operation)]
+                for entry in verb(self, operation):
+                    if entry is not None:
+                        results.append((position, entry, with_value))
+                    yield
             except PreconditionError as error:
                 errors.append((position, error.with_traceback(None)))
         return KvOutcome(results, errors)
@@ -111,24 +119,16 @@ class PendingKeys:
         if (
             op.verb == "lock"
             and self.delayed(op.key)
-            and not (self.entries[op.key] or _ABSENT).session
+            and not (self.entry(op.key) or _ABSENT).session
         ):
             return PreconditionError(f"failed to lock key {_quoted(op.key)} due to lock delay")
         return None
-
-    def changed(self) -> list[tuple[StoredEntry, ConsulEntry | None, bytes]]:
-        """Returns the old state, the new entry and the key for each changed key."""
-        return [
-            (self.found[key], entry, key)
-            for key, entry in self.entries.items()
-            if entry != self.found[key].entry
-        ]
 
     def write(
         self, op: KvOperation, lock_index: int, session: str = "", ends_with_session: bool = False
     ) -> ConsulEntry:
         """Stages a write of an operation's value and flags. An identical entry is a no-op."""
-        before = self.entries[op.key]
+        before = self.entry(op.key)
         created = PENDING if before is None else before.created
         entry = ConsulEntry(
             op.key, op.value, op.flags, lock_index, session, ends_with_session, created, PENDING
@@ -138,7 +138,7 @@ class PendingKeys:
             return before
         if session and self.found[op.key].lock:
             self.relies_on_locks.add(op.key)
-        self.entries[op.key] = entry
+        self.written[op.key] = entry
         return entry
 
     def add_to_read_set(self, key: bytes) -> None:
@@ -159,28 +159,30 @@ class PendingKeys:
         if acquiring:  # otherwise the unchanged lock key rules out an acquisition
             self.relies_on_notes.add(key)
 
-    def under(self, prefix: bytes) -> list[ConsulEntry]:
-        """Returns all entries with a prefix, sorted by key."""
-        return [
-            entry
-            for key, entry in sorted(self.entries.items())
-            if entry is not None and key.startswith(prefix)
+    def under(self, prefix: bytes) -> list[bytes]:
+        """Returns the sorted keys of `found` that have a prefix."""
+        keys = self._sorted_keys = self._sorted_keys or sorted(self.found)
+        start = bisect_left(keys, prefix)
+        return keys[
+            start : bisect_left(keys, True, start, key=lambda key: not key.startswith(prefix))
         ]
 
 
 _ABSENT: Final = ConsulEntry(b"")
-Verb: TypeAlias = Callable[[PendingKeys, KvOperation], Sequence[ConsulEntry]]
+_QUOTED_BYTES_MAX: Final = 8192
+Verb: TypeAlias = Callable[[PendingKeys, KvOperation], Iterable[ConsulEntry | None]]
+"""Returns an operation's results, and None for each further key that it visits."""
 
 
 def _set(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     """Writes a key without changing its lock holder."""
-    before = pending.entries[op.key] or _ABSENT
+    before = pending.entry(op.key) or _ABSENT
     return (pending.write(op, 0, before.session, before.ends_with_session),)
 
 
 def _cas(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     pending.add_to_read_set(op.key)
-    if (pending.entries[op.key] or _ABSENT).modified != op.expected_index:
+    if (pending.entry(op.key) or _ABSENT).modified != op.expected_index:
         raise PreconditionError(f"failed to set key {_quoted(op.key)}, index is stale")
     return _set(pending, op)
 
@@ -192,7 +194,7 @@ def _lock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     session = pending.sessions.get(op.session)
     if session is None:
         raise InvalidOperationError(f"invalid session {json.dumps(op.session)}")
-    before = pending.entries[op.key] or _ABSENT
+    before = pending.entry(op.key) or _ABSENT
     lock_index = before.lock_index
     if before.session != op.session:
         if before.session:
@@ -206,7 +208,7 @@ def _unlock(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     pending.relies_on_locks.add(op.key)
     if not op.session:
         raise InvalidOperationError("missing session")
-    before = pending.entries[op.key]
+    before = pending.entry(op.key)
     if before is None or before.session != op.session:
         raise PreconditionError(
             f"failed to unlock key {_quoted(op.key)}, lock isn't held, or is held by another "
@@ -220,7 +222,7 @@ def _existing(
     pending: PendingKeys, op: KvOperation, what: str = "key {} doesn't exist"
 ) -> ConsulEntry:
     pending.add_to_read_set(op.key)
-    entry = pending.entries[op.key]
+    entry = pending.entry(op.key)
     if entry is None:
         raise PreconditionError(what.format(_quoted(op.key)))
     return entry
@@ -233,15 +235,15 @@ def _get(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
 def _get_or_empty(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     pending.add_to_read_set(op.key)
     empty = ConsulEntry(op.key, flags=op.flags, session=op.session, modified=op.expected_index)
-    return (pending.entries[op.key] or empty,)
+    return (pending.entry(op.key) or empty,)
 
 
-def _get_tree(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
+def _get_tree(pending: PendingKeys, op: KvOperation) -> Iterator[ConsulEntry | None]:
     pending.relies_on_trees.add(op.key)
-    entries = pending.under(op.key)
-    for entry in entries:
-        pending.add_to_read_set(entry.key)
-    return entries
+    for key in pending.under(op.key):
+        if (entry := pending.entry(key)) is not None:
+            pending.add_to_read_set(key)
+        yield entry
 
 
 def _check_index(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
@@ -266,31 +268,31 @@ def _check_session(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntr
 
 def _check_not_exists(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     pending.relies_on_values.add(op.key)
-    if pending.entries[op.key] is not None:
+    if pending.entry(op.key) is not None:
         raise PreconditionError(f"key {_quoted(op.key)} exists")
     return ()
 
 
 def _delete(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
-    if pending.entries[op.key] is None:
+    if pending.entry(op.key) is None:
         pending.add_to_read_set(op.key)
-    pending.entries[op.key] = None
+    pending.written[op.key] = None
     return ()
 
 
 def _delete_cas(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
     pending.add_to_read_set(op.key)
-    before = pending.entries[op.key]
+    before = pending.entry(op.key)
     if before is not None and before.modified != op.expected_index:
         raise PreconditionError(f"failed to delete key {_quoted(op.key)}, index is stale")
     return _delete(pending, op)
 
 
-def _delete_tree(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntry]:
+def _delete_tree(pending: PendingKeys, op: KvOperation) -> Iterator[ConsulEntry | None]:
     pending.cleared.append(op.key)
-    for entry in pending.under(op.key):
-        pending.entries[entry.key] = None
-    return ()
+    for key in pending.under(op.key):
+        pending.written[key] = None
+        yield None
 
 
 VERBS: Final[Mapping[str, Verb]] = {
@@ -315,4 +317,4 @@ READING: Final = _RETURNS_VALUE | {"check-index", "check-session", "check-not-ex
 
 
 def _quoted(key: bytes) -> str:
-    return json.dumps(key_text(key), ensure_ascii=False)
+    return json.dumps(key_text(key[:_QUOTED_BYTES_MAX]), ensure_ascii=False)

@@ -74,7 +74,7 @@ from kvstore.extensions.consul.storage import (
 from kvstore.frontends.grpc.validation import put_cost
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
+from kvstore.frontends.http.time_slicing import TimeSlice, run_sliced, time_sliced
 from kvstore.pb.rpc_pb2 import (
     Compare,
     PutRequest,
@@ -87,6 +87,7 @@ from kvstore.registry.changes import caught_up_term
 from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.auth.acl import Access
+from kvstore.store.statemachine.jobs import run
 
 ChargeBytes = Callable[[int], None]
 """Accounts for a number of bytes read. Raises if the budget is exceeded."""
@@ -359,12 +360,12 @@ class KeyStore:
             # The read may have caught up with a change to users.
             if self._node.users.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
-            outcome = pending.run(operations)
+            outcome = await run_sliced(pending.run(operations))
             # Other operations have required a permission that includes reading.
             if not verbs.isdisjoint(READING) and (rules := self._authorizer.rules) is not None:
                 visible = [
                     each
-                    for each in outcome.results
+                    async for each in time_sliced(outcome.results)
                     if rules.allows("key", each[1].key, Access.READ)
                 ]
                 outcome = KvOutcome(visible, outcome.errors)
@@ -375,7 +376,8 @@ class KeyStore:
             )
             request = None
             if not outcome.errors and (extra is None or not extra.errors):
-                request = encode_transaction(pending, self._prefix, revision, extra_request)
+                job = encode_transaction(pending, self._prefix, revision, extra_request)
+                request = await run_sliced(job)
             if request is not None:
                 request.fields += self._no_new_delays(operations, revision)
                 commit_revision = await write_encoded(
@@ -466,7 +468,9 @@ class KeyStore:
             with self.read_budget() as charge:
                 for tree in trees:
                     found.update((await self._tree(tree, charge, revision=revision))[1])
-        found = {key: self._without_undeletable(key, each) for key, each in found.items()}
+        if self._authenticator.enabled:
+            async for key, stored in time_sliced(found.items()):
+                found[key] = self._without_undeletable(key, stored)
         live_sessions = {
             id_: session for id_, session in parsed_sessions.items() if session is not None
         }
@@ -556,26 +560,33 @@ def transaction(
     pending: PendingKeys, prefix: bytes, revision: int, *, always: bool = False
 ) -> TxnRequest | None:
     """Returns `encode_transaction` as a message. With `always`, even if it has only conditions."""
-    txn = encode_transaction(pending, prefix, revision, None)
-    fields = txn.fields if txn else _conditions(pending, prefix, revision)
+    txn = run(encode_transaction(pending, prefix, revision, None))
+    fields = txn.fields if txn else run(_conditions(pending, prefix, revision))
     return TxnRequest.FromString(b"".join(fields)) if txn or always else None
 
 
 def encode_transaction(
     pending: PendingKeys, prefix: bytes, revision: int, extra: TxnRequest | None
-) -> EncodedTxn | None:
+) -> Job[EncodedTxn | None]:
     """Returns the transaction that commits `pending` and `extra` if the read set is unchanged since
     `revision`, or None if there are no writes. `prefix` is the key prefix of the values."""
-    changed = pending.changed()
-    if not (changed or pending.cleared or (extra is not None and extra.success)):
+    # Without a cleared tree, there are no more written keys than operations.
+    if not (
+        pending.cleared
+        or any(entry != pending.found[key].entry for key, entry in pending.written.items())
+        or (extra is not None and extra.success)
+    ):
         return None
-    fields = _conditions(pending, prefix, revision)
+    fields = yield from _conditions(pending, prefix, revision)
     txn = EncodedTxn(fields)
     for tree in pending.cleared:
         for key in _parts(prefix, tree):
             if key == prefix + tree or key in pending.auxiliary_prefixes:
                 fields.append(_delete(key, prefix_end(key)))
-    for found, entry, key in changed:
+    for key, entry in pending.written.items():
+        yield
+        if entry == (found := pending.found[key]).entry:
+            continue
         # Do not accidentally detach a value from the lease of the session that will delete it.
         if entry is not None and key not in pending.relies_on_values:
             fields.append(_equals(prefix + key, _LEASE, found.lease))
@@ -589,13 +600,17 @@ def encode_transaction(
     return txn
 
 
-def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> list[bytes]:
+def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> Job[list[bytes]]:
     fields, found = [], pending.found
     for tree in pending.relies_on_trees:
         compare = unchanged_since(revision, prefix + tree, prefix_end(prefix + tree))
         fields.append(TxnRequest(compare=[compare]).SerializeToString())
-    fields += [_equals(prefix + key, _MOD, found[key].revision) for key in pending.relies_on_values]
-    fields += [_equals(LOCKS + key, _MOD, found[key].lock) for key in pending.relies_on_locks]
+    for key in pending.relies_on_values:
+        fields.append(_equals(prefix + key, _MOD, found[key].revision))
+        yield
+    for key in pending.relies_on_locks:
+        fields.append(_equals(LOCKS + key, _MOD, found[key].lock))
+        yield
     fields += [_equals(NOTES + key, _MOD, found[key].note) for key in pending.relies_on_notes]
     for key, created in pending.relies_on_creation.items():
         fields.append(_equals(prefix + key, _CREATE, created))

@@ -13,6 +13,9 @@ WAIT_JITTER_DIVISOR: Final = 16
 """Up to 1/16 of the wait time is added as jitter, so that queries do not time out together."""
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Maximum size of a request body. Some endpoints have a lower limit."""
+FIELD_CHARS_MAX: Final = 64 * 1024
+NESTED_FIELD_CHARS: Final = 16
+"""Maximum size of a list or object in a body, and what each list or object in it counts for."""
 GZIP_BYTES_MIN: Final = 1400
 """Smaller responses fit in one packet and are not compressed."""
 ZIPPED_INLINE_BYTES_MAX: Final = 64 * 1024

@@ -26,6 +26,7 @@ from kvstore.extensions.consul.model.services import service_id_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import ConsulResult, SharedBody, json_body
+from kvstore.extensions.consul.row_filter import RowFilter
 from kvstore.extensions.consul.service_rows import (
     ServiceQuery,
     ServiceRenderer,
@@ -45,7 +46,7 @@ from kvstore.extensions.consul.view import (
 )
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.fast_path import exchange_of
-from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance, node_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
@@ -83,14 +84,14 @@ def _service_order(entry: CatalogEntry) -> str:
 
 
 async def rows_of(
-    found: Iterable[T], row: Callable[[T], Row], predicate: Predicate | None = None
+    found: Iterable[T], row: Callable[[T], Row], predicate: RowFilter | None = None
 ) -> list[Row]:
     """Builds a row for each item and returns those that pass `predicate`. Yields to the event loop
     periodically."""
     rows = []
     async for each in time_sliced(found):
         built = row(each)
-        if predicate is None or predicate(built):
+        if predicate is None or await predicate.accepts(built):
             rows.append(built)
     return rows
 
@@ -187,8 +188,11 @@ class ServiceReader:
         )
 
         async def select() -> tuple[list[Row], int]:
-            matches = self._renderer.matches(query, predicate)
-            found = [each async for each in time_sliced(matches) if each is not None]
+            found = [
+                each
+                async for each in time_sliced(self._renderer.matches(query))
+                if each is not None and predicate(fast_json.loads(each[0].text))
+            ]
             rule = standby_rule([instance for _, instance in found])
             rows = [row for row, instance in found if not rule.excludes(instance)]
             size = limits.PARSED_ROW_FACTOR * sum([len(row.text) for row in rows])
@@ -331,7 +335,7 @@ class ServiceReader:
         self,
         req: ConsulRequest,
         endpoint: str,
-        predicate: Predicate | None,
+        predicate: RowFilter | None,
         *,
         passing: bool = False,
     ) -> ConsulResult:
@@ -360,21 +364,31 @@ class ServiceReader:
         return self._result(req, topic, index, body, self._cache.validator(query, body))
 
     async def _render(
-        self, query: ServiceQuery, predicate: Predicate | None, *, caches: bool
+        self, query: ServiceQuery, predicate: RowFilter | None, *, caches: bool
     ) -> SharedBody:
-        """Builds and caches a body. For a small service, it does not yield to the event loop."""
+        """Builds and caches a body. For the compact rows of a small service, it does not yield to
+        the event loop."""
         renderer, depends_on = self._renderer, self.service_dependencies(query.service)
         service = self._catalog.service(query.service)
-        if service is None or len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX:
-            body, size = _sized(
-                SharedBody(renderer.body(query, renderer.matches(query, predicate)))
-            )
+        is_simple = predicate is None and not query.pretty
+        if service is None or (
+            is_simple and len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX
+        ):
+            body, size = _sized(SharedBody(renderer.body(query, renderer.matches(query))))
             if caches and service is not None:  # lookups of arbitrary names must not fill the cache
                 self._cache.put(query, body, size, depends_on)
             return body
 
         async def build() -> tuple[SharedBody, int]:
-            matches = [each async for each in time_sliced(renderer.matches(query, predicate))]
+            matches, time_slice = [], TimeSlice()
+            for each in renderer.matches(query):
+                # Parsing a row is several times faster than building it, and retains no memory.
+                if each is not None and (
+                    predicate is None or await predicate.accepts(fast_json.loads(each[0].text))
+                ):
+                    matches.append(each)
+                if time_slice.expired:
+                    await time_slice.yield_to_loop()
             return _sized(SharedBody(renderer.body(query, matches)))
 
         return await self._cache.load(query, depends_on, build) if caches else (await build())[0]

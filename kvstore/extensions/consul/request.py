@@ -7,6 +7,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from http import HTTPStatus
+from itertools import repeat
 from typing import Any, Final
 
 from aiohttp import web
@@ -23,9 +24,16 @@ from kvstore.frontends.http.cross_origin import address_of
 from kvstore.frontends.http.fast_path import SharedWait
 from kvstore.frontends.http.headers import parse_unsigned
 from kvstore.frontends.http.messages import channel_of, exempt_from_slow_log
+from kvstore.frontends.http.time_slicing import run_sliced
 from kvstore.store.node.users import UserPermissions
+from kvstore.store.statemachine.jobs import Job
 
 _DECODE_FAILED: Final = "Request decode failed"
+_LONG_FIELDS: Final = frozenset(
+    [("kv", "key"), ("kv", "value"), ("body", "rules")]
+    + [(parent, "output") for parent in ("body", "check", "checks")]
+)
+"""Strings that are truncated or have a limit of their own, with the names of their objects."""
 _FALSE: Final = ("false", "f", "0")
 _TRUE: Final = ("", "true", "t", "1")
 
@@ -153,7 +161,11 @@ class ConsulRequest:
 
     async def json(self, error_prefix: str = _DECODE_FAILED) -> Any:
         """Parses the body as JSON, regardless of its Content-Type."""
-        return await parse_body(await self.body(), partial(json_of, error_prefix=error_prefix))
+        body = await self.body()
+        value = await parse_body(body, partial(json_of, error_prefix=error_prefix))
+        if len(body) > limits.FIELD_CHARS_MAX:
+            await run_sliced(_check_sizes(value))
+        return value
 
     async def object(self, error_prefix: str = _DECODE_FAILED) -> Mapping[str, Any]:
         """Parses the body, which must be a JSON object."""
@@ -170,6 +182,29 @@ def _as_object(value: Any, error_prefix: str) -> Mapping[str, Any]:
     if not isinstance(value, dict):
         raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
     return value
+
+
+def _check_sizes(body: Any) -> Job[None]:
+    """Rejects a body with a field that no record could hold, before anything processes it."""
+    roots = body if isinstance(body, list) else [body]
+    pending: list[tuple[str, Any]] = [("body", each) for each in roots if isinstance(each, dict)]
+    while pending:
+        name, value = pending.pop()
+        size = 0
+        for key, each in value.items() if isinstance(value, dict) else zip(repeat(name), value):
+            yield
+            size += len(key) if isinstance(value, dict) else 0
+            if isinstance(each, (dict, list)):
+                pending.append((key, each))
+                size += limits.NESTED_FIELD_CHARS
+            elif (name.lower(), key.lower()) not in _LONG_FIELDS:
+                size += len(each) + 3 if isinstance(each, str) else 2
+            if size > limits.FIELD_CHARS_MAX:
+                raise ApiError(
+                    HTTPStatus.BAD_REQUEST,
+                    f"{_DECODE_FAILED}: {name:.100} is too large: with {key:.100}, it exceeds "
+                    f"{limits.FIELD_CHARS_MAX} characters",
+                )
 
 
 def _with_jitter(seconds: float) -> float:

@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvstore.base import fast_json
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     is_instance_visible,
 )
-from kvstore.extensions.consul.filtering import Predicate
 from kvstore.extensions.consul.model.services import service_id_of, tags_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.response import json_body
@@ -66,7 +64,7 @@ Match = tuple[_RenderedRow, Instance]
 
 
 class ServiceRenderer:
-    """Builds the bodies of service lookups: `body(query, matches(query, test))`."""
+    """Builds the bodies of service lookups: `body(query, matches(query))`."""
 
     def __init__(self, catalog: Catalog, view: ConsulView, datacenter: str) -> None:
         self._catalog = catalog
@@ -76,9 +74,9 @@ class ServiceRenderer:
         """Each service's rows by instance ID. They have no dependencies, because each is validated
         when it is used."""
 
-    def matches(self, query: ServiceQuery, predicate: Predicate | None) -> Iterator[Match | None]:
+    def matches(self, query: ServiceQuery) -> Iterator[Match | None]:
         """Yields a match or None for each instance. The caller may yield to the event loop between
-        them. `predicate` is the compiled filter."""
+        them."""
         service = self._catalog.service(query.service)
         if service is None:
             return
@@ -105,14 +103,11 @@ class ServiceRenderer:
                 yield None
                 continue
             row = rows.get(id_)
-            fields = None
             if row is None:
                 fields = build_row(entry, node, self._datacenter)
                 row = rows[id_] = _render(entry, node, fields, pretty=query.pretty)
                 rendered = True
-            # Parsing a row is several times faster than building it, and retains no memory.
-            is_match = predicate is None or predicate(fields or fast_json.loads(row.text))
-            yield (row, instance) if is_match else None
+            yield row, instance
         # After a reload, the same revision may stand for different content.
         if rendered and self._catalog.service(query.service) is service:
             size = sum([len(row.text) + limits.CACHED_ROW_BYTES for row in rows.values()])

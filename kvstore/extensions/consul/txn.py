@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import binascii
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from heapq import merge
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -32,17 +34,18 @@ from kvstore.extensions.consul.kv_operations import (
 from kvstore.extensions.consul.kv_store import KeyStore
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult, bytes_of, to_api_error
+from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body, to_api_error
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.half_close import rule_out_disconnect
-from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.frontends.http.time_slicing import run_sliced, time_sliced
 from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
+from kvstore.store.statemachine.jobs import Job
 
 _FAILED: Final = "Failed to parse body"
 _OBJECTS: Final = {"Node": TXN_NODE, "Service": TXN_SERVICE, "Check": TXN_CHECK}
@@ -64,7 +67,7 @@ class TxnEndpoint:
         """
         users = self._context.node.users
         auth = users.state
-        operations = read_operations(await req.json(_FAILED))
+        operations = await run_sliced(read_operations(await req.json(_FAILED)))
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
         keys = [(at, each) for at, each in enumerate(operations) if isinstance(each, KvOperation)]
@@ -86,15 +89,14 @@ class TxnEndpoint:
         catalog_ops = CatalogOperations(self._context, self._view, others) if others else None
         revision, outcome = await self._store.change([each for _, each in keys], catalog_ops)
         failed = [(keys[position][0], reason) for position, reason in outcome.errors]
-        found = [
-            (keys[position][0], {"KV": entry.to_json(with_value=value, revision=revision)})
-            for position, entry, value in outcome.results
-        ]
+        objects: list[tuple[int, Any]] = []
         if catalog_ops is not None:
             failed += catalog_ops.errors
             builders, catalog_ops.results = catalog_ops.results, []  # breaks a reference cycle
             if not failed:
-                found += [(position, build_result(revision)) for position, build_result in builders]
+                objects = [
+                    (position, build_result(revision)) for position, build_result in builders
+                ]
                 await catalog_ops.finish()
         denied = any(isinstance(reason, DeniedError) for _, reason in failed)
         if denied and may_retry and await users.is_outdated(auth):
@@ -105,18 +107,42 @@ class TxnEndpoint:
                 {"OpIndex": at, "What": str(reason)} for at, reason in sorted(failed, key=_position)
             ]
             return ConsulResult({"Results": None, "Errors": errors}, status=HTTPStatus.CONFLICT)
-        results = [fields for _, fields in sorted(found, key=_position)]
-        fields: dict[str, Any] = {"Results": results, "Errors": None}
+        pairs = (
+            (keys[position][0], {"KV": entry.to_json(with_value=value, revision=revision)})
+            for position, entry, value in outcome.results
+        )
+        fields: dict[str, Any] = {"Results": [], "Errors": None}
         if all(each.verb in READING for each in operations):
             fields |= {"Index": revision, "LastContact": 0, "KnownLeader": True}
-        return ConsulResult(fields)
+        if not (outcome.results or objects):
+            return ConsulResult(fields)
+        results = merge(pairs, objects, key=_position)
+        return ConsulResult(body=await _body(fields, results, pretty=req.has("pretty")))
+
+
+async def _body(
+    fields: dict[str, Any], results: Iterable[tuple[int, Any]], *, pretty: bool
+) -> bytes:
+    """Serializes a response, yielding to the event loop between its results."""
+    head, tail = json_body(fields | {"Results": [None]}, pretty=pretty).split(b"null", 1)
+    indent = head[len(head.rstrip()) :]
+    items, size = [], 0
+    async for _, each in time_sliced(results):
+        item = json_body(each, pretty=pretty)
+        items.append(item[:-1].replace(b"\n", indent) if pretty else item)
+        size += len(item)
+    items[0] = head + items[0]
+    items[-1] += tail
+    if size > limits.JOINED_INLINE_BYTES_MAX:  # such a join releases the GIL
+        return await asyncio.to_thread((b"," + indent).join, items)
+    return (b"," + indent).join(items)
 
 
 def _position(each: tuple[int, Any]) -> int:
     return each[0]
 
 
-def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
+def read_operations(body: Any) -> Job[list[KvOperation | ObjectOperation]]:
     """Parses a list of operations. Raises `ApiError` if it is invalid or too long."""
     if not isinstance(body, list):
         raise _parse_error("expected a list of operations")
@@ -127,6 +153,7 @@ def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
         )
     operations: list[KvOperation | ObjectOperation] = []
     for each in body:
+        yield
         kinds = {
             kind.lower(): fields for kind, fields in _object(each).items() if fields is not None
         }
@@ -239,7 +266,7 @@ class CatalogOperations:
         now_ms = self._member.wall_ms()
         pending = PendingCatalog(stored_nodes, entries, self._datacenter, now_ms, self._permit)
         self.errors, self.results = [], []
-        for position, operation in self._operations:
+        async for position, operation in time_sliced(self._operations):
             try:
                 visible = self._authorize(operation, pending)
                 build_result = pending.run(operation)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Generator, Iterable
 from time import perf_counter
 from typing import Final, TypeVar
 
@@ -43,3 +43,16 @@ async def time_sliced(items: Iterable[T]) -> AsyncIterator[T]:
         yield item
         if time_slice.expired:
             await time_slice.yield_to_loop()
+
+
+async def run_sliced(job: Generator[None, None, T]) -> T:
+    """Runs a generator that yields at its safe points, and returns its result."""
+    time_slice = TimeSlice()
+    try:
+        while True:
+            next(job)
+            if time_slice.expired:
+                await time_slice.yield_to_loop()
+    except StopIteration as stop:
+        result: T = stop.value
+        return result

@@ -31,7 +31,7 @@ from kvstore.extensions.consul.check_definitions import STATUSES
 from kvstore.extensions.consul.check_states import CheckState
 from kvstore.extensions.consul.cluster import CONSUL_VERSION, DEBUG_CONFIG
 from kvstore.extensions.consul.config_files.services import embedded_checks
-from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS, read_filter
+from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS
 from kvstore.extensions.consul.forwarding import REQUEST_HEADERS, relay_response
 from kvstore.extensions.consul.local_agent.members import (
     AGENT_HEADER,
@@ -54,10 +54,12 @@ from kvstore.extensions.consul.response import (
     respond,
     to_api_error,
 )
+from kvstore.extensions.consul.row_filter import filter_of
 from kvstore.extensions.consul.rows import Row, check_row, worst, worst_of
 from kvstore.frontends.http.api_base import ApiError, HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.cross_origin import LOCAL_NAME, READ_METHODS, OriginPolicy
+from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard
 
 Resource = tuple[str, str]
@@ -418,10 +420,14 @@ class LocalApi(HttpApi):
     async def _list(
         self, req: ConsulRequest, schema: Any, rows: Sequence[tuple[str, Resource, Row]]
     ) -> ConsulResult:
-        matches = read_filter(req.text("filter"), schema) or bool
+        predicate = await filter_of(req, schema)
         allowed = await self._allowed(req, "read", [owner for _, owner, _ in rows])
         return ConsulResult(
-            {id_: row for id_, owner, row in rows if owner in allowed and matches(row)}
+            {
+                id_: row
+                async for id_, owner, row in time_sliced(rows)
+                if owner in allowed and (predicate is None or await predicate.accepts(row))
+            }
         )
 
     async def _services(self, req: ConsulRequest) -> ConsulResult:
