@@ -25,7 +25,7 @@ from kvstore.store.statemachine.znodes import (
     TreeView,
     ZnodeError,
 )
-from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES, resolved
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, GATED_SCHEMES, resolved
 from kvstore.store.statemachine.znodes.paths import is_valid, parent_of
 
 _NODES_MAX: Final = 128
@@ -74,6 +74,8 @@ def _plan(request: pb.ImportNodesRequest, max_bytes: int, tree: TreeView) -> Job
     plan = _Plan([], [])
     accepted: dict[str, bool] = {}
     for node in request.nodes:
+        if len(node.acl) > 1:
+            yield
         new = _operation(node)
         problem = _problem(new, max_bytes) or _conflict(node.path, tree, accepted, request.dry_run)
         accepted[node.path] = not problem
@@ -93,10 +95,11 @@ def _plan(request: pb.ImportNodesRequest, max_bytes: int, tree: TreeView) -> Job
 
 def _operation(node: pb.Node) -> Import:
     mode = CreateMode.TTL if node.ttl_ms else CreateMode.PERSISTENT
+    acl = node.acl if len(node.acl) <= ACL_ENTRIES_MAX else ()  # both are invalid
     return Import(
         node.path,
         node.data if node.HasField("data") else None,
-        tuple(Acl(each.perms, each.scheme, each.id) for each in node.acl),
+        tuple(Acl(each.perms, each.scheme, each.id) for each in acl),
         node.ctime_ms,
         node.mtime_ms,
         node.version,

@@ -35,6 +35,7 @@ from kvstore.extensions.mesh.quotas.names import (
 from kvstore.extensions.mesh.quotas.records import (
     DAY_MS,
     KEYS_MAX,
+    PLAN_SERVICES_MAX,
     UNITS,
     USAGE_DAYS,
     ApiKey,
@@ -255,21 +256,10 @@ class GatewayService(GrpcService):
 
     @rpc("Apply")
     async def _apply(self, request: pb.ApplyRequest, call: Call) -> pb.ApplyResponse:
-        desired_plans = [_read_plan(each) for each in request.plans]
-        desired_clients = [
-            DesiredClient(
-                read_client_name(each.name), read_plan_name(each.plan), tuple(each.sha256)
-            )
-            for each in request.clients
-        ]
         for _ in range(_ATTEMPTS):
             revision, index = await self._read_index(call)
-            plans = plan_changes(index, desired_plans)
-            names = [each.name for each in desired_plans]
-            clients = client_changes(index, desired_clients, names, self._node.wall_ms())
-            write = _apply_txn(plans, clients, revision)
-            response = pb.ApplyResponse(
-                plans=map(_plan_change, plans), clients=map(_client_change, clients)
+            write, response = await asyncio.to_thread(
+                _plan_apply, request, index, revision, self._node.wall_ms()
             )
             if request.dry_run or not write.success:
                 return response
@@ -373,6 +363,22 @@ def _delete_service_quotas(client: str) -> rpc_pb2.RequestOp:
     return rpc_pb2.RequestOp(request_delete_range=deletion)
 
 
+def _plan_apply(
+    request: pb.ApplyRequest, index: PlanIndex, revision: int, now_ms: int
+) -> tuple[rpc_pb2.TxnRequest, pb.ApplyResponse]:
+    """Returns the transaction that applies a file, and the response if it succeeds."""
+    desired_plans = [_read_plan(each) for each in request.plans]
+    desired_clients = [
+        DesiredClient(read_client_name(each.name), read_plan_name(each.plan), tuple(each.sha256))
+        for each in request.clients
+    ]
+    plans = plan_changes(index, desired_plans)
+    clients = client_changes(index, desired_clients, [each.name for each in desired_plans], now_ms)
+    return _apply_txn(plans, clients, revision), pb.ApplyResponse(
+        plans=map(_plan_change, plans), clients=map(_client_change, clients)
+    )
+
+
 def _apply_txn(
     plans: Sequence[PlanChange], clients: Sequence[ClientChange], revision: int
 ) -> rpc_pb2.TxnRequest:
@@ -430,6 +436,8 @@ def _plan_not_found(name: str) -> EtcdError:
 
 
 def _read_plan(message: pb.Plan) -> Plan:
+    if (count := len(message.quotas)) > PLAN_SERVICES_MAX:
+        raise ValidationError(f"too many quotas in the plan: {count} (maximum {PLAN_SERVICES_MAX})")
     quotas = {each.service: _read_limits(each) for each in message.quotas}
     if len(quotas) < len(message.quotas):
         raise ValidationError("the plan has more than one quota for the same service")

@@ -13,7 +13,11 @@ from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.service import GrpcService, RpcHandler, rpc
 from kvstore.frontends.grpc.services import registry_messages as messages
-from kvstore.frontends.grpc.services.registry_heartbeats import HeartbeatSession, handle_heartbeat
+from kvstore.frontends.grpc.services.registry_heartbeats import (
+    HeartbeatSession,
+    check_size,
+    handle_heartbeat,
+)
 from kvstore.frontends.grpc.services.registry_permissions import (
     REQUIRED_PERMISSIONS,
     RequiredPermission,
@@ -144,7 +148,7 @@ class RegistryApi(GrpcService):
     def heartbeat(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
         """Renews instances. Responds by callback, because there can be thousands of heartbeats per
         second."""
-        request = validation.parse(pb.HeartbeatRequest, call.payload)
+        request = check_size(validation.parse(pb.HeartbeatRequest, call.payload))
         if self._interceptors.authenticator.auth.enabled:
             return self._checked_heartbeat(call, request)
         self._beat(call, request, permitted=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kvstore.errors import EtcdError
+from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.frontends.grpc.encoding import serialize
@@ -13,11 +13,22 @@ from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.ordered_session import OrderedSession, ResponseSlot
 from kvstore.frontends.grpc.services.registry_messages import instance_name
 from kvstore.pb import registry_pb2 as pb
+from kvstore.registry.limits import HEARTBEATS_MAX
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.users import Principal
 
 HeartbeatCallback = Callable[[bytes, EtcdError | None], None]
 """Receives the encoded response or an error."""
+
+
+def check_size(request: Any) -> Any:
+    """Returns a request, unless it has too many heartbeats."""
+    if (count := len(request.leases) + len(request.instances)) > HEARTBEATS_MAX:
+        raise EtcdError(
+            Code.INVALID_ARGUMENT,
+            f"registry: too many heartbeats: {count} (limit {HEARTBEATS_MAX}); split the request",
+        )
+    return request
 
 
 def handle_heartbeat(
@@ -60,7 +71,7 @@ class HeartbeatSession(OrderedSession):
         self._header = header
 
     def received(self, payload: bytes) -> None:
-        request = validation.parse_streamed(pb.HeartbeatRequest, payload)
+        request = check_size(validation.parse_streamed(pb.HeartbeatRequest, payload))
         slot = ResponseSlot()
         self._queue.append(slot)
 

@@ -93,10 +93,7 @@ def test_filter_evaluation(text: str, holds: bool) -> None:
         ("Service.ID == ", "no match found, expected"),
         ('Service.Port == "abc"', 'Failed to coerce value "abc" for selector "Service.Port"'),
         ('Service.ID matches "("', 'Failed to compile regular expression "("'),
-        (" or ".join(["Service.ID matches a"] * 9), "more than 8 regular expressions"),
         ("Service.Tags == v1", "Invalid match operator"),
-        ("(" * 100 + "Service.ID == a", "nested"),
-        ("not " * 2000, "characters"),
     ],
 )
 def test_invalid_filters_are_rejected(text: str, expected_error: str) -> None:
@@ -105,6 +102,21 @@ def test_invalid_filters_are_rejected(text: str, expected_error: str) -> None:
     assert rejected.value.status == 500
     assert rejected.value.text.startswith("Failed to create boolean expression evaluator: ")
     assert expected_error in rejected.value.text
+
+
+@pytest.mark.parametrize(
+    ("text", "expected_error"),
+    [
+        (" or ".join(["Service.ID matches a"] * 9), "more than 8 regular expressions"),
+        ("Service.ID matches " + "a" * 257, "pattern is too long"),
+        ("(" * 100 + "Service.ID == a", "nested"),
+        ("not " * 2000, "characters"),
+    ],
+)
+def test_filters_beyond_the_limits_are_bad_requests(text: str, expected_error: str) -> None:
+    with pytest.raises(ApiError, match=expected_error) as rejected:
+        read_filter(text, HEALTH_SERVICE)
+    assert rejected.value.status == 400
 
 
 def test_empty_filter_and_per_endpoint_selectors() -> None:

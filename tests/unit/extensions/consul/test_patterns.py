@@ -57,14 +57,13 @@ def test_pathological_patterns_take_bounded_time() -> None:
     started = time.process_time()
     assert not Pattern("(a*)*b").search("a" * 16_000)
     assert not Pattern("[" + "b" * 250 + "]Z").search("a" * 16_000)
-    with pytest.raises(PatternError, match=r"too large .* 4000 characters"):
-        Pattern("(a?){500}a{500}b").search("a" * 4_000)
+    assert not Pattern("(a?){500}a{500}b").search("a" * 4_000)
     assert time.process_time() - started < within_s(1)
 
 
 @pytest.mark.parametrize(
     "text",
-    ["(", ")", "[a", "a\\", "*a", r"\1", "(?=a)", "a{3,1}", "[z-a]", "(" * 60, "a" * 300]
+    ["(", ")", "[a", "a\\", "*a", r"\1", "(?=a)", "a{3,1}", "[z-a]", "(" * 60]
     + ["(a{100}){100}", "a{9999}", r"\p{Nonsense}", "[[:nonsense:]]"],
 )
 def test_invalid_patterns_are_rejected(text: str) -> None:

@@ -1,0 +1,522 @@
+"""No request holds the event loop for long, whether it is just within a limit or just beyond it.
+
+The cases are generated from the manual's tables of limits, and take their sizes from there. A row
+without a case fails. Every run counts the calls in each loop iteration, and allows ten times the
+CPU time, which covers work in C. Nightly runs allow no more than the budget.
+"""
+
+from __future__ import annotations
+
+import base64
+import ctypes
+import gzip
+import http.client
+import json
+import random
+import re
+import socket
+import struct
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+import grpc
+import pytest
+
+from kvstore.frontends.grpc.service import message_types
+from tests.contract.declarations import DNS, GRPC, HTTP, LISTENERS
+from tests.contract.drivers import new_name
+from tests.contract.members import Member, running
+from tests.contract.metered_server import Meter, open_meter
+from tests.support import zookeeper_frames as zk
+from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.servers import STABLE_LEADER, make_cluster
+from tests.support.sizes import nightly, sized
+from tests.support.time_limits import until, within_s
+from tests.unit.extensions.eureka.eureka import record
+
+pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(600)]
+
+BUDGET_S = 0.05
+BUDGET_CALLS = 200_000
+"""The calls that fit into the budget, at a quarter of a microsecond each."""
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
+TABLES = {
+    "limits": "Request (?:limits|sizes)",
+    **dict.fromkeys(("consul-api", "consul-acls", "eureka-api", "zookeeper-api"), "Limits"),
+}
+CONSUL, EUREKA, ZOOKEEPER = "listen-consul", "listen-eureka", "listen-zookeeper"
+REGISTRY, MESH = "/kvstore.registry.v1.Registry/", "/kvstore.mesh.v1.Mesh/"
+GATEWAY = "/kvstore.gateway.v1.Gateway/"
+
+LIMITS_OF = {"Compressed bodies": "Body of a Consul request"}
+"""Rows that refer to another limit."""
+NOT_SIZES = {
+    # Times and numbers, whose value does not change the work.
+    *("TTL", "Check interval", "Check timeout", "Check thresholds", "`wait`", "Idle time"),
+    *("`DeregisterCriticalServiceAfter`", "Lifetime of a token that expires"),
+    *("Time to receive a request", "Time that a response stays unread"),
+    "Time for the connect request and a required login",
+    # Totals of many requests.
+    *("Connections", "Partly received requests, and memory for parsing large ones"),
+    *("Concurrent `?recurse` reads per member", "Keys in a member's memory"),
+    *("Tokens, roles and policies together", "Changes in `apps/delta`", "Rebuilding lists"),
+    *("Requests in progress on a connection", "Unread watch events on a connection"),
+    *("Watches on a connection", "Identities on a connection"),
+}
+UNMEASURED = {
+    "Unauthenticated request size, with authentication enabled",
+    "Rules of one policy",
+    "Snapshot",
+    "Data and ACLs that a `multi` stores, counting a node each time it is written",
+}
+"""Sizes that still need a case. They require authentication, or a store of their own."""
+
+
+def documented_limits() -> dict[str, list[int]]:
+    """Returns the numbers in each row's limit, in bytes if they have a unit."""
+    rows = {}
+    for page, heading in TABLES.items():
+        text = (REFERENCE / f"{page}.md").read_text()
+        sections = re.findall(rf"(?ms)^## {heading}$(.*?)(?=^## |\Z)", text)
+        assert sections, page
+        for name, limit in re.findall(r"(?m)^\| (.+?) \| (.+?) \|", "".join(sections)):
+            numbers = re.findall(r"(\d[\d,]*(?:\.\d+)?)(?: ([KM])iB)?", limit)
+            if limit != "Limit":
+                rows[name] = [
+                    int(float(number.replace(",", "")) * {"": 1, "K": 2**10, "M": 2**20}[unit])
+                    for number, unit in numbers
+                ]
+    return rows
+
+
+class Client:
+    """Sends requests to a metered member. The methods return whether it accepted them, and fail
+    if it rejected one without blaming the client."""
+
+    def __init__(self, member: Member, meter: Meter) -> None:
+        self.member, self.meter = member, meter
+        self.body = b""
+
+    @contextmanager
+    def within_budget(self, *, counts: bool) -> Iterator[None]:
+        meter = self.meter
+        meter.counts = counts
+        self._next_samples()
+        meter.cpu_s = meter.calls = 0
+        yield
+        self._next_samples()
+        meter.counts = False
+        assert meter.calls < BUDGET_CALLS
+        assert meter.cpu_s < (10 * BUDGET_S if counts else within_s(BUDGET_S))
+
+    def _next_samples(self) -> None:
+        samples = self.meter.samples
+        until(lambda: self.meter.samples > samples + 2, "the loop runs its timers")
+
+    def http(self, listener: str, method: str, path: str, body: Any = None, **headers: str) -> bool:
+        if body is not None and not isinstance(body, bytes):
+            body = json.dumps(body, separators=(",", ":")).encode()
+        headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        port = self.member.ports[listener]
+        with closing(http.client.HTTPConnection("127.0.0.1", port, within_s(30))) as connection:
+            with suppress(ConnectionError):  # the response may precede the end of the body
+                connection.request(
+                    method, path, body, {"Content-Type": "application/json", **headers}
+                )
+            response = connection.getresponse()
+            self.body = response.read()
+        assert response.status < 500, self.body[:200]
+        return response.status < 300
+
+    def consul(self, path: str, body: Any = None) -> bool:
+        return self.http(CONSUL, "GET" if body is None else "PUT", f"/v1/{path}", body)
+
+    def rpc(self, path: str, /, **fields: Any) -> bool:
+        request, response = message_types(path)
+        call = self.member.channel().unary_unary(path, None, response.FromString)
+        try:
+            result = call(request(**fields).SerializeToString(), timeout=within_s(30))
+        except grpc.RpcError as error:
+            if error.code().name != "INVALID_ARGUMENT":
+                raise
+            return False
+        return bool(getattr(result, "accepted", True))
+
+    def zookeeper(self, request: bytes) -> bool:
+        with RawZooKeeper(self.member.ports[ZOOKEEPER]) as session:
+            try:
+                return not session.call(request).error
+            except ConnectionError:  # as in ZooKeeper
+                return False
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    directory = tmp_path_factory.mktemp("budget")
+    (file := directory / "meter").write_bytes(bytes(ctypes.sizeof(Meter)))
+    argv = sys.executable, "-m", "tests.contract.metered_server", "serve"
+    cluster = make_cluster(directory, argv=argv, extra=(*STABLE_LEADER, "--enable-agentless-checks"))
+    cluster.servers[0].variables = {"METER": str(file)}
+    with running(cluster) as (member,):
+        client = Client(member, open_meter(file))
+        digits = random.Random(1)
+        for node in "abc":
+            checks = [
+                {"CheckID": f"c{at}", "ServiceID": "web", "Output": digits.randbytes(2000).hex()}
+                for at in range(2)
+            ]
+            body = {"Node": node, "Address": "127.0.0.1", "Service": {"Service": "web"}}
+            assert client.consul("catalog/register", body | {"Checks": checks})
+        assert client.consul("kv/large", bytes(512 * 1024))
+        assert client.rpc(MESH + "Lint")  # loads the mesh's code
+        yield client
+
+
+# ---- the cases -----------------------------------------------------------------------------------
+
+
+class Case(NamedTuple):
+    row: str
+    listener: str
+    send: Callable[[Client, int], bool]
+    """Sends an expensive request of a size."""
+    number: int
+    """Which of the row's numbers is the limit."""
+    overhead: int
+    """The most that counts toward the limit in addition to the size."""
+    is_slow: bool
+
+
+CASES: list[Case] = []
+
+
+def case(row: str, listener: str, number: int = 0, overhead: int = 0, *, slow: bool = False) -> Any:
+    def add(send: Callable[[Client, int], bool]) -> Callable[[Client, int], bool]:
+        CASES.append(Case(row, listener, send, number, overhead, slow))
+        return send
+
+    return add
+
+
+def names(number: int) -> list[str]:
+    return [f"n{at:x}" for at in range(number)]
+
+
+def metadata(size: int) -> dict[str, str]:
+    """Returns many entries that have this size together."""
+    return {f"k{at:03x}": "" for at in range(size // 4 - 1)} | {"z": "z" * (3 + size % 4)}
+
+
+def encoded(size: int) -> str:
+    return base64.b64encode(bytes(size)).decode()
+
+
+def padded(body: Any, size: int) -> bytes:
+    return json.dumps(body).encode().ljust(size)
+
+
+@case("etcd write, over gRPC or JSON", GRPC, overhead=100)
+def etcd_key(c: Client, size: int) -> bool:
+    return c.rpc("/etcdserverpb.KV/Put", key=b"k" * size)
+
+
+@case("etcd write, over gRPC or JSON", HTTP, overhead=100)
+def etcd_json_value(c: Client, size: int) -> bool:
+    return c.http(HTTP, "POST", "/v3/kv/put", {"key": "YQ==", "value": encoded(size)})
+
+
+@case("Operations per etcd transaction", GRPC)
+def etcd_operations(c: Client, size: int) -> bool:
+    puts = [{"request_put": {"key": each.encode(), "value": bytes(9000)}} for each in names(size)]
+    return c.rpc("/etcdserverpb.KV/Txn", success=puts)
+
+
+@case("Operations per etcd transaction", HTTP)
+def etcd_json_operations(c: Client, size: int) -> bool:
+    ranges = [{"request_range": {"key": "bg==", "range_end": "bw==", "keys_only": True}}] * size
+    return c.http(HTTP, "POST", "/v3/kv/txn", {"success": ranges})
+
+
+def register(c: Client, **fields: Any) -> bool:
+    instance = {"name": {"service": new_name(), "id": "1"}, "address": "127.0.0.1:80", "ttl_s": 600}
+    return c.rpc(REGISTRY + "Register", instance=instance | fields)
+
+
+@case("Tags of an instance", GRPC)
+def tags(c: Client, size: int) -> bool:
+    return register(c, tags=[each.ljust(128, "x") for each in names(size)])
+
+
+@case("Metadata of an instance", GRPC)
+def registry_metadata(c: Client, size: int) -> bool:
+    return register(c, metadata=metadata(size))
+
+
+@case("Metadata of an instance", HTTP)
+def ui_metadata(c: Client, size: int) -> bool:
+    instance = {"id": "1", "address": "127.0.0.1:80", "metadata": metadata(size)}
+    return c.http(HTTP, "POST", f"/api/v1/services/{new_name()}/instances", instance)
+
+
+@case("Heartbeats per request", GRPC)
+def heartbeats(c: Client, size: int) -> bool:
+    return c.rpc(REGISTRY + "Heartbeat", leases=range(1, size + 1))
+
+
+@case("Body of a web UI request", HTTP)
+def ui_body(c: Client, size: int) -> bool:
+    body = padded({"id": "1", "address": "127.0.0.1:80"}, size)
+    return c.http(HTTP, "POST", f"/api/v1/services/{new_name()}/instances", body)
+
+
+@case("Words in a web UI filter", HTTP)
+def ui_filter(c: Client, size: int) -> bool:
+    return c.http(HTTP, "GET", "/api/v1/services?filter=" + "+".join(names(size)))
+
+
+@case("Name in a DNS query", DNS)
+def dns_name(c: Client, size: int) -> bool:
+    labels, extra = divmod(size - len(suffix := b"\3svc\2kv\5local\0") - 2, 2)
+    name = b"\1a" * labels + (b"\2aa" if extra else b"\1a") + suffix
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.settimeout(within_s(5))
+        udp.connect(("127.0.0.1", c.member.ports[DNS]))
+        udp.send(struct.pack(">6H", 1, 0, 1, 0, 0, 0) + name + b"\0\1\0\1")
+        code = udp.recv(512)[3] & 15
+    assert code in (0, 1, 3)
+    return code != 1  # FORMERR
+
+
+@case("Mesh files per request", GRPC, slow=True)
+def mesh_files(c: Client, size: int) -> bool:
+    files = [{"name": each, "content": b""} for each in names(size - 1)]
+    return c.rpc(MESH + "Apply", files=[*files, rules(1)], dry_run=True)
+
+
+def rules(number: int) -> dict[str, Any]:
+    kind = {"apiVersion": "networking.istio.io/v1", "kind": "DestinationRule"}
+    found = [kind | {"metadata": {"name": each}, "spec": {"host": each}} for each in names(number)]
+    return {"name": "rules.yaml", "content": "\n---\n".join(map(json.dumps, found)).encode()}
+
+
+@case("Resources per mesh file", GRPC, slow=True)
+def mesh_resources(c: Client, size: int) -> bool:
+    return c.rpc(MESH + "Apply", files=[rules(size)], dry_run=True)
+
+
+@case("Services or quotas per gateway plan", GRPC)
+def plan_quotas(c: Client, size: int) -> bool:
+    services = [f"default/{each}" for each in names(size)]
+    quotas = [{"service": each, "per_minute": 1} for each in services]
+    return c.rpc(GATEWAY + "PutPlan", plan={"name": "p", "services": services, "quotas": quotas})
+
+
+@case("Values in a JSON body", CONSUL, overhead=20, slow=True)
+def json_values(c: Client, size: int) -> bool:
+    lists = [[0] * 999] * (size // 1000) + [[0] * (size % 1000)]
+    return c.consul("catalog/deregister", {"Node": "none", "Token": lists})
+
+
+@case("Compressed bodies", CONSUL)
+def compressed(c: Client, size: int) -> bool:
+    body = gzip.compress(padded({"Node": "none"}, size), 1)
+    return c.http(CONSUL, "PUT", "/v1/catalog/deregister", body, Content_Encoding="gzip")
+
+
+@case("Body of a Consul request", CONSUL, overhead=200)
+def consul_body(c: Client, size: int) -> bool:
+    assert consul_service(c, Check={"CheckID": (id_ := new_name()), "TTL": "10m"})
+    return c.consul(f"agent/check/update/{id_}", {"Status": "passing", "Output": "x" * size})
+
+
+@case("List or object in a Consul body", CONSUL, overhead=100)
+def consul_field(c: Client, size: int) -> bool:
+    return c.consul("catalog/deregister", {"Node": "none", "ServiceID": "%" * size})
+
+
+def consul_service(c: Client, **fields: Any) -> bool:
+    return c.consul("agent/service/register", {"Name": new_name(), **fields})
+
+
+@case("Checks per service", CONSUL)
+def consul_checks(c: Client, size: int) -> bool:
+    return consul_service(c, Checks=[{"TTL": "10m", "Notes": "x" * 3000}] * size)
+
+
+@case("Service size, with tags, metadata and checks", CONSUL, overhead=2000)
+def consul_tags(c: Client, size: int) -> bool:
+    return consul_service(c, Tags=[f"{at:04x}" for at in range(size // 7 + 1)])
+
+
+def probe(c: Client, **fields: Any) -> bool:
+    url = f"{c.member.server.http}/health"
+    return consul_service(c, Check={"HTTP": url, "Interval": "1h", **fields})
+
+
+@case("Check request", CONSUL)
+def check_body(c: Client, size: int) -> bool:
+    return probe(c, Method="POST", Body="x" * size)
+
+
+@case("Check request", CONSUL, number=1)
+def check_headers(c: Client, size: int) -> bool:
+    return probe(c, Header={each: ["x" * 50] for each in names(size)})
+
+
+def filtered(c: Client, text: str) -> bool:
+    return c.consul("health/service/web?filter=" + quote(text, safe="=+").replace("%20", "+"))
+
+
+@case("`filter`", CONSUL)
+def filter_length(c: Client, size: int) -> bool:
+    return filtered(c, " or ".join(["z in Checks.Output"] * (size // 22)).ljust(size))
+
+
+@case("`filter`", CONSUL, number=1)
+def filter_patterns(c: Client, size: int) -> bool:
+    patterns = [f'Checks.Output matches "[0-7][0-9a-f]{{{200 + at}}}x"' for at in range(size)]
+    return filtered(c, " or ".join(patterns))
+
+
+@case("`filter`", CONSUL, number=2)
+def filter_pattern_length(c: Client, size: int) -> bool:
+    return filtered(c, f"Checks.Output matches `{'(.?){1000}[0-7].{999}'.ljust(size, 'x')}`")
+
+
+@case("Value size, in `kv/` and `txn`", CONSUL)
+def consul_value(c: Client, size: int) -> bool:
+    return c.consul("kv/value", bytes(size))
+
+
+@case("Total writes of a transaction", CONSUL, overhead=30_000)
+def consul_writes(c: Client, size: int) -> bool:
+    prefix, value = new_name(), encoded(size // 128 + 1)
+    sets = [{"Verb": "set", "Key": prefix + each, "Value": value} for each in names(128)]
+    return c.consul("txn", [{"KV": each} for each in sets])
+
+
+@case("Operations per transaction", CONSUL)
+def consul_large_results(c: Client, size: int) -> bool:
+    return c.consul("txn", [{"KV": {"Verb": "get", "Key": "large"}}] * size)
+
+
+@case("Operations per transaction", CONSUL, slow=True)
+def consul_nodes(c: Client, size: int) -> bool:
+    nodes = [{"Node": each + "%" * 1000, "Address": "127.0.0.1"} for each in names(size)]
+    return c.consul("txn", [{"Node": {"Verb": "set", "Node": each}} for each in nodes])
+
+
+@case("Size", EUREKA)
+def eureka_body(c: Client, size: int) -> bool:
+    return c.http(EUREKA, "POST", "/eureka/apps/A", padded({"instance": record("A")}, size))
+
+
+@case("Size", EUREKA, number=2)
+def eureka_metadata(c: Client, size: int) -> bool:
+    body = {"instance": record("A", metadata=metadata(size))}
+    return c.http(EUREKA, "POST", "/eureka/apps/A", body)
+
+
+@case("Request size", ZOOKEEPER, overhead=100)
+def zookeeper_data(c: Client, size: int) -> bool:
+    return c.zookeeper(zk.create(f"/{new_name()}", bytes(size)))
+
+
+@case("Request size", ZOOKEEPER, overhead=100)
+def zookeeper_path(c: Client, size: int) -> bool:
+    return c.zookeeper(zk.create(f"/{new_name()}".ljust(size, "a")))
+
+
+@case("Entries in a ZooKeeper ACL", ZOOKEEPER)
+def zookeeper_acl(c: Client, size: int) -> bool:
+    acl = tuple((zk.ALL, "ip", f"127.0.{at >> 8}.{at & 255}") for at in range(size))
+    return c.zookeeper(zk.create(f"/{new_name()}", acl=acl))
+
+
+@case("Response to a read-only multi", ZOOKEEPER, slow=True)
+def zookeeper_reads(c: Client, size: int) -> bool:
+    path = f"/{new_name()}"
+    assert c.zookeeper(zk.create(path, bytes(2**16 - 100)))
+    reads = zk.multi([zk.get_data(path)] * (size // 2**16 + size % 2))
+    return c.zookeeper(struct.pack(">i", 22) + reads[4:])
+
+
+# ---- the tests -----------------------------------------------------------------------------------
+
+
+def test_every_limit_and_listener_has_a_case() -> None:
+    assert {each.row for each in CASES} | NOT_SIZES | UNMEASURED == set(documented_limits())
+    assert {each.listener for each in CASES} == set(LISTENERS)
+
+
+@sized("counts", True, False)
+@pytest.mark.parametrize(
+    "case",
+    [nightly(each) if each.is_slow else each for each in CASES],
+    ids=lambda each: each.send.__name__,
+)
+def test_both_sides_of_a_limit(client: Client, case: Case, counts: bool) -> None:
+    limit = documented_limits()[LIMITS_OF.get(case.row, case.row)][case.number]
+    with client.within_budget(counts=counts):
+        assert case.send(client, limit - case.overhead), client.body[:200]
+    with client.within_budget(counts=counts):
+        assert not case.send(client, limit + 1)
+
+
+LONG = "a%" * 2_000_000
+MANY = 150_000
+FAR_BEYOND: dict[str, Callable[[Client], bool]] = {
+    "service name": lambda c: consul_service(c, Name=LONG),
+    "check ID": lambda c: consul_service(c, Check={"CheckID": LONG, "TTL": "10m"}),
+    "duration": lambda c: consul_service(c, Checks=[{"TTL": "1s" * 30_000}] * 16),
+    "node name": lambda c: c.consul("catalog/register", {"Node": LONG, "Address": "127.0.0.1"}),
+    "heartbeats": lambda c: c.rpc(REGISTRY + "Heartbeat", instances=[{}] * MANY),
+    "quotas": lambda c: c.rpc(GATEWAY + "Apply", plans=[{"name": "p", "quotas": [{}] * MANY}]),
+    "files": lambda c: c.rpc(MESH + "Lint", files=[{}] * MANY),
+    "headers": lambda c: c.rpc(
+        MESH + "Explain", service="a", request={"headers": dict.fromkeys(names(MANY), "")}
+    ),
+    "metadata": lambda c: register(c, metadata=dict.fromkeys(names(MANY), "")),
+}
+
+
+@sized("counts", True, False)
+@pytest.mark.parametrize("name", FAR_BEYOND)
+def test_sizes_are_checked_before_processing(client: Client, name: str, counts: bool) -> None:
+    with client.within_budget(counts=counts):
+        assert not FAR_BEYOND[name](client)
+
+
+@pytest.mark.parametrize(("keys", "counts"), [(256, True), nightly(4096, False)])
+def test_transaction_with_many_results(client: Client, keys: int, counts: bool) -> None:
+    prefix = new_name()
+    stored = sorted(prefix + each for each in names(keys))
+    for at in range(0, keys, 128):
+        assert client.consul("txn", [{"KV": {"Verb": "set", "Key": k}} for k in stored[at:][:128]])
+    reads = [{"KV": {"Verb": "get-tree", "Key": prefix}}] * 127
+    with client.within_budget(counts=counts):
+        assert client.consul("txn", [*reads, {"KV": {"Verb": "delete-tree", "Key": prefix}}])
+    assert [each["KV"]["Key"] for each in json.loads(client.body)["Results"]] == stored * 127
+
+
+def test_pretty_transaction_results(client: Client) -> None:
+    node = {"Node": {"Verb": "get", "Node": {"Node": "a"}}}
+    assert client.consul("txn?pretty", [node, {"KV": {"Verb": "get-or-empty", "Key": "k"}}, node])
+    response = json.loads(client.body)
+    assert [next(iter(each)) for each in response["Results"]] == ["Node", "KV", "Node"]
+    assert client.body.decode() == json.dumps(response, indent=4) + "\n"
+
+
+@pytest.mark.parametrize(
+    "path", ["health/state/any", "health/checks/web", "health/node/a", "health/service/web"]
+)
+def test_expensive_filters_select_the_right_rows(client: Client, path: str) -> None:
+    field = "Checks.Output" if "service" in path else "Output"
+    for pattern, matches in ((r"^[\pL\d]{20}", True), (r"^\pL+:", False)):
+        with client.within_budget(counts=True):
+            assert client.consul(f"{path}?filter=" + quote(f"{field} matches `{pattern}`"))
+        assert bool(json.loads(client.body)) is matches
