@@ -27,9 +27,8 @@ def label_of(original: str) -> str:
 
     If the result is too long or empty, a hash of the full name is appended.
     """
-    lower = original.lower()
     # Only the start of a long name is converted, and one more character if any would remain.
-    found = _LABEL_START.search(lower)
+    found = _LABEL_START.search(original.lower())
     label = _NOT_IN_LABELS.sub("-", "".join(found.groups("")) if found else "").rstrip("-")
     if label and len(label) <= LABEL_CHARS_MAX:
         return label

@@ -15,10 +15,8 @@ import contextlib
 import logging
 import os
 import socket
-import sys
 import threading
 import time
-import traceback
 from collections.abc import Iterable
 from typing import Final, NoReturn
 
@@ -56,10 +54,8 @@ class Watchdog:
         deadline."""
         self._stop_requested = stop_requested
         self._beat(asyncio.get_running_loop())
-        loop_thread = threading.get_ident()
-        threading.Thread(
-            target=self._watch, args=[loop_thread], name="watchdog", daemon=True
-        ).start()
+        clock = time.pthread_getcpuclockid(threading.get_ident())
+        threading.Thread(target=self._watch, args=[clock], name="watchdog", daemon=True).start()
 
     def begin_shutdown(self) -> None:
         """Starts the shutdown deadline for a shutdown that the process initiated itself."""
@@ -69,10 +65,10 @@ class Watchdog:
         self._beats += 1
         loop.call_later(CHECK_INTERVAL_S, self._beat, loop)
 
-    def _watch(self, loop_thread: int) -> None:
+    def _watch(self, clock: int) -> None:
+        """`clock` measures the CPU time of the loop's thread."""
         assert self._stop_requested is not None
         seen = missed = shutdown_checks = 0
-        clock = time.pthread_getcpuclockid(loop_thread)
         while True:
             cpu_s = time.clock_gettime(clock)
             time.sleep(CHECK_INTERVAL_S)
@@ -83,22 +79,17 @@ class Watchdog:
                 # This limits the entire shutdown, including the part after the loop has stopped.
                 shutdown_checks += 1
                 if shutdown_checks > SHUTDOWN_TIMEOUT_CHECKS:
-                    self._terminate("shutdown timed out", loop_thread, is_busy=is_busy)
+                    self._terminate("shutdown timed out", is_busy=is_busy)
             if missed > LOOP_TIMEOUT_CHECKS:
-                self._terminate("the event loop is blocked", loop_thread, is_busy=is_busy)
+                self._terminate("the event loop is blocked", is_busy=is_busy)
 
-    def _terminate(self, reason: str, loop_thread: int, *, is_busy: bool) -> NoReturn:
-        if is_busy:
-            # Formatting a traceback would read source files from the disk.
-            frames = traceback.walk_stack(sys._current_frames()[loop_thread])
-            stack = ", ".join(f"{frame.f_code.co_qualname}:{line}" for frame, line in frames)
-            _LOG.critical(
-                "%s, because of a computation in %s; terminating",
-                reason,
-                stack,
-            )
-        else:
-            _LOG.critical("%s, most likely because the disk is stalled; terminating", reason)
+    def _terminate(self, reason: str, *, is_busy: bool) -> NoReturn:
+        cause = (
+            "because of a long computation"
+            if is_busy
+            else "most likely because the disk is stalled"
+        )
+        _LOG.critical("%s, %s; terminating", reason, cause)
         self._log.stop(_LOG_FLUSH_S)
         shut_down_sockets(_connections())
         os._exit(ExitCode.FAILED if is_busy else ExitCode.DISK_FAILED)

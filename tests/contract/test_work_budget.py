@@ -159,7 +159,9 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
     directory = tmp_path_factory.mktemp("budget")
     (file := directory / "meter").write_bytes(bytes(ctypes.sizeof(Meter)))
     argv = sys.executable, "-m", "tests.contract.metered_server", "serve"
-    cluster = make_cluster(directory, argv=argv, extra=(*STABLE_LEADER, "--enable-agentless-checks"))
+    cluster = make_cluster(
+        directory, argv=argv, extra=(*STABLE_LEADER, "--enable-agentless-checks")
+    )
     cluster.servers[0].variables = {"METER": str(file)}
     with running(cluster) as (member,):
         client = Client(member, open_meter(file))
@@ -329,7 +331,8 @@ def compressed(c: Client, size: int) -> bool:
 
 @case("Body of a Consul request", CONSUL, overhead=200)
 def consul_body(c: Client, size: int) -> bool:
-    assert consul_service(c, Check={"CheckID": (id_ := new_name()), "TTL": "10m"})
+    id_ = new_name()
+    assert consul_service(c, Check={"CheckID": id_, "TTL": "10m"})
     return c.consul(f"agent/check/update/{id_}", {"Status": "passing", "Output": "x" * size})
 
 

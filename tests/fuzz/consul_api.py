@@ -29,7 +29,6 @@ from kvstore.extensions.consul.txn import read_operations
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.instances import Status, check, decode, encode
 from kvstore.model.names import ValidationError
-from kvstore.store.statemachine.jobs import run
 from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)
@@ -96,14 +95,14 @@ def _object(data: bytes) -> dict[str, Any]:
 
 def _transaction(data: bytes) -> None:
     """Checks that accepted operations produce either a store transaction or a list of errors."""
-    everything = run(read_operations(json_of(data)))
+    everything = read_operations(json_of(data))
     _objects([each for each in everything if isinstance(each, ObjectOperation)])
     operations = [each for each in everything if isinstance(each, KvOperation)]
     entry = ConsulEntry(b"a", b"x", 1, 1, _HOLDER, True, 3, 4)
     found = {each.key: StoredEntry() for each in operations if each.verb not in TREES}
     found[b"a"] = StoredEntry(entry, 5, 4, 4, 4)
     draft = PendingKeys(found, {_HOLDER: Session(_HOLDER)}, lambda key: key == b"late")
-    outcome = run(draft.run(operations))
+    outcome = draft.run(operations)
     json.dumps([each.to_json() for _, each, _ in outcome.results])
     request = None if outcome.errors else transaction(draft, b"/consul/kv/", 9)
     if request is not None:

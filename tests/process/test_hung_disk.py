@@ -166,7 +166,7 @@ def test_busy_event_loop_is_not_blamed_on_the_disk(tmp_path: Path) -> None:
         [server] = cluster.servers
         hang(server, "busy")
         assert server.wait(timeout_s=30) == ExitCode.FAILED
-        assert "because of a computation in hang.<locals>.ticks" in server.log()
+        assert "because of a long computation" in server.log()
         assert "disk is stalled" not in server.log()
 
 

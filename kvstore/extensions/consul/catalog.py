@@ -7,6 +7,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.extensions.consul import filtering
 from kvstore.extensions.consul.acl import (
     is_visible,
     rules_of,
@@ -15,16 +16,6 @@ from kvstore.extensions.consul.body_fields import CATALOG_DEREGISTRATION, CATALO
 from kvstore.extensions.consul.catalog_operations import catalog_service
 from kvstore.extensions.consul.check_definitions import CheckRequest, parse_catalog_check
 from kvstore.extensions.consul.check_states import has_result
-from kvstore.extensions.consul.filtering import (
-    CATALOG_SERVICE,
-    SERVICE_NAMES,
-)
-from kvstore.extensions.consul.filtering import (
-    NODES as NODE_FIELDS,
-)
-from kvstore.extensions.consul.filtering import (
-    SERVICES as SERVICE_FIELDS,
-)
 from kvstore.extensions.consul.forwarding import WrongDatacenterError
 from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, joined, rows_of
 from kvstore.extensions.consul.model.services import instance_of, tags_of
@@ -72,7 +63,7 @@ class CatalogEndpoints:
     async def _services(self, req: ConsulRequest) -> ConsulResult:
         """Lists service names with their tags. With `filter` or `node-meta`, only matching
         instances contribute names and tags."""
-        predicate = await filter_of(req, SERVICE_NAMES)
+        predicate = await filter_of(req, filtering.SERVICE_NAMES)
         filtered = predicate is not None or req.has("node-meta")
 
         async def build() -> dict[str, list[str]]:
@@ -112,7 +103,7 @@ class CatalogEndpoints:
         )
 
     async def _service(self, req: ConsulRequest) -> ConsulResult:
-        predicate = await filter_of(req, CATALOG_SERVICE)
+        predicate = await filter_of(req, filtering.CATALOG_SERVICE)
         return await self._reader.service_query(req, "catalog", predicate)
 
     async def _rows_of(
@@ -124,7 +115,7 @@ class CatalogEndpoints:
         return await rows_of(found, lambda each: service_row(*each, self._datacenter), predicate)
 
     async def _nodes(self, req: ConsulRequest) -> ConsulResult:
-        predicate = await filter_of(req, NODE_FIELDS)
+        predicate = await filter_of(req, filtering.NODES)
 
         async def build() -> SharedBody:
             pretty, parts, time_slice = req.has("pretty"), [], TimeSlice()
@@ -173,7 +164,7 @@ class CatalogEndpoints:
     async def _on_node(self, req: ConsulRequest) -> tuple[dict[str, Any], Rows] | None:
         """Returns a node and its services, or None if no such node is visible to the client."""
         req.require_name("node name")
-        predicate = await filter_of(req, SERVICE_FIELDS)
+        predicate = await filter_of(req, filtering.SERVICES)
         node = self._view.node(req.name)
         entries = self._reader.on_node(req, req.name)
         if node is None or not self._reader.is_node_visible(req, req.name):

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import re2
 
-from kvstore.base.go_values import BadValueError, parse_bool
+from kvstore.base.go_values import parse_bool
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.store.statemachine.jobs import Job, run
 
@@ -141,7 +141,6 @@ CATALOG_SERVICE: Final[Fields] = {
 SERVICE_NAMES: Final = CATALOG_SERVICE
 """A service name is listed if any of its instances matches."""
 
-_FAILED: Final = "Failed to create boolean expression evaluator"
 _CHARS_MAX: Final = 4_096
 _DEPTH_MAX: Final = 50
 _PATTERNS_MAX: Final = 8
@@ -168,13 +167,10 @@ class _Token(NamedTuple):
     at: int
 
 
-def _filter_error(text: str) -> ApiError:
-    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, f"{_FAILED}: {text}")
-
-
-def _limit_error(text: str) -> ApiError:
-    """Returns the error for a limit that Consul does not have."""
-    return ApiError(HTTPStatus.BAD_REQUEST, f"{_FAILED}: {text}")
+def _filter_error(text: str, *, is_limit: bool = False) -> ApiError:
+    """Consul reports an invalid filter with status 500, and has no limits."""
+    status = HTTPStatus.BAD_REQUEST if is_limit else HTTPStatus.INTERNAL_SERVER_ERROR
+    return ApiError(status, f"Failed to create boolean expression evaluator: {text}")
 
 
 class FilterState:
@@ -206,7 +202,9 @@ def compile_filter(text: str, fields: Fields, state: FilterState) -> Job[Predica
     if not text.strip():
         return None
     if len(text) > _CHARS_MAX:
-        raise _limit_error(f"filter is too long: {len(text)} characters (limit {_CHARS_MAX})")
+        raise _filter_error(
+            f"filter is too long: {len(text)} characters (limit {_CHARS_MAX})", is_limit=True
+        )
     predicate = _Parser(_tokens(text), fields, state).read()
     for source in state.sources:
         yield  # RE2 holds the GIL while it compiles, so a thread would not help
@@ -285,7 +283,9 @@ class _Parser:
     def _negation(self) -> Predicate:
         self._depth += 1
         if self._depth > _DEPTH_MAX:
-            raise _limit_error(f"filter is nested more than {_DEPTH_MAX} levels deep")
+            raise _filter_error(
+                f"filter is nested more than {_DEPTH_MAX} levels deep", is_limit=True
+            )
         try:
             if self._accept("not"):
                 predicate = self._negation()
@@ -414,24 +414,18 @@ class _Selector:
     def equal(self, value: str, *, negated: bool) -> Predicate:
         """Builds the predicate for `==` and `!=`."""
         operand: Any = value
-        if self._kind == NUMBER:
-            try:
+        try:
+            if self._kind == NUMBER:
                 operand = int(value, 8 if re.fullmatch("[+-]?0[0-9]+", value) else 0)
-            except ValueError:
-                raise _filter_error(
-                    f'Failed to coerce value "{value}" for selector "{self._name}": '
-                    f'strconv.ParseInt: parsing "{value}": invalid syntax'
-                ) from None
-        elif self._kind == BOOLEAN:
-            try:
+            elif self._kind == BOOLEAN:
                 operand = parse_bool(value.lower())
-            except BadValueError:
-                raise _filter_error(
-                    f'Failed to coerce value "{value}" for selector "{self._name}": '
-                    f'strconv.ParseBool: parsing "{value}": invalid syntax'
-                ) from None
-        elif self._kind != TEXT:
-            raise self._invalid_operator("Equal")
+            elif self._kind != TEXT:
+                raise self._invalid_operator("Equal")
+        except ValueError:
+            raise _filter_error(
+                f'Failed to coerce value "{value}" for selector "{self._name}": strconv.Parse'
+                f'{"Int" if self._kind == NUMBER else "Bool"}: parsing "{value}": invalid syntax'
+            ) from None
         return self._predicate(
             lambda found: bool(found == operand), negated=negated, if_missing=negated
         )
@@ -447,23 +441,20 @@ class _Selector:
         if self._kind != TEXT:
             raise self._invalid_operator("Matches")
         if len(value) > _PATTERN_CHARS_MAX:
-            raise _limit_error(
-                f"pattern is too long: {len(value)} characters (limit {_PATTERN_CHARS_MAX})"
+            raise _filter_error(
+                f"pattern is too long: {len(value)} characters (limit {_PATTERN_CHARS_MAX})",
+                is_limit=True,
             )
         state = self._state
         state.sources.append(value)
         if len(state.sources) > _PATTERNS_MAX:
-            raise _limit_error(f"filter has more than {_PATTERNS_MAX} regular expressions")
+            raise _filter_error(
+                f"filter has more than {_PATTERNS_MAX} regular expressions", is_limit=True
+            )
 
         def predicate(found: Any) -> bool:
             pattern = state.patterns[value]
-            work = pattern.size * (len(found) + _SEARCH_SETUP_CHARS)
-            if work > _SEARCH_WORK_MAX:
-                raise _limit_error(
-                    f"pattern {value!r} is too large for a value of {len(found)} characters; use "
-                    "smaller repetition counts"
-                )
-            state.charge(work)
+            state.charge(pattern.size * (len(found) + _SEARCH_SETUP_CHARS))
             return pattern.search(found)
 
         # In Consul, a missing map key satisfies both `matches` and `not matches`.
@@ -506,8 +497,6 @@ def _descend(step: _Step, predicate: Predicate, *, if_missing: bool) -> Predicat
 
 _PATTERN_CHARS_MAX: Final = 256
 """Maximum length of a regular expression."""
-_SEARCH_WORK_MAX: Final = 10**10
-"""Limit on one search, which cannot be canceled. No value of a service reaches it."""
 _SEARCH_SETUP_CHARS: Final = 64
 """The first match also compiles the reversed pattern, which costs as much as this much input."""
 _MEMORY_BYTES: Final = 1024 * 1024

@@ -19,7 +19,7 @@ from kvstore.extensions.consul.model.keys import (
     StoredEntry,
     key_text,
 )
-from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.jobs import Job, run
 
 
 class PreconditionError(Exception):
@@ -88,8 +88,12 @@ class PendingKeys:
         """Returns a key's entry after the operations so far."""
         return self.written[key] if key in self.written else self.found[key].entry
 
-    def run(self, operations: Sequence[KvOperation]) -> Job[KvOutcome]:
+    def run(self, operations: Sequence[KvOperation]) -> KvOutcome:
         """Runs the operations in order. If any is rejected up front, none is run."""
+        return run(self.steps(operations))
+
+    def steps(self, operations: Sequence[KvOperation]) -> Job[KvOutcome]:
+        """Like `run`, but yields after each key."""
         results: list[tuple[int, ConsulEntry, bool]] = []
         errors = [
             (position, rejection)

@@ -360,7 +360,7 @@ class KeyStore:
             # The read may have caught up with a change to users.
             if self._node.users.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
-            outcome = await run_sliced(pending.run(operations))
+            outcome = await run_sliced(pending.steps(operations))
             # Other operations have required a permission that includes reading.
             if not verbs.isdisjoint(READING) and (rules := self._authorizer.rules) is not None:
                 visible = [

@@ -46,7 +46,7 @@ from kvstore.extensions.consul.view import (
 )
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.fast_path import exchange_of
-from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
+from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance, node_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
@@ -88,12 +88,8 @@ async def rows_of(
 ) -> list[Row]:
     """Builds a row for each item and returns those that pass `predicate`. Yields to the event loop
     periodically."""
-    rows = []
-    async for each in time_sliced(found):
-        built = row(each)
-        if predicate is None or await predicate.accepts(built):
-            rows.append(built)
-    return rows
+    rows = time_sliced(map(row, found))
+    return [each async for each in rows if predicate is None or await predicate.accepts(each)]
 
 
 def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
@@ -380,15 +376,13 @@ class ServiceReader:
             return body
 
         async def build() -> tuple[SharedBody, int]:
-            matches, time_slice = [], TimeSlice()
-            for each in renderer.matches(query):
-                # Parsing a row is several times faster than building it, and retains no memory.
-                if each is not None and (
-                    predicate is None or await predicate.accepts(fast_json.loads(each[0].text))
-                ):
-                    matches.append(each)
-                if time_slice.expired:
-                    await time_slice.yield_to_loop()
+            # Parsing a row is several times faster than building it, and retains no memory.
+            matches = [
+                each
+                async for each in time_sliced(renderer.matches(query))
+                if each is not None
+                and (predicate is None or await predicate.accepts(fast_json.loads(each[0].text)))
+            ]
             return _sized(SharedBody(renderer.body(query, matches)))
 
         return await self._cache.load(query, depends_on, build) if caches else (await build())[0]

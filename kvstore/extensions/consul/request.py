@@ -7,7 +7,6 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from http import HTTPStatus
-from itertools import repeat
 from typing import Any, Final
 
 from aiohttp import web
@@ -191,7 +190,11 @@ def _check_sizes(body: Any) -> Job[None]:
     while pending:
         name, value = pending.pop()
         size = 0
-        for key, each in value.items() if isinstance(value, dict) else zip(repeat(name), value):
+        for key, each in (
+            value.items()
+            if isinstance(value, dict)
+            else zip([name] * len(value), value, strict=True)
+        ):
             yield
             size += len(key) if isinstance(value, dict) else 0
             if isinstance(each, (dict, list)):

@@ -27,10 +27,6 @@ def _interrupt() -> None:
     raise _LongWorkError
 
 
-def _release_gil() -> None:
-    time.sleep(0)  # compiled code does not release it by itself
-
-
 class RowFilter:
     """A compiled filter. It evaluates one row at a time."""
 
@@ -45,7 +41,8 @@ class RowFilter:
         try:
             return self._predicate(row)
         except _LongWorkError:
-            self._state.on_long_work = _release_gil
+            # Compiled code does not release the GIL by itself.
+            self._state.on_long_work = lambda: time.sleep(0)
         try:
             return await asyncio.get_running_loop().run_in_executor(_THREADS, self._predicate, row)
         finally:
@@ -54,8 +51,6 @@ class RowFilter:
 
 async def filter_of(req: ConsulRequest, fields: Fields) -> RowFilter | None:
     """Compiles a request's filter, or returns None if it has none. Raises `ApiError`."""
-    if not req.has("filter"):
-        return None
-    state = FilterState()
-    predicate = await run_sliced(compile_filter(req.text("filter"), fields, state))
+    state, text = FilterState(), req.text("filter")
+    predicate = await run_sliced(compile_filter(text, fields, state)) if text else None
     return None if predicate is None else RowFilter(predicate, state)

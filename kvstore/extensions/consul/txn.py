@@ -12,12 +12,11 @@ from typing import Any, Final
 
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.errors import EtcdError
-from kvstore.extensions.consul import limits
+from kvstore.extensions.consul import catalog_operations, limits
 from kvstore.extensions.consul.acl import (
     Authorizer,
 )
 from kvstore.extensions.consul.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
-from kvstore.extensions.consul.catalog_operations import READING as GET
 from kvstore.extensions.consul.catalog_operations import (
     ObjectOperation,
     PendingCatalog,
@@ -39,13 +38,12 @@ from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.half_close import rule_out_disconnect
-from kvstore.frontends.http.time_slicing import run_sliced, time_sliced
+from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
-from kvstore.store.statemachine.jobs import Job
 
 _FAILED: Final = "Failed to parse body"
 _OBJECTS: Final = {"Node": TXN_NODE, "Service": TXN_SERVICE, "Check": TXN_CHECK}
@@ -67,7 +65,8 @@ class TxnEndpoint:
         """
         users = self._context.node.users
         auth = users.state
-        operations = await run_sliced(read_operations(await req.json(_FAILED)))
+        items = time_sliced(_operation_list(await req.json(_FAILED)))
+        operations = [each async for item in items for each in read_operations([item])]
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
         keys = [(at, each) for at, each in enumerate(operations) if isinstance(each, KvOperation)]
@@ -126,14 +125,14 @@ async def _body(
     """Serializes a response, yielding to the event loop between its results."""
     head, tail = json_body(fields | {"Results": [None]}, pretty=pretty).split(b"null", 1)
     indent = head[len(head.rstrip()) :]
-    items, size = [], 0
-    async for _, each in time_sliced(results):
-        item = json_body(each, pretty=pretty)
-        items.append(item[:-1].replace(b"\n", indent) if pretty else item)
-        size += len(item)
+    # Only pretty JSON has line breaks, the last of which ends it.
+    items = [
+        json_body(each, pretty=pretty).rstrip().replace(b"\n", indent)
+        async for _, each in time_sliced(results)
+    ]
     items[0] = head + items[0]
     items[-1] += tail
-    if size > limits.JOINED_INLINE_BYTES_MAX:  # such a join releases the GIL
+    if sum(map(len, items)) > limits.JOINED_INLINE_BYTES_MAX:  # such a join releases the GIL
         return await asyncio.to_thread((b"," + indent).join, items)
     return (b"," + indent).join(items)
 
@@ -142,8 +141,7 @@ def _position(each: tuple[int, Any]) -> int:
     return each[0]
 
 
-def read_operations(body: Any) -> Job[list[KvOperation | ObjectOperation]]:
-    """Parses a list of operations. Raises `ApiError` if it is invalid or too long."""
+def _operation_list(body: Any) -> list[Any]:
     if not isinstance(body, list):
         raise _parse_error("expected a list of operations")
     if len(body) > limits.TXN_OPERATIONS_MAX:
@@ -151,9 +149,13 @@ def read_operations(body: Any) -> Job[list[KvOperation | ObjectOperation]]:
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
             f"Transaction contains too many operations ({len(body)} > {limits.TXN_OPERATIONS_MAX})",
         )
+    return body
+
+
+def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
+    """Parses a list of operations. Raises `ApiError` if it is invalid or too long."""
     operations: list[KvOperation | ObjectOperation] = []
-    for each in body:
-        yield
+    for each in _operation_list(body):
         kinds = {
             kind.lower(): fields for kind, fields in _object(each).items() if fields is not None
         }
@@ -239,7 +241,7 @@ class CatalogOperations:
     @property
     def only_reads(self) -> bool:
         """Whether all the operations are reads."""
-        return all(each.verb == GET for _, each in self._operations)
+        return all(each.verb == catalog_operations.READING for _, each in self._operations)
 
     @property
     def keys(self) -> list[bytes]:
@@ -258,10 +260,9 @@ class CatalogOperations:
         if linearizable:
             await self._catalog.catch_up()
         await self._view.settle()
-        entries = []
-        for node in self._nodes:
-            async for entry in time_sliced(self._view.on_node(node)):
-                entries.append(entry)  # noqa: PERF401 - the loop yields to other tasks
+        entries = [
+            entry for node in self._nodes async for entry in time_sliced(self._view.on_node(node))
+        ]
         stored_nodes = {name: self._view.keys.nodes.get(name) for name in self._nodes}
         now_ms = self._member.wall_ms()
         pending = PendingCatalog(stored_nodes, entries, self._datacenter, now_ms, self._permit)
@@ -289,7 +290,7 @@ class CatalogOperations:
             ("node", op.node) if each is None else ("service", service_name_of(each))
             for each in pending.owners(op)
         ]
-        if op.verb == GET:
+        if op.verb == catalog_operations.READING:
             return all(authorizer.allows(*each, Access.READ) for each in resources)
         # Consul checks only what the operation names, which need not be what it changes.
         name = op.fields.get("Service") or op.fields.get("ServiceName", "")

@@ -74,8 +74,7 @@ def _plan(request: pb.ImportNodesRequest, max_bytes: int, tree: TreeView) -> Job
     plan = _Plan([], [])
     accepted: dict[str, bool] = {}
     for node in request.nodes:
-        if len(node.acl) > 1:
-            yield
+        yield
         new = _operation(node)
         problem = _problem(new, max_bytes) or _conflict(node.path, tree, accepted, request.dry_run)
         accepted[node.path] = not problem

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import Final, NamedTuple, cast
@@ -31,6 +30,7 @@ from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.messages import exempt_from_slow_log, start_stream
+from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.security.settings import certificate_user
 
 _NOT_FOUND = EtcdError(Code.NOT_FOUND, "Not Found")
@@ -118,7 +118,7 @@ class EtcdJsonApi(HttpApi):
         write_chunk = await start_stream(request, response)
         if isinstance(request.transport, FlowControl):
             request.transport.source = result
-        async for part in _yielding(chunks(route.response, result)):
+        async for part in time_sliced(chunks(route.response, result)):
             await write_chunk(part.encode())
         if isinstance(request.transport, FlowControl):
             request.transport.source = b""
@@ -221,14 +221,7 @@ def _encoded(kind: type[Message], text: bytes) -> bytes:
 
 async def _to_json(kind: type[Message], message: bytes) -> str:
     """Converts a large message to JSON, yielding to the event loop between chunks."""
-    return "".join([part async for part in _yielding(chunks(kind, message))])
-
-
-async def _yielding(parts: Iterator[str]) -> AsyncIterator[str]:
-    """Iterates over `parts`, yielding to the event loop after each."""
-    for part in parts:
-        yield part
-        await asyncio.sleep(0)
+    return "".join([part async for part in time_sliced(chunks(kind, message))])
 
 
 async def _redirect_to_slash(_request: web.Request) -> web.StreamResponse:

@@ -67,10 +67,11 @@ class _TxnContext:
         self.revisions: list[int] = []
         """The revisions that ranges specify."""
 
-    def must_yield(self) -> bool:
-        """Counts one operation and returns whether it is time to yield."""
-        self._left -= 1
-        if self._left:
+    def must_yield(self, is_range: bool = False) -> bool:
+        """Counts one operation and returns whether it is time to yield. One on a range of keys can
+        take up to a slice without yielding by itself."""
+        self._left -= SLICE_OPERATIONS // 4 if is_range else 1
+        if self._left > 0:
             return False
         self._left = SLICE_OPERATIONS
         return True
@@ -88,7 +89,7 @@ def choose_path(
     """
     succeeded = compare_result is not False
     for compare in request.compare if compare_result is None else ():
-        if context.must_yield():
+        if context.must_yield(bool(compare.range_end)):
             yield
         holds = yield from _holds(reader, compare)
         if not holds:
@@ -259,6 +260,8 @@ def read_txn(reader: RangeReader, request: TxnRequest) -> Job[bytes]:
     parts = [_SUCCEEDED if path.succeeded else b""]
     for kind, op in path.ops:
         assert kind == "request_range", "write in a read-only transaction"
+        if context.must_yield(bool(op.range_end)):
+            yield
         result = yield from reader.range(op)
         parts.append(_response(1, _nested_header(reader.revision) + result.body))
     return b"".join(parts)
@@ -268,7 +271,9 @@ def _execute(pending: PendingState, path: TxnPath, context: _TxnContext) -> Job[
     needs_response = pending.needs_response
     parts = [_SUCCEEDED if path.succeeded else b""]
     for kind, op in path.ops:
-        if context.must_yield():
+        if context.must_yield(
+            kind in ("request_range", "request_delete_range") and bool(op.range_end)
+        ):
             yield
         header = b""
         body = b""

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.manifest_parser import Problem
 from kvstore.extensions.mesh.model import AnyResource, Kind
 from kvstore.extensions.mesh.names import ResourceName, check_resource_name, resource_of_key
 from kvstore.extensions.mesh.proxies import Proxy
-from kvstore.model.names import ValidationError, DEFAULT_NAMESPACE, check_label
+from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
 
 _OUTCOMES: Final = {
