@@ -264,6 +264,12 @@ def ui_metadata(c: Client, size: int) -> bool:
     return c.http(HTTP, "POST", f"/api/v1/services/{new_name()}/instances", instance)
 
 
+@case("Registration, lookup or explanation over gRPC", GRPC, overhead=100)
+def lookup_tags(c: Client, size: int) -> bool:
+    selection = {"tags": [f"{at:04x}" for at in range(size // 6 + 1)]}
+    return c.rpc(REGISTRY + "GetInstances", service={"service": "web"}, selection=selection)
+
+
 @case("Heartbeats per request", GRPC)
 def heartbeats(c: Client, size: int) -> bool:
     return c.rpc(REGISTRY + "Heartbeat", leases=range(1, size + 1))
@@ -365,7 +371,7 @@ def check_body(c: Client, size: int) -> bool:
     return probe(c, Method="POST", Body="x" * size)
 
 
-@case("Check request", CONSUL, number=1)
+@case("Check request", CONSUL, number=1, overhead=2)
 def check_headers(c: Client, size: int) -> bool:
     return probe(c, Header={each: ["x" * 50] for each in names(size)})
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 REQUEST_OVERHEAD_BYTES = 512 * 1024
 """Bytes by which a message may exceed `max_request_bytes` before the transport rejects it."""
 
+SMALL_REQUEST_BYTES = 256 * 1024
+"""Four times the largest instance. Parsing a larger map would block the event loop."""
+
 TAKE_MESSAGES = 64
 """Maximum messages that a transport takes from a session in one batch."""
 

@@ -19,6 +19,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.limits import SMALL_REQUEST_BYTES
 from kvstore.frontends.grpc.validation import parse, parse_streamed
 from kvstore.model.names import ValidationError
 from kvstore.pb import pool
@@ -57,6 +58,8 @@ class GrpcService:
     """The path prefix of the service's RPCs."""
     error_prefix: ClassVar[str] = "kvstore"
     """The prefix of validation error messages."""
+    small_requests: ClassVar[tuple[str, ...]] = ()
+    """The unary request types that are rejected unparsed above `SMALL_REQUEST_BYTES`."""
 
     def __init__(self, node: Node, interceptors: Interceptors) -> None:
         self._node = node
@@ -85,6 +88,12 @@ class GrpcService:
         return method(self, parse_streamed(kind, call.payload), call)
 
     async def _run_unary(self, kind: type[Message], handler: RpcHandler, call: Call) -> bytes:
+        if len(call.payload) > SMALL_REQUEST_BYTES and kind.__name__ in self.small_requests:
+            raise EtcdError(
+                Code.INVALID_ARGUMENT,
+                f"{self.error_prefix}: request is too large: {len(call.payload)} bytes (limit "
+                f"{SMALL_REQUEST_BYTES})",
+            )
         request = parse(kind, call.payload)
         call.payload = b""  # it may be large or contain a password
         try:

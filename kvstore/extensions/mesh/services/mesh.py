@@ -34,6 +34,7 @@ class MeshApi(GrpcService):
 
     path = "/kvstore.mesh.v1.Mesh/"
     error_prefix = "mesh"
+    small_requests = ("ExplainRequest",)
 
     def __init__(
         self,

@@ -141,7 +141,7 @@ class MeshQueries:
     async def explain(self, request: pb.ExplainRequest, call: Call) -> pb.ExplainResponse:
         """Explains which configuration applies to a caller's requests to a service."""
         namespace = messages.namespace_of(request.namespace)
-        concrete = await self._threads.run(partial(messages.concrete_request, request, time.time()))
+        concrete = messages.concrete_request(request, time.time())
         readable = await readable_by(self._catalog, self._config, self._users, call.principal)
         connected = await self._proxies.collect()
         sidecars = {each.name for each in connected.proxies}

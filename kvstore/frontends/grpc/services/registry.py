@@ -55,6 +55,7 @@ class RegistryApi(GrpcService):
 
     path = "/kvstore.registry.v1.Registry/"
     error_prefix = "registry"
+    small_requests = ("RegisterRequest", "GetInstancesRequest", "ExplainRequest")
 
     def __init__(self, registry: RegistryService, interceptors: Interceptors) -> None:
         super().__init__(registry.node, interceptors)

@@ -24,7 +24,7 @@ from kvstore.model.instances import (
     ValidationError,
     results_of,
 )
-from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S, METADATA_BYTES_MAX
+from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import StandbyRule
 from kvstore.model.times import milliseconds, rfc3339
@@ -47,12 +47,6 @@ _STATUSES: Final[Mapping[int, Status]] = {number: status for status, number in _
 def service_name(message: Any) -> ServiceName:
     """Returns the ServiceName in a message. The service may be empty."""
     return ServiceName(message.namespace or DEFAULT_NAMESPACE, message.service)
-
-
-def _check_count(what: str, count: int) -> None:
-    """Rejects more items than any instance has, before they are converted."""
-    if count > METADATA_BYTES_MAX:
-        raise ValidationError(f"too many {what}: {count}, which no instance can have")
 
 
 def instance_name(message: Any) -> InstanceName:
@@ -87,7 +81,6 @@ def selection_of(message: Any) -> Selection:
         raise ValidationError(
             f"invalid selection.health {message.health}: must be 0, 1 or 2"
         ) from None
-    _check_count("tags", len(message.tags))
     return Selection(
         health,
         tuple(sorted(set(message.tags))),
@@ -103,10 +96,6 @@ def instance_of(message: Any) -> Instance:
     """Converts the Instance message of a registration, ignoring output-only fields. Raises
     Invalid."""
     name = instance_name(message.name)
-    _check_count(
-        "ports, tags, metadata entries and checks",
-        len(message.ports) + len(message.tags) + len(message.metadata) + len(message.checks),
-    )
     ports: dict[str, int] = {}
     for port in message.ports:
         if port.name in ports:
