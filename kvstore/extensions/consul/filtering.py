@@ -260,10 +260,8 @@ class _Parser:
 
     def _accept(self, *expected: str) -> bool:
         """Consumes the given tokens if they come next, and returns whether they did."""
-        if self._tokens[self._number].text != expected[0]:
-            return False
         tokens = self._tokens[self._number : self._number + len(expected)]
-        if [token.text for token in tokens] != list(expected) or tokens[0].kind == "text":
+        if tokens[0].text != expected[0] or tuple(token.text for token in tokens) != expected:
             return False
         self._number += len(expected)
         return True

@@ -59,7 +59,7 @@ class HealthEndpoints:
             async for entry, node in time_sliced(await self._reader.of_service(req, service)):
                 rows += service_checks(entry, node.name)
             rows = await rows_of(rows, dict, predicate) if predicate else rows
-            return self._reader.near_first(req, sorted_checks(rows), _node_of)
+            return self._reader.near_first(req, sorted_checks(rows), lambda row: str(row["Node"]))
 
         return await self._reader.blocking_query(
             req,
@@ -129,7 +129,3 @@ class HealthEndpoints:
             return []
 
         return await self._reader.blocking_query(req, "nothing", build, tuple)
-
-
-def _node_of(check: dict[str, Any]) -> str:
-    return str(check["Node"])

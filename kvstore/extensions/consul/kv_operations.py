@@ -104,9 +104,8 @@ class PendingKeys:
             return KvOutcome(results, errors)
         for position, operation in enumerate(operations):
             try:
-                verb = VERBS[operation.verb]
                 with_value = operation.verb in _RETURNS_VALUE
-                for entry in verb(self, operation):
+                for entry in VERBS[operation.verb](self, operation):
                     if entry is not None:
                         results.append((position, entry, with_value))
                     yield

@@ -376,8 +376,9 @@ class KeyStore:
             )
             request = None
             if not outcome.errors and (extra is None or not extra.errors):
-                job = encode_transaction(pending, self._prefix, revision, extra_request)
-                request = await run_sliced(job)
+                request = await run_sliced(
+                    encode_transaction(pending, self._prefix, revision, extra_request)
+                )
             if request is not None:
                 request.fields += self._no_new_delays(operations, revision)
                 commit_revision = await write_encoded(

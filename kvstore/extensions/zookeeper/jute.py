@@ -35,7 +35,6 @@ from kvstore.extensions.zookeeper.messages import (
     WhoAmI,
     Write,
 )
-from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX
 from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
@@ -120,10 +119,8 @@ class _Reader:
         if self.frame.startswith(_OPEN_ACL, self.at):
             self.at += len(_OPEN_ACL)
             return OPEN_ACL
-        entries = [(self.integer(), self.string(), self.string()) for _ in range(self.integer())]
-        if len(entries) > ACL_ENTRIES_MAX:  # one distinct entry too many gives the same result
-            entries = list(dict.fromkeys(entries))[: ACL_ENTRIES_MAX + 1]
-        return tuple([Acl(*each) for each in entries])
+        count = self.integer()
+        return tuple([Acl(self.integer(), self.string(), self.string()) for _ in range(count)])
 
 
 # ---- requests ----------------------------------------------------------------------------

@@ -18,7 +18,6 @@ class TimeSlice:
     turn.pause()`."""
 
     def __init__(self) -> None:
-        self._deadline = 0.0
         self.restart()
 
     def restart(self) -> None:
