@@ -443,16 +443,15 @@ class _Selector:
                 f"pattern is too long: {len(value)} characters (limit {_PATTERN_CHARS_MAX})",
                 is_limit=True,
             )
-        state = self._state
-        state.sources.append(value)
-        if len(state.sources) > _PATTERNS_MAX:
+        self._state.sources.append(value)
+        if len(self._state.sources) > _PATTERNS_MAX:
             raise _filter_error(
                 f"filter has more than {_PATTERNS_MAX} regular expressions", is_limit=True
             )
 
         def predicate(found: Any) -> bool:
-            pattern = state.patterns[value]
-            state.charge(pattern.size * (len(found) + _SEARCH_SETUP_CHARS))
+            pattern = self._state.patterns[value]
+            self._state.charge(pattern.size * (len(found) + _SEARCH_SETUP_CHARS))
             return pattern.search(found)
 
         # In Consul, a missing map key satisfies both `matches` and `not matches`.

@@ -104,10 +104,9 @@ class PendingKeys:
             return KvOutcome(results, errors)
         for position, operation in enumerate(operations):
             try:
-                with_value = operation.verb in _RETURNS_VALUE
                 for entry in VERBS[operation.verb](self, operation):
                     if entry is not None:
-                        results.append((position, entry, with_value))
+                        results.append((position, entry, operation.verb in _RETURNS_VALUE))
                     yield
             except PreconditionError as error:
                 errors.append((position, error.with_traceback(None)))

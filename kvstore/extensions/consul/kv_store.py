@@ -74,7 +74,7 @@ from kvstore.extensions.consul.storage import (
 from kvstore.frontends.grpc.validation import put_cost
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.time_slicing import TimeSlice, run_sliced, time_sliced
+from kvstore.frontends.http.time_slicing import run_sliced, time_sliced
 from kvstore.pb.rpc_pb2 import (
     Compare,
     PutRequest,
@@ -292,14 +292,12 @@ class KeyStore:
                     revision = at
                     keys += [kv.key for kv in kvs]
         names: list[bytes] = []
-        may_read, time_slice = self._may_read(), TimeSlice()
-        for key in keys:
+        may_read = self._may_read()
+        async for key in time_sliced(keys):
             end = key.find(separator, len(start)) if separator else -1
             name = key[cut:] if end < 0 else key[cut : end + len(separator)]
             if not (names and names[-1] == name) and may_read(key):
                 names.append(name)
-            if time_slice.expired:
-                await time_slice.yield_to_loop()
         return revision, names
 
     async def _tree(

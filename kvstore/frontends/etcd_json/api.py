@@ -211,12 +211,17 @@ class _LineWriter:
         if len(message) <= limits.CHUNK_BYTES:
             text = write(self._kind.FromString(message))
         else:
-            text = "".join([part async for part in time_sliced(chunks(self._kind, message))])
+            text = await _to_json(self._kind, message)
         await self.write(f'{{"result":{text}}}\n'.encode())
 
 
 def _encoded(kind: type[Message], text: bytes) -> bytes:
     return read(kind, text).SerializeToString()
+
+
+async def _to_json(kind: type[Message], message: bytes) -> str:
+    """Converts a large message to JSON, yielding to the event loop between chunks."""
+    return "".join([part async for part in time_sliced(chunks(kind, message))])
 
 
 async def _redirect_to_slash(_request: web.Request) -> web.StreamResponse:

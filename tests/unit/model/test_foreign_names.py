@@ -40,3 +40,10 @@ def test_ids_are_preserved_or_stay_distinct():
     assert len(set(ids)) == len(odd)
     for each in ids:
         check_instance_id(each)
+
+
+@pytest.mark.parametrize("padding", ["", "_", "_" * 200])
+@pytest.mark.parametrize("length", [61, 62, 200])
+def test_padding_does_not_count_toward_a_label(padding: str, length: int) -> None:
+    label = label_of(f"{padding}a{'_' * length}b{padding}")
+    assert label == f"a{'-' * 61}b" if length == 61 else len(label) == len("a-12345678")

@@ -21,13 +21,14 @@ from kvstore.extensions.consul.acl.store import (
 )
 from kvstore.extensions.consul.body_fields import ACL_QUESTION, ACL_RECORDS, read
 from kvstore.extensions.consul.change_index import ChangeIndex
-from kvstore.extensions.consul.lookups import rows_of, serialize
+from kvstore.extensions.consul.lookups import serialize
 from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, prefix_end
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, node_key, service_prefix
 from kvstore.registry.authorization import PRINCIPAL
@@ -110,7 +111,9 @@ class AclEndpoints:
             return not service or any(each["ServiceName"] == service for each in identities)
 
         linking = (each for each in records if links.issubset(each.links))
-        rows = await rows_of(linking, self._store.render, is_selected)
+        rows = [
+            row async for row in time_sliced(map(self._store.render, linking)) if is_selected(row)
+        ]
         return ConsulResult(body=await serialize(rows, pretty=req.has("pretty")), index=revision)
 
     async def _by_id(self, kind: str, req: ConsulRequest) -> ConsulResult:

@@ -24,7 +24,7 @@ from kvstore.model.instances import (
     ValidationError,
     results_of,
 )
-from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S
+from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S, TAGS_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import StandbyRule
 from kvstore.model.times import milliseconds, rfc3339
@@ -83,7 +83,7 @@ def selection_of(message: Any) -> Selection:
         ) from None
     return Selection(
         health,
-        tuple(sorted(set(message.tags))),
+        tuple(sorted(set(message.tags))[: TAGS_MAX + 1]),  # enough to match no instance
         message.version,
         message.prefer_zone,
         message.only_preferred,
