@@ -239,6 +239,7 @@ def etcd_operations(c: Client, size: int) -> bool:
 
 @case("Operations per etcd transaction", HTTP)
 def etcd_json_operations(c: Client, size: int) -> bool:
+    assert etcd_operations(c, 128)
     ranges = [{"request_range": {"key": "bg==", "range_end": "bw==", "keys_only": True}}] * size
     return c.http(HTTP, "POST", "/v3/kv/txn", {"success": ranges})
 
@@ -500,7 +501,7 @@ def test_sizes_are_checked_before_processing(client: Client, name: str, counts: 
         assert not FAR_BEYOND[name](client)
 
 
-@pytest.mark.parametrize(("keys", "counts"), [(256, True), nightly(4096, False)])
+@pytest.mark.parametrize(("keys", "counts"), [(384, True), nightly(4096, False)])
 def test_transaction_with_many_results(client: Client, keys: int, counts: bool) -> None:
     prefix = new_name()
     stored = sorted(prefix + each for each in names(keys))

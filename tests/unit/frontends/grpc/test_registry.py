@@ -191,9 +191,15 @@ INVALID_REQUESTS: list[tuple[str, dict[str, Any], str, str]] = [
     ("Register", {"instance": instance(ttl_s=2**31)}, "INVALID_ARGUMENT", "invalid TTL"),
     (
         "Register",
-        {"instance": instance(metadata={"k": "x" * 2**20})},
+        {"instance": instance(metadata={"k": "x" * 2**17})},
         "INVALID_ARGUMENT",
         "metadata is too large",
+    ),
+    (
+        "Register",
+        {"instance": instance(metadata={"k": "x" * 2**20})},
+        "INVALID_ARGUMENT",
+        "request is too large",
     ),
     (
         "Register",
