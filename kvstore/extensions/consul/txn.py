@@ -8,6 +8,7 @@ import json
 from collections.abc import Iterable, Sequence
 from heapq import merge
 from http import HTTPStatus
+from itertools import starmap
 from typing import Any, Final
 
 from kvstore.base.audit_notes import note_change, note_retry
@@ -106,9 +107,13 @@ class TxnEndpoint:
                 {"OpIndex": at, "What": str(reason)} for at, reason in sorted(failed, key=_position)
             ]
             return ConsulResult({"Results": None, "Errors": errors}, status=HTTPStatus.CONFLICT)
-        pairs = (
-            (keys[position][0], {"KV": entry.to_json(with_value=value, revision=revision)})
-            for position, entry, value in outcome.results
+        # Compiled, a generator expression would build all of them at once.
+        pairs = starmap(
+            lambda at, entry, value: (
+                keys[at][0],
+                {"KV": entry.to_json(with_value=value, revision=revision)},
+            ),
+            outcome.results,
         )
         fields: dict[str, Any] = {"Results": [], "Errors": None}
         if all(each.verb in READING for each in operations):
