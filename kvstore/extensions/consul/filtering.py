@@ -387,12 +387,15 @@ class _Selector:
         """Applies `accepts` to the selected values. `if_missing` is the final result for a map
         that lacks the selected key."""
         zero = _ZERO_VALUES.get(self._kind, ()) if isinstance(self._kind, str) else ()
+        return self._at_path(
+            lambda value: accepts(self._charged(zero if value is None else value)) != negated,
+            if_missing,
+        )
 
-        def on_value(value: Any) -> bool:
-            self._state.charge(_COMPARISON_WORK + (len(value) if type(value) in (str, list) else 0))
-            return accepts(zero if value is None else value) != negated
-
-        return self._at_path(on_value, if_missing)
+    def _charged(self, value: Any) -> Any:
+        """Counts the work of comparing a value, and returns the value."""
+        self._state.charge(_COMPARISON_WORK + (len(value) if type(value) in (str, list) else 0))
+        return value
 
     def _at_path(self, predicate: Predicate, if_missing: bool) -> Predicate:
         # Compiled, this variable would form a reference cycle with a closure of the same function.
