@@ -173,6 +173,10 @@ def _filter_error(text: str, *, is_limit: bool = False) -> ApiError:
     return ApiError(status, f"Failed to create boolean expression evaluator: {text}")
 
 
+def _continue() -> None:
+    """Lets an evaluation continue. Compiled, a lambda would form a reference cycle."""
+
+
 class FilterState:
     """What the comparisons of one filter share."""
 
@@ -181,7 +185,7 @@ class FilterState:
         self.patterns: dict[str, Pattern] = {}
         """The compiled `sources`."""
         self.work = 0
-        self.on_long_work: Callable[[], None] = lambda: None
+        self.on_long_work: Callable[[], None] = _continue
         """Called before `work` exceeds a time slice. May raise to stop the evaluation."""
 
     def charge(self, work: int) -> None:

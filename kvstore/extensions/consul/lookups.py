@@ -88,8 +88,11 @@ async def rows_of(
 ) -> list[Row]:
     """Builds a row for each item and returns those that pass `predicate`. Yields to the event loop
     periodically."""
-    rows = time_sliced(map(row, found))
-    return [each async for each in rows if predicate is None or await predicate.accepts(each)]
+    return [
+        each
+        async for each in time_sliced(map(row, found))
+        if predicate is None or await predicate.accepts(each)
+    ]
 
 
 def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
