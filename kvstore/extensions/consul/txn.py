@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import binascii
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from heapq import merge
 from http import HTTPStatus
+from itertools import starmap
 from typing import Any, Final
 
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.errors import EtcdError
-from kvstore.extensions.consul import limits
+from kvstore.extensions.consul import catalog_operations, limits
 from kvstore.extensions.consul.acl import (
     Authorizer,
 )
 from kvstore.extensions.consul.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
-from kvstore.extensions.consul.catalog_operations import READING as GET
 from kvstore.extensions.consul.catalog_operations import (
     ObjectOperation,
     PendingCatalog,
@@ -32,7 +34,7 @@ from kvstore.extensions.consul.kv_operations import (
 from kvstore.extensions.consul.kv_store import KeyStore
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult, bytes_of, to_api_error
+from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body, to_api_error
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
@@ -64,7 +66,8 @@ class TxnEndpoint:
         """
         users = self._context.node.users
         auth = users.state
-        operations = read_operations(await req.json(_FAILED))
+        items = time_sliced(_operation_list(await req.json(_FAILED)))
+        operations = [each async for item in items for each in read_operations([item])]
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
         keys = [(at, each) for at, each in enumerate(operations) if isinstance(each, KvOperation)]
@@ -86,15 +89,14 @@ class TxnEndpoint:
         catalog_ops = CatalogOperations(self._context, self._view, others) if others else None
         revision, outcome = await self._store.change([each for _, each in keys], catalog_ops)
         failed = [(keys[position][0], reason) for position, reason in outcome.errors]
-        found = [
-            (keys[position][0], {"KV": entry.to_json(with_value=value, revision=revision)})
-            for position, entry, value in outcome.results
-        ]
+        objects: list[tuple[int, Any]] = []
         if catalog_ops is not None:
             failed += catalog_ops.errors
             builders, catalog_ops.results = catalog_ops.results, []  # breaks a reference cycle
             if not failed:
-                found += [(position, build_result(revision)) for position, build_result in builders]
+                objects = [
+                    (position, build_result(revision)) for position, build_result in builders
+                ]
                 await catalog_ops.finish()
         denied = any(isinstance(reason, DeniedError) for _, reason in failed)
         if denied and may_retry and await users.is_outdated(auth):
@@ -105,19 +107,46 @@ class TxnEndpoint:
                 {"OpIndex": at, "What": str(reason)} for at, reason in sorted(failed, key=_position)
             ]
             return ConsulResult({"Results": None, "Errors": errors}, status=HTTPStatus.CONFLICT)
-        results = [fields for _, fields in sorted(found, key=_position)]
-        fields: dict[str, Any] = {"Results": results, "Errors": None}
+        # Compiled, a generator expression would build all of them at once.
+        pairs = starmap(
+            lambda at, entry, value: (
+                keys[at][0],
+                {"KV": entry.to_json(with_value=value, revision=revision)},
+            ),
+            outcome.results,
+        )
+        fields: dict[str, Any] = {"Results": [], "Errors": None}
         if all(each.verb in READING for each in operations):
             fields |= {"Index": revision, "LastContact": 0, "KnownLeader": True}
-        return ConsulResult(fields)
+        if not (outcome.results or objects):
+            return ConsulResult(fields)
+        results = merge(pairs, objects, key=_position)
+        return ConsulResult(body=await _body(fields, results, pretty=req.has("pretty")))
+
+
+async def _body(
+    fields: dict[str, Any], results: Iterable[tuple[int, Any]], *, pretty: bool
+) -> bytes:
+    """Serializes a response, yielding to the event loop between its results."""
+    head, tail = json_body(fields | {"Results": [None]}, pretty=pretty).split(b"null", 1)
+    indent = head[len(head.rstrip()) :]
+    # Only pretty JSON has line breaks, the last of which ends it.
+    items = [
+        json_body(each, pretty=pretty).rstrip().replace(b"\n", indent)
+        async for _, each in time_sliced(results)
+    ]
+    items[0] = head + items[0]
+    items[-1] += tail
+    if sum(map(len, items)) > limits.JOINED_INLINE_BYTES_MAX:  # such a join releases the GIL
+        return await asyncio.to_thread((b"," + indent).join, items)
+    return (b"," + indent).join(items)
 
 
 def _position(each: tuple[int, Any]) -> int:
     return each[0]
 
 
-def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
-    """Parses a list of operations. Raises `ApiError` if it is invalid or too long."""
+def _operation_list(body: Any) -> list[Any]:
     if not isinstance(body, list):
         raise _parse_error("expected a list of operations")
     if len(body) > limits.TXN_OPERATIONS_MAX:
@@ -125,8 +154,13 @@ def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
             f"Transaction contains too many operations ({len(body)} > {limits.TXN_OPERATIONS_MAX})",
         )
+    return body
+
+
+def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
+    """Parses a list of operations. Raises `ApiError` if it is invalid or too long."""
     operations: list[KvOperation | ObjectOperation] = []
-    for each in body:
+    for each in _operation_list(body):
         kinds = {
             kind.lower(): fields for kind, fields in _object(each).items() if fields is not None
         }
@@ -212,7 +246,7 @@ class CatalogOperations:
     @property
     def only_reads(self) -> bool:
         """Whether all the operations are reads."""
-        return all(each.verb == GET for _, each in self._operations)
+        return all(each.verb == catalog_operations.READING for _, each in self._operations)
 
     @property
     def keys(self) -> list[bytes]:
@@ -231,15 +265,14 @@ class CatalogOperations:
         if linearizable:
             await self._catalog.catch_up()
         await self._view.settle()
-        entries = []
-        for node in self._nodes:
-            async for entry in time_sliced(self._view.on_node(node)):
-                entries.append(entry)  # noqa: PERF401 - the loop yields to other tasks
+        entries = [
+            entry for node in self._nodes async for entry in time_sliced(self._view.on_node(node))
+        ]
         stored_nodes = {name: self._view.keys.nodes.get(name) for name in self._nodes}
         now_ms = self._member.wall_ms()
         pending = PendingCatalog(stored_nodes, entries, self._datacenter, now_ms, self._permit)
         self.errors, self.results = [], []
-        for position, operation in self._operations:
+        async for position, operation in time_sliced(self._operations):
             try:
                 visible = self._authorize(operation, pending)
                 build_result = pending.run(operation)
@@ -262,7 +295,7 @@ class CatalogOperations:
             ("node", op.node) if each is None else ("service", service_name_of(each))
             for each in pending.owners(op)
         ]
-        if op.verb == GET:
+        if op.verb == catalog_operations.READING:
             return all(authorizer.allows(*each, Access.READ) for each in resources)
         # Consul checks only what the operation names, which need not be what it changes.
         name = op.fields.get("Service") or op.fields.get("ServiceName", "")
