@@ -273,7 +273,9 @@ def lookup_tags(c: Client, size: int) -> bool:
 
 @case("Heartbeats per request", GRPC)
 def heartbeats(c: Client, size: int) -> bool:
-    return c.rpc(REGISTRY + "Heartbeat", leases=range(1, size + 1))
+    """Each instance adds one to the limit. The other cases register fewer than a thousand."""
+    assert register(c)
+    return c.rpc(REGISTRY + "Heartbeat", leases=range(1, size + (1_000 if size % 10 else 2)))
 
 
 @case("Body of a web UI request", HTTP)

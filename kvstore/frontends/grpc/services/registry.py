@@ -149,7 +149,7 @@ class RegistryApi(GrpcService):
     def heartbeat(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
         """Renews instances. Responds by callback, because there can be thousands of heartbeats per
         second."""
-        request = check_size(validation.parse(pb.HeartbeatRequest, call.payload))
+        request = check_size(validation.parse(pb.HeartbeatRequest, call.payload), self._registry)
         if self._interceptors.authenticator.auth.enabled:
             return self._checked_heartbeat(call, request)
         self._beat(call, request, permitted=False)

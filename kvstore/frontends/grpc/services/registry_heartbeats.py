@@ -21,12 +21,13 @@ HeartbeatCallback = Callable[[bytes, EtcdError | None], None]
 """Receives the encoded response or an error."""
 
 
-def check_size(request: Any) -> Any:
+def check_size(request: Any, registry: RegistryService) -> Any:
     """Returns a request, unless it has too many heartbeats."""
-    if (count := len(request.leases) + len(request.instances)) > HEARTBEATS_MAX:
+    limit = HEARTBEATS_MAX + registry.catalog.instances
+    if (count := len(request.leases) + len(request.instances)) > limit:
         raise EtcdError(
             Code.INVALID_ARGUMENT,
-            f"registry: too many heartbeats: {count} (limit {HEARTBEATS_MAX}); split the request",
+            f"registry: too many heartbeats: {count} (limit {limit}); split the request",
         )
     return request
 
@@ -71,7 +72,9 @@ class HeartbeatSession(OrderedSession):
         self._header = header
 
     def received(self, payload: bytes) -> None:
-        request = check_size(validation.parse_streamed(pb.HeartbeatRequest, payload))
+        request = check_size(
+            validation.parse_streamed(pb.HeartbeatRequest, payload), self._registry
+        )
         slot = ResponseSlot()
         self._queue.append(slot)
 
