@@ -469,6 +469,87 @@ def test_a_regex_rewrite_is_checked_with_other_limits(site: Site) -> None:
     assert "x-kvstore-path" not in echo["headers"]
 
 
+def rewriting(host: str, rewrite: Any, match: Any = EVERYTHING, *first: Any) -> str:
+    """Returns an open route after `first`. `rewrite` is a prefix, or a regex and a substitution."""
+    fields = {"uri": rewrite}
+    if not isinstance(rewrite, str):
+        fields = {"uriRegexRewrite": dict(zip(("match", "rewrite"), rewrite, strict=True))}
+    http = [{"match": [match], "rewrite": fields, "route": [{"destination": {"host": "payment"}}]}]
+    spec = {"hosts": [host], "gateways": ["shop"], "http": [*first, *http]}
+    return resource("VirtualService", f"open-{host}", spec, open="true")
+
+
+def check_statuses(site: Site, resources: Sequence[str], expected: dict[Any, int]) -> None:
+    """Compares Envoy and `mesh explain` with the statuses for pairs of a host and a path."""
+    translation = site.translation(*resources)
+    site.publish(translation)
+    results = {(host, path): received(site.gateway.port, path, host) for host, path in expected}
+    assert {at: it if isinstance(it, int) else 200 for at, it in results.items()} == expected
+    push = PushContext(translation._push.policies, services(GATEWAY))
+    for (host, path), status in expected.items():
+        request = Request(host=host, path=path)
+        (verdict,) = explain(push, "gateway:80", "shop", request=request).verdicts
+        assert (verdict.status == 403) == (status == 403), (host, path)
+
+
+VERSIONED = (r"^/api/v[0-9]+(.*)", r"/\1")
+SPLITTING = (
+    (VERSIONED, "/api/v1admin"),
+    (VERSIONED, "/api/v1admin;x"),
+    (VERSIONED, "/api/v1;x/admin"),
+    ((r"^/api/v\d+/?", "/"), "/api/v1admin"),
+    ((r"(?i)^/(?P<a>API|[(]|\Q)\E)/V1/*(.*N|.*S)$", r"/public/\2"), "/api/v1admin"),
+    ((r"^/old/(.*)|^/api/v\d+(?:[/-]?(.+))?", r"/\1\2"), "/api/v1-admin"),
+    ((r"^/api/v\d+/([a-z]+)[0-9]*$", r"/\1"), "/api/v1/admin7"),
+    ("/", "/api/v1admin"),
+)
+"""Rewrites, each with a path that it gives the meaning of `/api/v1/admin`."""
+
+
+@pytest.mark.parametrize("guard", ["/api/v1/admin", "*/admin", "/api/{*}/admin", "key", "regex"])
+def test_a_rewrite_cannot_split_off_a_protected_segment(site: Site, guard: str) -> None:
+    is_rule, admin = "/" in guard, {"uri": {"prefix": "/api/v1/admin"}}
+    hidden = {"uri": {"regex": "/api/v[0-9]+/(admin|root)"}}
+    first = [{"match": [hidden], "directResponse": {"status": 401}}] * (guard == "regex")
+    resources, expected = [deny(paths=[guard])] if is_rule else [], {}
+    for at, (rewrite, path) in enumerate(SPLITTING):
+        host = f"split-{at}.test"
+        match = {"uri": {"prefix": "/API/v1" if rewrite == "/" else "/api"}, "ignoreUriCase": True}
+        resources.append(rewriting(host, rewrite, match, *first))
+        if guard == "key":
+            resources.append(route(f"key-{at}", admin, host, open="false"))
+        expected[host, path] = 401 if guard == "key" and "/v1/" in path else 403
+        expected[host, "/api/v1/admin"] = 403 if is_rule else 401
+        expected |= {(host, it): 200 for it in ("/api/v1/items", "/api/v1/sysadmin", "/api/v1")}
+    expected |= {("split-0.test", "/api/v12/items"): 200, ("split-0.test", "//api/v1admin"): 403}
+    check_statuses(site, resources, expected)
+    assert received(site.gateway.port, "/api/v1admin;" + "a" * 9_000, "split-0.test") == 403
+
+
+def test_a_rewrite_may_split_segments_that_nothing_examines(site: Site) -> None:
+    audit = json.loads(deny("audit", paths=["*/items"]))
+    audit["spec"]["action"] = "AUDIT"
+    resources = (
+        json.dumps(audit),
+        deny(hosts=["Guarded.test", "numbers.test", "port.test:*"], paths=["*/admin"]),
+        *(rewriting(f"{it}.test", VERSIONED) for it in ("free", "guarded", "port")),
+        rewriting("prefix.test", "/", {"uri": {"prefix": "/api/v1"}}),
+        rewriting("numbers.test", (r"^/api/v([0-9]+)/(.*)", r"/\1/\2")),
+        rewriting("own.test", (r"^/api/v(1)/?(.*)", r"/\1/\2"), {"uri": {"regex": "/.+/[^/]*.*"}}),
+        route("other", {"uri": {"regex": r"/api/v[0-9]+/orders/.*"}}, "numbers.test", to="b"),
+    )
+    expected = {
+        (f"{name}.test", path): 200
+        for name in ("free", "prefix", "guarded", "numbers", "own")
+        for path in ("/api/v1admin", "/api/v1items", "/api/v1/items")
+    }
+    expected["guarded.test", "/api/v1admin"] = expected["port.test:80", "/api/v1admin"] = 403
+    check_statuses(site, resources, expected)
+    assert received(site.gateway.port, "/api/v1" + "a" * 9_000, "free.test") == "/" + "a" * 9_000
+    echo = site.gateway.request("guarded.test", "/api/v1items").payload
+    assert (echo["path"], "x-kvstore-path" in echo["headers"]) == ("/items", False)
+
+
 def test_one_teams_rules_do_not_disturb_another_teams_requests(site: Site) -> None:
     """Counts the outcomes of steady requests, on one connection and on new ones."""
     git = route("git", {"uri": {"prefix": "/projects"}}, "git.test", to="b", open="true")

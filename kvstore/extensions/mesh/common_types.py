@@ -100,6 +100,13 @@ class StringMatch(NamedTuple):
         return _REGEXES.get(self.how, "{}").format(text)
 
 
+def is_match(regex: str, value: str) -> bool:
+    """Whether a whole value matches an RE2 expression."""
+    import re2  # imported lazily: most resources need none
+
+    return re2.fullmatch(f"(?s){regex}", value) is not None
+
+
 class Protocol(StrEnum):
     """The application protocol of a port."""
 

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from enum import StrEnum
-from typing import Final
+from typing import Final, TypeAlias
 from urllib.parse import quote, unquote
 
 from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, AuthorizationRule, Operation
@@ -53,6 +53,8 @@ _LITERAL: Final = re.compile(
 )
 _FIXED_DEPTH: Final = re.compile(r"(?:[\w/-]|\\\.|\0|(?:\[\w[\w-]*\]|\\[dw])[+*]?)*")
 """Matches a regular expression in which only a slash matches a slash. NUL stands for `[^/]+`."""
+
+PathScopes: TypeAlias = dict[AuthorizationRule, list[StringMatch]]
 
 
 class PathNormalization(StrEnum):
@@ -143,15 +145,13 @@ def _escapes(token: str) -> str:
     return f"(?-i:{'|'.join(map(re.escape, sorted({*cases, unquote(token)} - {token})))})"
 
 
-def path_scopes(
-    policies: Iterable[AuthorizationPolicy], ports: Container[int]
-) -> dict[AuthorizationRule, list[StringMatch]]:
+def path_scopes(policies: Iterable[AuthorizationPolicy], ports: Container[int]) -> PathScopes:
     """Returns the path patterns of the rules for a listener with these port numbers.
 
     Each key is a rule with one operation, reduced to its conditions on the `Host` header. The path
     of a request that matches no key cannot affect any policy.
     """
-    found: dict[AuthorizationRule, list[StringMatch]] = defaultdict(list)
+    found: PathScopes = defaultdict(list)
     for rule in (rule for policy in policies for rule in policy.rules):
         conditions = tuple(
             it
@@ -166,11 +166,16 @@ def path_scopes(
     return found
 
 
+def enforced_paths(policies: Iterable[AuthorizationPolicy], ports: Container[int]) -> PathScopes:
+    """Like `path_scopes`, for the policies that can deny a request."""
+    enforced = (it for it in policies if not it.dry_run and it.action is not Action.AUDIT)
+    return path_scopes(enforced, ports)
+
+
 def ambiguous_requests(
     policies: Iterable[AuthorizationPolicy], ports: Container[int]
 ) -> Iterator[AuthorizationRule]:
     """Yields rules for the requests that a listener must deny because of their paths."""
-    enforced = (it for it in policies if not it.dry_run and it.action is not Action.AUDIT)
-    for scope, patterns in path_scopes(enforced, ports).items():
+    for scope, patterns in enforced_paths(policies, ports).items():
         paths = tuple(StringMatch(Match.REGEX, each) for each in ambiguous_paths(patterns))
         yield replace(scope, operations=(replace(scope.operations[0], paths=paths),))

@@ -42,7 +42,9 @@ from kvstore.extensions.mesh.envoy.tokens import authentication
 from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.path_normalization import (
     PathNormalization,
+    PathScopes,
     ambiguous_requests,
+    enforced_paths,
     path_scopes,
 )
 from kvstore.extensions.mesh.precedence import (
@@ -305,9 +307,14 @@ class InboundPolicies:
         return PATH_OPTIONS[self._normalization]
 
     @property
-    def path_scopes(self) -> Mapping[AuthorizationRule, list[StringMatch]]:
+    def path_scopes(self) -> PathScopes:
         """The hosts for which a rule depends on the path, with the rules' patterns."""
         return path_scopes((each.spec for each in self._resources), self._ports)
+
+    @property
+    def enforced_paths(self) -> PathScopes:
+        """Like `path_scopes`, for the policies that can deny a request."""
+        return enforced_paths((each.spec for each in self._resources), self._ports)
 
     def tokens(self) -> tuple[JwtAuthentication | None, list[str]]:
         """Returns the JWT filter configuration, if any, and the JWKS clusters that it needs."""

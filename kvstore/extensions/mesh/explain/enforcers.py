@@ -138,6 +138,7 @@ class RequestCheck:
             trusted_hops=self._policies.settings.num_trusted_proxies,
             is_gateway=True,
             routes=routes.get(domain, ()) if connection.is_http else (),
+            domain=domain,
             is_open=OPEN_LABEL in instance.metadata.items(),
         )
         return decide(enforcer, request)

@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from urllib.parse import parse_qsl
 
-from kvstore.extensions.mesh.common_types import StringMatch
+from kvstore.extensions.mesh.common_types import StringMatch, is_match
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
-    DOT_SEGMENT,
     RouteEntry,
     ambiguous_for_host,
-    ambiguous_for_rewrite,
-    checked_directories,
+    ambiguous_for_prefix,
     is_catch_all,
+    rewrite_probes,
 )
-from kvstore.extensions.mesh.explain.rules import Attributes, claim_values, is_match
+from kvstore.extensions.mesh.explain.rules import Attributes, claim_values
 from kvstore.extensions.mesh.routing import HttpMatch
 
 
 def is_ambiguous_for_routes(
     entries: Sequence[RouteEntry],
     is_gateway_open: bool,
-    policy_paths: Iterable[list[StringMatch]],
+    patterns: list[StringMatch],
     seen: Attributes,
 ) -> bool:
-    """Whether the routes of a host deny a request's normalized path."""
+    """Whether the routes of a host deny a request's normalized path. `patterns` are from
+    `paths_for_host`."""
     import re2  # imported lazily: only a request's explanation needs it
 
     path = seen.path or ""
@@ -34,13 +34,11 @@ def is_ambiguous_for_routes(
     if not selected:
         return False
     entry, match = min(selected, key=lambda each: is_catch_all(each[1]))
-    checked = checked_directories(*policy_paths, *(each.paths for each in entries))
-    if is_match(ambiguous_for_rewrite(entry.rewrite, match, checked), path):
-        return True
-    if not (regex := entry.rewrite.uri_regex_rewrite):
-        return False
-    template = re2.sub(r"(\\\\)|\\(\d)", lambda it: it[1] or rf"\g<{it[2]}>", regex.rewrite)
-    return entry.copies_path and is_match(DOT_SEGMENT, re2.sub(regex.match, template, path))
+    for regex, denied in rewrite_probes(entry.rewrite, match, patterns):
+        template = re2.sub(r"(\\\\)|\\(\d)", lambda it: it[1] or rf"\g<{it[2]}>", regex.rewrite)
+        if any(is_match(each, re2.sub(regex.match, template, path)) for each in denied):
+            return True
+    return is_match(ambiguous_for_prefix(entry.rewrite, match, patterns), path)
 
 
 def _selects(match: HttpMatch, seen: Attributes) -> bool:

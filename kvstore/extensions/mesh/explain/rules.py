@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.access import (
     Operation,
     Source,
 )
-from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.extensions.mesh.common_types import Match, StringMatch, is_match
 from kvstore.extensions.mesh.model import MeshResource
 
 Truth: TypeAlias = bool | None
@@ -205,13 +205,6 @@ def matches(pattern: StringMatch, value: str) -> bool:
         case Match.PREFIX:
             return value.startswith(pattern.text)
     return is_match(pattern.regex, value)
-
-
-def is_match(regex: str, value: str) -> bool:
-    """Whether a whole value matches an RE2 expression."""
-    import re2  # imported lazily: only a request's explanation needs it
-
-    return re2.fullmatch(f"(?s){regex}", value) is not None
 
 
 def _is_account(pattern: StringMatch, namespace: str, service: str, policy_namespace: str) -> bool:

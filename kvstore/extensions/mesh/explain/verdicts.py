@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.mesh.access import Action, AuthorizationPolicy
-from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, is_split
+from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, is_split, paths_for_host
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding
 from kvstore.extensions.mesh.explain.paths import is_ambiguous_for_routes
@@ -32,6 +32,7 @@ from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.path_normalization import (
     PathNormalization,
     ambiguous_requests,
+    enforced_paths,
     path_scopes,
 )
 from kvstore.extensions.mesh.precedence import JwtRules
@@ -82,6 +83,8 @@ class Enforcer(NamedTuple):
     is_gateway: bool = False
     routes: Sequence[RouteEntry] = ()
     """A gateway's routes for the request's host."""
+    domain: str = ""
+    """The host name or wildcard that `routes` belong to."""
     is_open: bool = False
     """Whether the gateway runs with `--open`."""
 
@@ -135,7 +138,8 @@ def decide(at: Enforcer, request: Request) -> Verdict:
     if allowing and allowed.truth is False:
         reason = f"it matches no rule of {format_list(map(str, allowing))}"
         return verdict(Outcome.NOT_ALLOWED, reason, _FORBIDDEN)
-    patterns = path_scopes((each.spec for each in at.policies), seen.ports).values()
+    scopes = enforced_paths((each.spec for each in at.policies), seen.ports)
+    patterns = paths_for_host(at.routes, scopes, [at.domain])
     if is_ambiguous_for_routes(at.routes, at.is_open, patterns, seen):
         reason = f"the path is ambiguous for the routes of {request.host}; see pathNormalization"
         return verdict(Outcome.DENIED, reason, _FORBIDDEN)

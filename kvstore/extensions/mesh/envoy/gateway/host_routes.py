@@ -7,28 +7,35 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import count
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.extensions.mesh.common_types import Match, StringMatch, is_match
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.gateway import GatewayAnnotations
 from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.path_normalization import DOTS, ambiguous_paths, split_literal
+from kvstore.extensions.mesh.path_normalization import (
+    DOTS,
+    PathScopes,
+    ambiguous_paths,
+    split_literal,
+)
 from kvstore.extensions.mesh.precedence import Routes, bound_to, hosts_of
 from kvstore.extensions.mesh.routing import (
     DEFAULT_RETRIES,
     HttpMatch,
     HttpRoute,
+    RegexRewrite,
     Rewrite,
     VirtualService,
 )
 
 _DENIALS: Final = range(400, 500)
-DOT_SEGMENT: Final = rf"(?i)(.*([/\\]|%2f|%5c))?{DOTS}.*"
-"""Matches a rewritten path that has a dot segment."""
+_NEXT_SEGMENT: Final = r"(?a)^\\?/((?:(?:[\w-]|\\[.-]|\([\w|-]+\))(?![?*{]))*)"
+"""Matches a slash at the start of a regular expression, and the words that must follow it."""
 
 
 class RouteEntry(NamedTuple):
@@ -56,12 +63,6 @@ class RouteEntry(NamedTuple):
     def rewrite(self) -> Rewrite:
         """The route's rewrite, which may be empty."""
         return self.route.rewrite or Rewrite()
-
-    @property
-    def copies_path(self) -> bool:
-        """Whether a regular expression puts parts of the request's path into the new one."""
-        found = self.rewrite.uri_regex_rewrite
-        return found is not None and (found.match != "/.*" or r"\0" in found.rewrite)
 
     def requires_key(self, is_gateway_open: bool) -> bool:
         """Returns whether this route requires an API key."""
@@ -149,33 +150,111 @@ def ambiguous_for_host(entries: Sequence[RouteEntry], is_gateway_open: bool) -> 
     return ambiguous_paths(patterns) if rewrites or (patterns and not is_uniform) else []
 
 
-def checked_directories(*patterns: Iterable[StringMatch]) -> set[str]:
-    """Returns the paths below which a pattern examines the next segment. `*` stands for those that
-    a wildcard matches."""
-    found: set[str] = set()
-    for start, rest in (split_literal(it.regex) for each in patterns for it in each):
-        found.update(start[: slash.start()] for slash in re.finditer("/", start))
-        if re.search(r"/[\w\\]", rest):
-            found.add("*")
-    return found
+def paths_for_host(
+    entries: Sequence[RouteEntry], scopes: PathScopes, domains: Sequence[str]
+) -> list[StringMatch]:
+    """Returns the path patterns of a host's routes, and of the rules that may apply to it."""
+    return [it for each in entries for it in each.paths] + [
+        pattern
+        for scope, patterns in scopes.items()
+        if all(
+            not hosts or any(_may_match(it, domain) for it in hosts for domain in domains)
+            for hosts in (scope.operations[0].hosts, *(it.values for it in scope.conditions))
+        )
+        for pattern in patterns
+    ]
 
 
-def ambiguous_for_rewrite(rewrite: Rewrite, match: HttpMatch, checked: Container[str]) -> str:
-    """Returns a regular expression for the paths that a rewrite splits within a segment, if that
-    evades a check; otherwise an empty string. `checked` is from `checked_directories`.
+def _may_match(host: StringMatch, domain: str) -> bool:
+    """Returns whether a pattern may match the `Host` header of a domain, with any port."""
+    name = (
+        host if host.how is Match.REGEX else host._replace(text=re.sub(r":.*|^\d+$", "", host.text))
+    )
+    return bool(re.search("[*:]", domain)) or is_match(f"(?i){name.regex}", domain)
+
+
+def ambiguous_for_prefix(rewrite: Rewrite, match: HttpMatch, patterns: list[StringMatch]) -> str:
+    """Returns a regular expression for the paths that a prefix rewrite splits within a segment, if
+    that evades one of the patterns; otherwise an empty string.
 
     Replacing `/static` with `/public/` turns `/static../a` into `/public/../a`. It also gives
     `/staticadmin` the meaning of `/static/admin`, without the checks of that path.
     """
-    if regex := rewrite.uri_regex_rewrite:
-        start, _ = split_literal(regex.match)
-        is_alias = bool(start and start in checked and re.search(r"/(\\\d|$)", regex.rewrite))
-        return f"{re.escape(start)}[^/?].*" if is_alias else ""
-    how, start = match.uri or _ANY
+    how, start = uri = match.uri or _ANY
     if how is not Match.PREFIX or start.endswith("/") or not rewrite.uri.endswith(("/", "/.")):
         return ""
-    is_alias = start in checked or ("*" in checked and start[-1:].isalnum())
-    return f"(?i){re.escape(start)}{'[^/?]' if is_alias else DOTS}.*"
+    rests = {it for before, it in _checked_splits(patterns, uri) if is_match(before, start)}
+    return f"(?i){re.escape(start)}({'|'.join([DOTS, *sorted(rests)])}).*"
+
+
+def rewrite_probes(
+    rewrite: Rewrite, match: HttpMatch, patterns: list[StringMatch]
+) -> Iterator[tuple[RegexRewrite, list[str]]]:
+    """Yields substitutions for the path of a route with a regex rewrite, each with regular
+    expressions for the results that must be denied.
+
+    The first is the rewrite itself. The others insert a space where the rewrite starts or ends a
+    segment, so that `/v1admin` becomes `/v1 admin` if the rewrite replaces `/v[0-9]+` with `/`.
+    """
+    regex = rewrite.uri_regex_rewrite
+    if regex and (regex.match != "/.*" or r"\0" in regex.rewrite):
+        yield regex, [rf"(?i)(.*([/\\]|%2f|%5c))?{DOTS}.*"]
+        splits = _checked_splits(patterns, match.uri or _ANY)
+        if denied := sorted({f"{before} ({after}).*" for before, after in splits}):
+            yield from ((RegexRewrite(it, r"\1 \2"), denied) for it in _at_segment_edges(regex))
+
+
+def _checked_splits(patterns: list[StringMatch], uri: StringMatch) -> Iterator[tuple[str, str]]:
+    """Yields the places in the paths of a route where a new slash may matter to another pattern, as
+    regular expressions for the text before each place and for the start of the text after it."""
+    for pattern in patterns:
+        starts = (re.sub(r"\W", "", split_literal(it.regex)[0]).lower() for it in (pattern, uri))
+        if pattern == uri or any(one != other for one, other in zip(*starts, strict=False)):
+            continue
+        tokens = [it for it in _tokens(pattern.regex) if it != "$"]
+        for at in (
+            *(at for at, it in enumerate(tokens) if it in ("/", r"\/") and at > 1),
+            len(tokens) - 1,
+        ):
+            before = f"(?i){_halves(tokens, at)[0]}"
+            if re.search(r"((?<!\\)\w|[-~]|\\\.)\)*$", before):  # it ends with plain text
+                yield before, "[^/?]"
+            # A rewrite may also drop text in front of the next segment.
+            for word in re.findall(_NEXT_SEGMENT, "".join(tokens[at:])):
+                yield (
+                    (rf"{before}(\b|[^/]+)", f"{word}|[;%]") if word else (rf"{before}\b", "[^/?]")
+                )
+
+
+def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
+    """Yields the expression as two groups, once for each edge of a group that the substitution puts
+    next to a slash or at the end. A final slash separates the whole match from what follows it."""
+    tokens = _tokens(regex.match)
+    groups = [at for at, it in enumerate(tokens) if it == "("]
+    text = regex.rewrite.replace("\\\\", "/")
+    edges = {groups[int(it)] + 1 for it in "".join(re.findall(r"/((?:\\\d)+)", text))[1::2]}
+    for group in re.findall(r"\\(\d)(?=(?:\\\d)*(?:/|$))", re.sub(r"/(\\\d)*$", r"\g<0>\\0", text)):
+        start = groups[int(group)]
+        edges.add(next(at for at in count(start) if not _depth(tokens[start : at + 1])))
+    return ("({})({})".format(*_halves(tokens, at)) for at in sorted(edges))
+
+
+def _tokens(regex: str) -> list[str]:
+    """Splits an RE2 expression, enclosed in group 0. Every capturing group opens with `(`."""
+    plain = re.sub(r"\\Q(.*?)(?:\\E|$)|\\.", lambda it: re.escape(it[1] or "") or it[0], regex)
+    token = r"(?s)\(\?P?<\w+>|(\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]])*\]|\(\?[\w-]*[:)]|.)"
+    return [it or "(" for it in re.findall(token, f"({plain})")]
+
+
+def _depth(tokens: list[str]) -> int:
+    return sum(it[0] == "(" and it[-1] != ")" for it in tokens) - tokens.count(")")
+
+
+def _halves(tokens: list[str], at: int) -> tuple[str, str]:
+    """Cuts an expression into two that are valid and capture nothing."""
+    plain, depth = ["(?:" if it == "(" else it for it in tokens], _depth(tokens[:at])
+    flags = [it for it in plain[:at] if it[0] + it[-1] == "()"]
+    return "".join(plain[:at]) + ")" * depth, "".join([*flags, "(?:" * depth, *plain[at:]])
 
 
 # ---- route order --------------------------------------------------------------------------------

@@ -28,7 +28,6 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
 
 from kvstore.extensions.mesh.access import AuthorizationRule
 from kvstore.extensions.mesh.common_types import Match, StringMatch
-from kvstore.extensions.mesh.envoy.gateway.host_routes import DOT_SEGMENT
 from kvstore.extensions.mesh.envoy.messages import Message, extension
 from kvstore.extensions.mesh.envoy.request_rules import (
     Predicate,
@@ -37,6 +36,7 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     set_matcher,
     skip_unless,
 )
+from kvstore.extensions.mesh.routing import RegexRewrite
 
 _FILTER: Final = "normalize_path"
 _COPY: Final = "x-kvstore-path"
@@ -81,32 +81,37 @@ def normalize_hosts(table: RouteConfiguration, scopes: Iterable[AuthorizationRul
         set_matcher(table, _FILTER, skip_unless(_all([_SLASHES, *conditions])))
 
 
-def rewrite_checks(route: Route) -> list[Message]:
-    """Builds filters that deny a request if a route's rewrite gives its path a dot segment.
+def rewrite_checks(probes: Iterable[tuple[RegexRewrite, list[str]]]) -> list[Message]:
+    """Builds the filters, if any, that deny a request because of its route's `rewrite_probes`.
 
-    The router rewrites after all filters have run, so these apply the same substitution to a copy.
-    Envoy omits a result that is empty or longer than 8 KiB; then the path must have no dot.
+    The router rewrites after all filters have run, so these apply the substitutions to a copy.
+    Envoy omits a result that is empty or longer than 8 KiB. A path is then denied, unless it has no
+    dot and only dot segments matter.
     """
+    rules: list[dict[str, object]] = []
+    denied: list[object] = []
+    for at, (regex, results) in enumerate(probes):
+        substitution = {"pattern": {"regex": regex.match}, "substitution": regex.rewrite}
+        result = {"metadata_namespace": _COPY, "key": str(at), "regex_value_rewrite": substitution}
+        rules.append({"header": _COPY, "on_header_present": result})
+        stored = {"filter": _COPY, "path": [{"key": str(at)}]}
+        is_omitted = {"not_rule": {"metadata": {**stored, "value": {"present_match": True}}}}
+        has_dot = {"url_path": {"path": {"contains": "."}}}
+        denied.append(is_omitted if at else {"and_rules": {"rules": [is_omitted, has_dot]}})
+        denied += (
+            {"metadata": {**stored, "value": {"string_match": {"safe_regex": {"regex": each}}}}}
+            for each in results
+        )
+    if not rules:
+        return []
+    rules[-1]["remove"] = True
     header = {"key": _COPY, "value": "%PATH(NQ:PATH)%"}
     copy = {"append": {"header": header, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}}
-    result = {
-        "metadata_namespace": _COPY,
-        "key": _COPY,
-        "regex_value_rewrite": route.route.regex_rewrite,
-    }
-    stored = {"filter": _COPY, "path": [{"key": _COPY}]}
-    is_stored = {"metadata": {**stored, "value": {"present_match": True}}}
-    has_dot = {"url_path": {"path": {"contains": "."}}}
-    denied = [
-        {"metadata": {**stored, "value": {"string_match": {"safe_regex": {"regex": DOT_SEGMENT}}}}},
-        {"and_rules": {"rules": [{"not_rule": is_stored}, has_dot]}},
-    ]
     policy = {"permissions": denied, "principals": [{"any": True}]}
-    rule = {"header": _COPY, "on_header_present": result, "remove": True}
     return [
         extension("copy_path", HeaderMutation(mutations={"request_mutations": [copy]})),
-        extension("rewrite_copy", ToMetadata(request_rules=[rule])),
-        extension("check_copy", RBAC(rules={"action": "DENY", "policies": {"dots": policy}})),
+        extension("rewrite_copy", ToMetadata(request_rules=rules)),
+        extension("check_copy", RBAC(rules={"action": "DENY", "policies": {"path": policy}})),
     ]
 
 

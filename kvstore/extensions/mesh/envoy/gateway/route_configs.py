@@ -101,7 +101,7 @@ class _Table:
         self._settings: GatewaySettings = settings
         self._context = context
         self._port = gateway_port
-        self._policy_paths = policies_of(context, gateway_port).path_scopes.values()
+        self._policy_paths = policies_of(context, gateway_port).enforced_paths
         self._taken: set[str] = set()
         self.hosts: list[VirtualHost] = []
         self.serialized_hosts: list[bytes] = []
@@ -134,7 +134,7 @@ class _Table:
             for host in it.server.hosts
         }
         for domain, entries in merged_routes(self._context, routed).items():
-            found = routes.of(entries)
+            found = routes.of(entries, [domain])
             if any(covers(each, domain) for each in web):
                 found = [*_with_web_calls(found)]
             self._add(domain, [domain], found)
@@ -151,7 +151,7 @@ class _Table:
                 each.match.headers.append(_IS_PLAINTEXT)
             routes = GatewayRoutes(self._context, bound.server.port, self._policy_paths)
             for domain, entries in merged_routes(self._context, [bound]).items():
-                self._add(domain, [domain], [*redirects, *routes.of(entries)])
+                self._add(domain, [domain], [*redirects, *routes.of(entries, [domain])])
             self._lead_to(routes)
         for host in bound.server.hosts:
             self._add(host.name, [host.name], redirects)
@@ -204,11 +204,8 @@ class _Table:
             )
             if host and is_routed and (entries := self._mesh_routes(host, port)):
                 routes = GatewayRoutes(context, port, self._policy_paths)
-                self._add(
-                    str(service),
-                    fixed_names(service, naming.namespace, suffix),
-                    routes.of(entries),
-                )
+                domains = fixed_names(service, naming.namespace, suffix)
+                self._add(str(service), domains, routes.of(entries, domains))
                 self._lead_to(routes)
                 continue
             serialized_hosts = default_host(

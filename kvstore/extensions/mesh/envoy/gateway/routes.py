@@ -7,7 +7,7 @@ direct responses.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
@@ -31,10 +31,11 @@ from kvstore.extensions.mesh.envoy.gateway.filters import (
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     RouteEntry,
     ambiguous_for_host,
-    ambiguous_for_rewrite,
-    checked_directories,
+    ambiguous_for_prefix,
     is_catch_all,
     is_split,
+    paths_for_host,
+    rewrite_probes,
 )
 from kvstore.extensions.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
@@ -50,6 +51,7 @@ from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.path_normalization import (
     UNNORMALIZED,
     PathNormalization,
+    PathScopes,
 )
 from kvstore.extensions.mesh.precedence import virtual_service_of
 from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute
@@ -75,10 +77,8 @@ _UNKNOWN_LENGTH: Final = (
 class GatewayRoutes:
     """A builder for the routes on one port that records the clusters they use."""
 
-    def __init__(
-        self, context: TranslationContext, port: int, policy_paths: Collection[list[StringMatch]]
-    ) -> None:
-        """`policy_paths` are the path patterns of the port's authorization policies."""
+    def __init__(self, context: TranslationContext, port: int, policy_paths: PathScopes) -> None:
+        """`policy_paths` are the path patterns of the port's enforced authorization policies."""
         self._policy_paths = policy_paths
         settings = context.client.gateway
         assert settings is not None
@@ -94,13 +94,13 @@ class GatewayRoutes:
         found = (*self._builder.clusters, *self._builder.mirrors, *self._certificates.clusters)
         return (*found, *map(by_grpc, found))
 
-    def of(self, entries: Sequence[RouteEntry]) -> list[Route]:
+    def of(self, entries: Sequence[RouteEntry], domains: Sequence[str]) -> list[Route]:
         """Builds routes in evaluation order. The first catch-all route is placed last and any
         others are dropped, as are routes that follow one in the same resource."""
         found = list(self._path_guards(entries))
         rest: list[Route] = []
         ended, parameter = b"", ""
-        checked = checked_directories(*self._policy_paths, *(each.paths for each in entries))
+        patterns = paths_for_host(entries, self._policy_paths, domains)
         for entry in entries:
             resource, annotations = entry.resource, entry.annotations
             if resource.key == ended:
@@ -108,8 +108,9 @@ class GatewayRoutes:
             for match, built in zip(entry.matches, self._builder.routes(entry.route), strict=True):
                 _match_claims(built, match)
                 self._certificates.add_to_route(resource, built)
-                finished = [*self._finished(entry, built)]
-                if paths := ambiguous_for_rewrite(entry.rewrite, match, checked):
+                checks = rewrite_checks(rewrite_probes(entry.rewrite, match, patterns))
+                finished = [*self._finished(entry, built, checks)]
+                if paths := ambiguous_for_prefix(entry.rewrite, match, patterns):
                     guard = _ambiguous(built.match)
                     guard.match.headers.append(
                         header_match(":path", StringMatch(Match.REGEX, paths))
@@ -141,7 +142,7 @@ class GatewayRoutes:
         for paths in ambiguous_for_host(entries, self._is_open):
             yield _ambiguous(RouteMatch(safe_regex={"regex": paths}))
 
-    def _finished(self, entry: RouteEntry, built: Route) -> Iterator[Route]:
+    def _finished(self, entry: RouteEntry, built: Route, checks: list[Message]) -> Iterator[Route]:
         annotations = entry.annotations
         if message := annotations.maintenance or self._maintenance_message(entry.route):
             yield under_maintenance(built.match, message)
@@ -158,7 +159,6 @@ class GatewayRoutes:
                 add_rate_limits(built, entry.resource, annotations)
             if entry.route.retries != DEFAULT_RETRIES:
                 built.request_headers_to_remove.append(RETRY_HEADER)
-            checks = rewrite_checks(built) if entry.copies_path else []
             if checks:
                 set_last_filters(built, checks)
             yield _for_grpc(built)
