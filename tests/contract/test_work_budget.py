@@ -284,6 +284,23 @@ def ui_body(c: Client, size: int) -> bool:
     return c.http(HTTP, "POST", f"/api/v1/services/{new_name()}/instances", body)
 
 
+@case("HTTP/1 request line", CONSUL, overhead=1)
+def request_line(c: Client, size: int) -> bool:
+    target = "/v1/catalog/service/web?" + "tag=a&" * size
+    return c.http(CONSUL, "GET", target[: size - len("GET  HTTP/1.1")])
+
+
+@case("HTTP/1 headers", CONSUL)
+def header_count(c: Client, size: int) -> bool:
+    """The client adds Host, Accept-Encoding and Content-Type."""
+    return c.http(CONSUL, "GET", "/v1/status/leader", **dict.fromkeys(names(size - 3), "a," * 900))
+
+
+@case("HTTP/1 headers", CONSUL, number=1, overhead=200)
+def header_bytes(c: Client, size: int) -> bool:
+    return c.http(CONSUL, "GET", "/v1/status/leader", Cookie=("a=b; " * size)[:size])
+
+
 @case("Words in a web UI filter", HTTP)
 def ui_filter(c: Client, size: int) -> bool:
     return c.http(HTTP, "GET", "/api/v1/services?filter=" + "+".join(names(size)))

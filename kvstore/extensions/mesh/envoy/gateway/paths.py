@@ -94,13 +94,11 @@ def rewrite_checks(probes: Iterable[tuple[RegexRewrite, list[str]]]) -> list[Mes
         substitution = {"pattern": {"regex": regex.match}, "substitution": regex.rewrite}
         result = {"metadata_namespace": _COPY, "key": str(at), "regex_value_rewrite": substitution}
         rules.append({"header": _COPY, "on_header_present": result})
-        stored = {"filter": _COPY, "path": [{"key": str(at)}]}
-        is_omitted = {"not_rule": {"metadata": {**stored, "value": {"present_match": True}}}}
+        is_omitted = {"not_rule": _has_result(at, {"present_match": True})}
         has_dot = {"url_path": {"path": {"contains": "."}}}
         denied.append(is_omitted if at else {"and_rules": {"rules": [is_omitted, has_dot]}})
         denied += (
-            {"metadata": {**stored, "value": {"string_match": {"safe_regex": {"regex": each}}}}}
-            for each in results
+            _has_result(at, {"string_match": {"safe_regex": {"regex": each}}}) for each in results
         )
     if not rules:
         return []
@@ -132,3 +130,9 @@ def _all(found: Sequence[Predicate]) -> Predicate:
 
 def _any(found: Sequence[Predicate]) -> Predicate:
     return found[0] if len(found) == 1 else Predicate(or_matcher={"predicate": found})
+
+
+def _has_result(number: int, value: dict[str, object]) -> dict[str, object]:
+    """Returns a permission that matches the stored result of a probe."""
+    matcher = {"filter": _COPY, "path": [{"key": str(number)}], "value": value}
+    return {"sourced_metadata": {"metadata_matcher": matcher}}
