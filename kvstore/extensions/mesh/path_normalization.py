@@ -28,7 +28,7 @@ from kvstore.extensions.mesh.common_types import Match, StringMatch
 LITERAL_CHARS_MAX: Final = 60
 """Limit on the characters of a pattern that are analyzed together, so that Envoy accepts the
 resulting expression. What follows them counts as a wildcard."""
-_EXPRESSION_CHARS_MAX: Final = 4_000
+EXPRESSION_CHARS_MAX: Final = 4_000
 """Size up to which the expressions of several patterns are joined."""
 
 _ESCAPED_SLASH: Final = "%2f|%5c"
@@ -78,7 +78,7 @@ def ambiguous_paths(patterns: Iterable[StringMatch]) -> list[str]:
     """
     found = [f"(?i).*({_EVASIVE}).*"]
     for each in sorted({_ambiguous_for(*split_literal(it.regex)) for it in patterns}):
-        if len(found[-1]) + len(each) > _EXPRESSION_CHARS_MAX:
+        if len(found[-1]) + len(each) > EXPRESSION_CHARS_MAX:
             found.append(f"(?i){each}")
         else:
             found[-1] += f"|{each}"

@@ -105,6 +105,11 @@ def rules_of(
     return [each for each in by_action.values() if each.enforced or each.dry_run]
 
 
+def matches_on_paths(resources: Iterable[MeshResource[AuthorizationPolicy]]) -> bool:
+    """Returns whether any rule matches on paths, in which case paths must be normalized."""
+    return any(each.spec.matches_paths for each in resources)
+
+
 # ---- individual rules ---------------------------------------------------------------------------
 
 
@@ -117,7 +122,7 @@ def _policy(rule: AuthorizationRule, inbound: Inbound, namespace: str) -> Policy
             for each in rule.operations or (Operation(),)
         ],
         principals=[
-            principals.every([*_callers([*each.conditions, *of_principals], namespace)])
+            principals.every([*source_principals(each), *_callers(of_principals, namespace)])
             for each in rule.sources or (Source(),)
         ],
     )
@@ -200,6 +205,11 @@ def _permission(condition: Condition, value: StringMatch, inbound: Inbound) -> P
             return Permission(requested_server_name=text_match(value))
 
 
+def source_principals(found: Source) -> Iterator[Principal]:
+    """Yields one principal for each set field of a source. All of them must match."""
+    return _callers(found.conditions, "")  # A source's service accounts include their namespace.
+
+
 def _callers(found: Iterable[Condition], namespace: str) -> Iterator[Principal]:
     for each in found:
         if included := [_caller(each, value, namespace) for value in each.values]:
@@ -232,6 +242,8 @@ def _caller(condition: Condition, value: StringMatch, namespace: str) -> Princip
             return principals.request_principal(value)
 
 
+NORMALIZE_PATHS: Final = PATH_OPTIONS[PathNormalization.DECODE_AND_MERGE_SLASHES]
+"""Options that normalize `//admin` and `/%2Fadmin` to `/admin`, also for the application."""
 _PLAINTEXT: Final = Policy(
     permissions=[Permission(any=True)],
     principals=[principals.none_of([principals.WITH_CERTIFICATE])],
@@ -300,10 +312,8 @@ class InboundPolicies:
     @property
     def paths(self) -> Mapping[str, Message]:
         """A sidecar's connection manager options for path normalization."""
-        if self._normalization is PathNormalization.DEFAULT and any(
-            each.spec.matches_paths for each in self._resources
-        ):
-            return PATH_OPTIONS[PathNormalization.DECODE_AND_MERGE_SLASHES]
+        if self._normalization is PathNormalization.DEFAULT and matches_on_paths(self._resources):
+            return NORMALIZE_PATHS
         return PATH_OPTIONS[self._normalization]
 
     @property

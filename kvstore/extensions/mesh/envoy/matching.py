@@ -33,6 +33,11 @@ def text_match(found: StringMatch, *, before: str = "", ignore_case: bool = Fals
     return StringMatcher(safe_regex=RegexMatcher(regex=found.regex))
 
 
+def below(path: str) -> str:
+    """Returns a regular expression for a path and everything below it."""
+    return StringMatch(Match.PATH, path).regex
+
+
 def without_prefix(path: str) -> RegexMatchAndSubstitute:
     """Builds a rewrite that strips a path prefix: `/api/x` becomes `/x`, and `/api` becomes `/`."""
     pattern = RegexMatcher(regex=f"^{re.escape(path)}/*")

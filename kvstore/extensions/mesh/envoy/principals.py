@@ -22,6 +22,7 @@ from envoy.type.matcher.v3.value_pb2 import ListMatcher, OrMatcher, ValueMatcher
 from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import number
+from kvstore.model.names import ServiceName
 
 _SPIFFE: Final = "spiffe://"
 TOKEN_FILTER: Final = "envoy.filters.http.jwt_authn"
@@ -70,6 +71,11 @@ def peer(found: StringMatch) -> Principal:
 def namespace(found: StringMatch) -> Principal:
     """Matches the caller's namespace."""
     return _pattern(f"[^/]+/ns/{_part(found)}/sa/.+")
+
+
+def account(found: ServiceName) -> Principal:
+    """Matches the calling service."""
+    return account_like(StringMatch(Match.EXACT, found.service), found.namespace)
 
 
 def account_like(found: StringMatch, own: str) -> Principal:
