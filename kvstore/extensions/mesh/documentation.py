@@ -138,8 +138,11 @@ Other wildcards make every `//`, `%2F`, `%5C` and `;` after a pattern's literal 
 As in HTTP, `/Files` and `/files/` are other paths than `/files`.
 
 A gateway also denies a path to which a rewrite would give a dot segment: if `/static` becomes
-`/public/`, it denies `/static../a`. If a rule or route examines paths below `/static/`, it also
-denies `/statica`, which the backend would receive as `/public/a`.
+`/public/`, it denies `/static../a`. If a prefix or regex rewrite splits a segment where a rule or
+route of the host looks for a slash, that path is denied too: `/staticadmin` would become
+`/public/admin`, and gets 403 if there is a rule for `/static/admin` or `*/admin`. Rules see the
+path before the rewrite, so they must cover every segment that it drops: if `/v1` and `/v2` are both
+removed, protect `/{*}/admin` instead of `/v1/admin`.
 
 ## JWT signing keys
 

@@ -58,8 +58,7 @@ class OriginPolicy:
         if listed and ("*" in self._listed or (origin or "").lower() in self._listed):
             return None
         host = headers.get("Host", "").lower()
-        origin_host = host if origin is None else origin.lower().partition("://")[2]
-        if site not in ("none", "same-origin") or origin_host != host:
+        if site not in ("none", "same-origin") or _host_of(origin, host) != host:
             return (
                 "cross-origin write request denied",
                 (
@@ -67,11 +66,10 @@ class OriginPolicy:
                     "header."
                 ),
             )
-        if self._authenticator.enabled:
+        if self._requires_credentials():
             return None  # browsers send credentials only to the host name that issued them
         name = name_of(host)
-        is_own_name = name in self._names or name.endswith(f".{LOCAL_NAME}")
-        if not (request.secure or address_of(name) is not None or is_own_name):
+        if not (request.secure or address_of(name) is not None or self._is_own_name(name)):
             return (
                 f"write request denied: {name!r:.80} is not a known host name of this member",
                 "Open the web UI by IP address, or add the host name to --host-whitelist.",
@@ -82,6 +80,12 @@ class OriginPolicy:
         """Raises `ApiError` if the request is a write from a disallowed origin."""
         if request.method not in READ_METHODS and (denial := self.denial(request)):
             raise ApiError(HTTPStatus.FORBIDDEN, f"{denial[0]}; see --cors")
+
+    def _requires_credentials(self) -> bool:
+        return self._authenticator.enabled
+
+    def _is_own_name(self, name: str) -> bool:
+        return name in self._names or name.endswith(f".{LOCAL_NAME}")
 
 
 def host_check(allowed: Collection[str]) -> Middleware:
@@ -101,6 +105,11 @@ def host_check(allowed: Collection[str]) -> Middleware:
         )
 
     return check
+
+
+def _host_of(origin: str | None, host: str) -> str:
+    """Returns the host and port of the request's origin."""
+    return host if origin is None else origin.lower().partition("://")[2]
 
 
 def name_of(host: str) -> str:
