@@ -56,7 +56,7 @@ class SimHost:
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Any:
         return self._engine.open(path, tables, quota_bytes=quota_bytes)
 
-    def verify_for_start(self, path: Path) -> bool:
+    def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
         self.verify_content(path, None)
         return True
 

@@ -98,7 +98,7 @@ class SoloHost:
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Store:
         return SimStoreEngine(self._session).open(path, tables, quota_bytes)
 
-    def verify_for_start(self, path: Path) -> bool:
+    def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
         self.verify_content(path, None)
         return True
 

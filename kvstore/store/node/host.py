@@ -59,8 +59,11 @@ class Host(Protocol):
         A running member passes `stop`, which cancels the check with CopyCanceledError.
         """
 
-    def verify_for_start(self, path: Path) -> bool:
-        """Like `verify_content`, but returns False if it has left records to a later check."""
+    def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
+        """Like `verify_content`, but returns False if it has left records to a later check.
+
+        A long check also calls `meanwhile`, and ignores its errors.
+        """
 
     def repack(self, path: Path, stop: Callable[[], bool]) -> None:
         """Fills the pages of a closed, verified store. Raises StorageError."""
@@ -110,8 +113,8 @@ class OsHost:
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         verify_content(path, TABLES, stop)
 
-    def verify_for_start(self, path: Path) -> bool:
-        return verify_for_start(path, TABLES)
+    def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
+        return verify_for_start(path, TABLES, meanwhile)
 
     def repack(self, path: Path, stop: Callable[[], bool]) -> None:
         repack(path, stop)

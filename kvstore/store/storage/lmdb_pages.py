@@ -357,26 +357,32 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, bool], Leaf | No
     is_old = first_page[16:24] == struct.pack("=II", _MAGIC, 1)
     header = _HEADER_BYTES[1 if is_old else 3]
     base = 0 if is_old else header
-    unpack, unpack_node = struct.Struct(f"=Q{header - 14}xHHH").unpack_from, _NODE.unpack_from
+    key_start = base + _NODE.size
+    last_max = mmap.PAGESIZE - key_start
+    unpack = struct.Struct(f"=Q{header - 14}xHHH").unpack_from
+    unpack_size = struct.Struct("=H").unpack_from
 
     @lru_cache  # Leaves whose records have one size often have the same offsets.
-    def nodes(listed: bytes, upper: int, every_key: bool) -> list[int]:
-        """Returns the nodes to read, or none if a record has lost its offset."""
-        offsets = sorted(memoryview(listed).cast("H").tolist())
-        is_valid = offsets[:1] == [upper] and len(set(offsets)) == len(offsets)
-        if not is_valid or base + offsets[-1] + _NODE.size > mmap.PAGESIZE:
-            return []
-        return [base + at for at in offsets] if every_key else [base + upper, base + offsets[-1]]
+    def last_node(listed: bytes, first: int) -> int:
+        """Returns the highest offset, or 0 if a record has lost its offset."""
+        offsets = memoryview(listed).cast("H").tolist()
+        is_valid = offsets and min(offsets) == first and len(set(offsets)) == len(offsets)
+        return max(offsets) if is_valid else 0
 
     def summarize(page: bytes, number: int, every_key: bool) -> Leaf | None:
-        found, flags, lower, upper = unpack(page)
+        found, flags, lower, first = unpack(page)
         if found != number or flags != _LEAF or lower % 2:
             return None
         listed = page[header : base + lower]
-        offsets = nodes(listed, upper, every_key)
-        keys = [page[at + 8 : at + 8 + unpack_node(page, at)[2]] for at in offsets]
+        last = last_node(listed, first)
+        if not 0 < last <= last_max:
+            return None
+        keys = []
+        for offset in memoryview(listed).cast("H") if every_key else (first, last):
+            at = key_start + offset
+            keys.append(page[at : at + unpack_size(page, at - 2)[0]])
         keys.sort()
-        return (len(listed) // 2, keys[0], keys[-1]) if keys else None
+        return len(listed) // 2, keys[0], keys[-1]
 
     return summarize
 

@@ -12,6 +12,7 @@ import os
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from operator import eq
@@ -71,17 +72,23 @@ def verify_content(
         raise StoreCorruptError(path, *problem)
 
 
-def verify_for_start(path: Path, tables: Sequence[TableSpec]) -> bool:
+def verify_for_start(
+    path: Path, tables: Sequence[TableSpec], meanwhile: Callable[[], None] = lambda: None
+) -> bool:
     """Like `verify_content`, but in bounded time. Returns False if a complete check must follow.
 
     If many pages have changed, it verifies only what a read would not notice: that no page or
     record is missing or out of place. Every read verifies its records and their neighbors.
+
+    While a subprocess checks a large store, a thread runs `meanwhile`, whose errors are ignored.
     """
     size, databases = path.stat().st_size, database_names(tables)
     is_complete: bool | None = None
     with suppress(OSError, DiskError, StoreFailedError):
         if size > _START_IN_THREAD_BYTES:
-            is_complete = _in_subprocess(_START, path, databases, lambda: False)
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(meanwhile)
+                is_complete = _in_subprocess(_START, path, databases, lambda: False)
         elif size > _IN_THREAD_BYTES:
             is_complete = _check_for_start(path, databases)
     if is_complete is None:

@@ -38,7 +38,7 @@ from kvstore.store.storage.wal_format import (
 )
 from kvstore.store.storage.wal_index import LogIndex
 from kvstore.store.storage.wal_reader import LogReader
-from kvstore.store.storage.wal_scan import TornTail, WalIdentity, scan_log
+from kvstore.store.storage.wal_scan import Scan, TornTail, WalIdentity, scan_log
 from kvstore.store.storage.wal_segments import segments_of
 from kvstore.store.storage.wal_witness import TERMS_RESERVED, Witness, read_witness
 from kvstore.store.storage.wal_writer import SegmentWriter
@@ -196,6 +196,7 @@ class Wal:
         applied: int = 0,
         settled: int = 0,
         segment_bytes: int = SEGMENT_BYTES,
+        earlier: Scan | None = None,
     ) -> tuple[Wal, RecoveredLog]:
         """Reads and verifies the log, truncates a torn tail, and opens it for appending.
 
@@ -204,7 +205,14 @@ class Wal:
         `keep_after`. A log that ends before entry `applied` has lost entries and is corrupt. Raises
         WalMissingError, WalCorruptError (without modifying anything) or DiskError.
         """
-        scan = scan_log(disk, directory, keep_after=keep_after, applied=applied, settled=settled)
+        scan = scan_log(
+            disk,
+            directory,
+            keep_after=keep_after,
+            applied=applied,
+            settled=settled,
+            earlier=earlier,
+        )
         writer = SegmentWriter(disk, directory)
         writer.resume(scan.segments, scan.end)
         if scan.torn is not None:

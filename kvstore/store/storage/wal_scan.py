@@ -24,7 +24,7 @@ after the last recorded sync offset (see docs/internals/repair.md).
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -92,6 +92,7 @@ class Scan:
     """The index and term of the entry before `entries`."""
     last: tuple[int, int]
     """The index and term of the last entry or, in an empty log, of the entry that precedes it."""
+    terms: Terms
     unloaded: UnloadedLog
     """The log's metadata for Raft."""
     index: LogIndex
@@ -126,6 +127,7 @@ def scan_log(
     applied: int = 0,
     settled: int = 0,
     settle: bool = True,
+    earlier: Scan | None = None,
 ) -> Scan:
     """Reads and verifies a log, segment by segment. Raises WalMissingError or WalCorruptError.
 
@@ -135,7 +137,34 @@ def scan_log(
     `settle` syncs the directory and the last segment, and reads that segment from the device. A
     previous process may have been killed between a rename and its sync, or a failed sync may have
     left data in the cache that never reached the device.
+
+    `earlier` is a scan of the same files that assumed all entries to be settled. It is reused
+    unless it may have skipped a segment that the caller needs.
     """
+    scan = earlier
+    if scan is None or _skippable(scan.segments, settled) < len(scan.segments) - 1:
+        scan = _scan(disk, directory, settled, settle=settle)
+
+    # A valid log may still be missing entries at its end.
+    path, last = scan.segments[-1].path, scan.last[0]
+    if scan.hard_state.commit > max(last, keep_after):
+        raise WalCorruptError(
+            path,
+            scan.end,
+            f"the log ends at entry {last}, but entry {scan.hard_state.commit} was committed",
+        )
+    if applied > last:
+        raise WalCorruptError(
+            path,
+            scan.end,
+            f"the log ends at entry {last}, but this member has applied entry {applied}: "
+            "acknowledged entries are lost",
+        )
+    base = min(max(keep_after, scan.terms.floor[0]), last)
+    return replace(scan, base=(base, scan.terms.at(base) or 0))
+
+
+def _scan(disk: Disk, directory: Path, settled: int, *, settle: bool) -> Scan:
     segments, leftovers = segments_of(disk, directory)
     if settle:
         disk.sync_dir(directory)
@@ -172,36 +201,19 @@ def scan_log(
         if not is_last:
             data = reader.data = b""  # Avoid holding two segments in memory.
 
-    torn = reader.torn_tail(witness)
-    last, terms = replay.last, replay.terms
-    base_index = min(max(keep_after, terms.floor[0]), last[0])
-
-    # A valid log may still be missing entries at its end.
-    if replay.hard_state.commit > max(last[0], keep_after):
-        raise WalCorruptError(
-            segment.path,
-            reader.position,
-            f"the log ends at entry {last[0]}, but entry {replay.hard_state.commit} was committed",
-        )
-    if applied > last[0]:
-        raise WalCorruptError(
-            segment.path,
-            reader.position,
-            f"the log ends at entry {last[0]}, but this member has applied entry {applied}: "
-            "acknowledged entries are lost",
-        )
     return Scan(
         identity=identity,
         segments=segments,
         hard_state=replay.hard_state,
-        base=(base_index, terms.at(base_index) or 0),
-        last=last,
-        unloaded=UnloadedLog(terms.floor, terms.later, replay.changes),
+        base=replay.terms.floor,
+        last=replay.last,
+        terms=replay.terms,
+        unloaded=UnloadedLog(replay.terms.floor, replay.terms.later, replay.changes),
         index=replay.index,
         reader=LogReader(disk, replay.index),
         chain=chain,
         end=reader.position,
-        torn=torn,
+        torn=reader.torn_tail(witness),
         missing_bytes=segment.header.size_bytes - size,
         leftovers=leftovers,
         batches=replay.batches,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import re
 import shutil
+import sys
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -41,6 +42,7 @@ from kvstore.store.storage.lmdb_engine import check_engine
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 from kvstore.store.storage.store import ReadTxn, Store
 from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity, log_exists
+from kvstore.store.storage.wal_scan import Scan, scan_log
 from kvstore.store.storage.wal_witness import WITNESS_NAME
 from raft.types import Entry, HardState, SnapshotMeta
 
@@ -81,6 +83,7 @@ class MemberFiles:
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
         self._sizes_frozen = False
+        self._early_scan: Scan | None = None
         self.is_verified = True
         """False while only the structure of the store has been verified since the start."""
         self.repairs = RepairHistory(disk, layout.repairs, host.wall_s)
@@ -259,6 +262,7 @@ class MemberFiles:
         A WAL that ends before `applied`, the store's applied index, is rejected. Entries up to
         `settled` need not be read.
         """
+        earlier, self._early_scan = self._early_scan, None
         wal, recovered = Wal.open(
             self._disk,
             self.log_dir,
@@ -266,9 +270,14 @@ class MemberFiles:
             applied=applied,
             settled=settled,
             segment_bytes=self._config.wal_segment_bytes,
+            earlier=earlier,
         )
         self._finish_bootstrap()
         return wal, recovered
+
+    def _scan_log_early(self) -> None:
+        """Reads the log for the next `open_log`, before the store's applied index is known."""
+        self._early_scan = scan_log(self._disk, self.log_dir, keep_after=0, settled=sys.maxsize)
 
     # ---- the store -------------------------------------------------------------------------
 
@@ -319,7 +328,9 @@ class MemberFiles:
         txn = None if self._store is None else self._store.read()
         try:
             if quick:
-                self.is_verified = self._host.verify_for_start(self._layout.store)
+                self.is_verified = self._host.verify_for_start(
+                    self._layout.store, self._scan_log_early
+                )
             else:
                 self._host.verify_content(self._layout.store, stop)
         except FileNotFoundError:

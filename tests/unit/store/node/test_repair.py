@@ -6,7 +6,9 @@ import asyncio
 import errno
 import os
 import shutil
+import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -20,6 +22,7 @@ from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError,
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.limits import HEALTHY_CONNECTION_S, SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
 from kvstore.store.node.node import Node
+from kvstore.store.storage import verification, wal_scan
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     CopyCanceledError,
@@ -68,6 +71,10 @@ def delete_log(node: Node) -> None:
 
 def flip_log(node: Node) -> None:
     flip(files(node, "wal/*.wal")[-1], b"value-10")
+
+
+def flip_store(node: Node) -> None:
+    flip(files(node, "db/store.mdb")[0], b"value-17")
 
 
 def delete_snapshots(node: Node) -> None:
@@ -165,6 +172,31 @@ async def test_only_member_uses_its_store_after_a_clean_stop(tmp_path: Path, cor
         node = await restart(nodes, node)
         assert await count(node) == WRITES
         assert repairs(node) == {"log": 1}
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("corrupt", [None, flip_store, *LOG_LOSSES])
+@on_loop
+async def test_log_is_read_while_a_large_store_is_verified(tmp_path, corrupt, monkeypatch) -> None:
+    monkeypatch.setattr(verification, "_START_IN_THREAD_BYTES", 0)
+    monkeypatch.setattr(
+        verification, "_in_subprocess", lambda _, *args: verification._check_for_start(*args[:2])
+    )
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await node.stop()
+        if corrupt:
+            corrupt(node)
+        with mock.patch.object(wal_scan, "_scan", wraps=wal_scan._scan) as scan:
+            node = await restart(nodes, node)
+        assert corrupt in LOG_LOSSES or scan.call_count == 1
+        assert scan.call_args_list[0].args[2] == sys.maxsize
+        await put(node, b"k", b"after the start")
+        await lose_power(node)
+        node = await restart(nodes, node)
+        assert await count(node) == WRITES + 1
+        assert repairs(node) == {None: {}, flip_store: {"store": 1}}.get(corrupt, {"log": 1})
 
 
 @pytest.mark.parametrize("corrupt", LOG_LOSSES)
@@ -285,7 +317,7 @@ async def test_background_check_completes_a_quick_start(
         await write(node)
         await node.stop()
         if is_corrupt:
-            flip(files(node, "db/store.mdb")[0], b"value-17")
+            flip_store(node)
         with monkeypatch.context() as patch:
             patch.setattr(OsHost, "verify_for_start", lambda *_: False)
             patch.setattr(MemberFiles, "verify_store", verify_store)

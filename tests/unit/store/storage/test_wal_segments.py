@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+import sys
 
 import pytest
 
 from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal import SizeMarks, Wal
 from kvstore.store.storage.wal_format import parse_name
+from kvstore.store.storage.wal_scan import scan_log
 from raft.types import Entry, HardState
 from tests.support.sizes import seeds
 from tests.unit.store.storage.fake_disk import FakeDisk
@@ -96,6 +98,19 @@ def test_bytes_read_at_startup_do_not_grow_with_log() -> None:
         read.append(recovered.bytes_read)
     assert read[1] <= 2 * SEGMENT
     assert read[1] <= read[0]
+
+
+@pytest.mark.parametrize("settled", [0, 10, 36, 39, 40])
+def test_earlier_scan_is_reused_only_if_it_skipped_nothing_needed(settled: int) -> None:
+    disk = FakeDisk()
+    long_log(disk, 40)
+    earlier = scan_log(disk, DIRECTORY, keep_after=0, settled=sys.maxsize)
+    options = {"keep_after": 5, "applied": settled, "settled": settled}
+    scan, new = (scan_log(disk, DIRECTORY, **options, earlier=each) for each in (earlier, None))
+    assert (scan.base, scan.entries, scan.bytes_read) == (new.base, new.entries, new.bytes_read)
+    assert (scan.reader is earlier.reader) == (settled >= 39)
+    with pytest.raises(WalCorruptError, match="has applied entry 41"):
+        scan_log(disk, DIRECTORY, keep_after=0, applied=41, settled=41, earlier=earlier)
 
 
 def test_corruption_in_skipped_segment_is_detected_on_read() -> None:
