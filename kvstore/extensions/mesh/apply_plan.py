@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from kvstore.base.go_values import json_object
 from kvstore.extensions.mesh.diff import FieldChange, changes
 from kvstore.extensions.mesh.limits import RESOURCES_MAX
 from kvstore.extensions.mesh.lint import check
@@ -109,17 +109,8 @@ def step_of(parsed: ParsedResource, stored: bytes | None) -> ApplyStep:
         return ApplyStep(parsed, ApplyOutcome.CREATED)
     if stored == parsed.value:
         return ApplyStep(parsed, ApplyOutcome.UNCHANGED)
-    found = changes(_object(stored), parsed.resource.written)
+    found = changes(json_object(stored), parsed.resource.written)
     return ApplyStep(parsed, ApplyOutcome.CHANGED if found else ApplyOutcome.UNCHANGED, found)
-
-
-def _object(stored: bytes) -> dict[str, Any]:
-    """Parses a stored value, tolerating arbitrary data written by other clients."""
-    try:
-        found = json.loads(stored)
-    except (ValueError, RecursionError):
-        return {}
-    return found if isinstance(found, dict) else {}
 
 
 def warnings(

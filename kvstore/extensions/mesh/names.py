@@ -8,12 +8,12 @@ host, regardless of the mesh's domain.
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.limits import HOST_CHARS_MAX
+from kvstore.model.checks.addresses import is_ip
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     MESH_PREFIX,
@@ -120,7 +120,7 @@ def normalized_host(text: str) -> str:
 def parse_host(text: str, scope: Scope) -> Host:
     """Parses a host name and resolves it in a scope. Raises `ValidationError`."""
     name = normalized_host(text)
-    if _is_address(name):
+    if is_ip(name):
         return Host(name)
     _check_host(name, text)
     labels = name.split(".")
@@ -147,14 +147,6 @@ def _service_host(service: str, namespace: str, text: str, scope: Scope) -> Host
     except ValidationError as error:
         raise ValidationError(f"invalid host {text!r:.100}: {error}") from None
     return host_of_service(ServiceName(namespace, service), scope.domain)
-
-
-def _is_address(name: str) -> bool:
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True
 
 
 def _check_host(name: str, text: str) -> None:

@@ -72,10 +72,7 @@ def envoy_config(options: Mapping[str, Any]) -> EnvoyConfig:
     defaults = EnvoyConfig()
     size = defaults.memory_bytes
     if options["envoy_memory"]:
-        try:
-            size = envoy_memory(options["envoy_memory"])
-        except ConfigError as error:
-            raise ConfigError(f"--envoy-memory: {error}") from None
+        size = parse_flag("--envoy-memory", envoy_memory, options["envoy_memory"])
     return EnvoyConfig(
         threads=options["envoy_threads"] or defaults.threads,
         connections=options["envoy_connections"] or defaults.connections,

@@ -10,7 +10,6 @@ service named by its `app` label. EndpointSlices add endpoints to a Service.
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -26,6 +25,7 @@ from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
+from kvstore.extensions.mesh.protocols import declares_protocol
 from kvstore.extensions.mesh.registry_entries import (
     Endpoint,
     KubernetesService,
@@ -35,6 +35,7 @@ from kvstore.extensions.mesh.registry_entries import (
 )
 from kvstore.extensions.mesh.slice_endpoints import as_endpoints, slice_labels
 from kvstore.extensions.mesh.workloads import identity_of
+from kvstore.model.checks.addresses import is_ip
 from kvstore.model.instances import Instance, is_routable
 from kvstore.model.names import ServiceName
 
@@ -263,18 +264,18 @@ def _registered_port(found: Sequence[Instance], called: int) -> Port:
     """Resolves a port from the instances' port names."""
     name = _name_of(called, found)
     if name:
-        return Port(called, protocol_of(name), _declares_protocol(name), called, name)
+        return Port(called, protocol_of(name), declares_protocol(name), called, name)
     numbers = {next(iter(application_ports(each.ports, each.metadata).values())) for each in found}
     main = next(iter(found[0].ports)) if found else ""
     common_port = numbers.pop() if len(numbers) == 1 else called
-    return Port(common_port or called, protocol_of(main), _declares_protocol(main))
+    return Port(common_port or called, protocol_of(main), declares_protocol(main))
 
 
 def _workload_entry_port(added: Iterable[Endpoint], called: int) -> Port:
     """Resolves a port from the WorkloadEntries of a service without instances."""
     ports = [pair for each in added for pair in each.ports.items()]
     name, number = next((pair for pair in ports if pair[1] == called), (ports or [("", called)])[0])
-    return Port(number, protocol_of(name), _declares_protocol(name), name=name)
+    return Port(number, protocol_of(name), declares_protocol(name), name=name)
 
 
 def _name_of(number: int, found: Sequence[Instance]) -> str:
@@ -287,22 +288,10 @@ def _name_of(number: int, found: Sequence[Instance]) -> str:
     return next(names, "")
 
 
-def _declares_protocol(name: str) -> bool:
-    """Returns whether a port name declares a protocol."""
-    return protocol_of(name) is not Protocol.HTTP or name.lower().split("-")[0] == _HTTP
-
-
-_HTTP: Final = "http"
-
-
 @lru_cache(maxsize=ENDPOINT_CACHE_SIZE)
 def is_address(text: str) -> bool:
     """Returns whether a string is an IP address rather than a host name."""
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
+    return is_ip(text)
 
 
 class Outline(NamedTuple):

@@ -8,7 +8,6 @@ that refers to a missing file.
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable
 from typing import Final
 
@@ -39,6 +38,7 @@ from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.messages import boolean, packed
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
+from kvstore.model.checks.addresses import is_ip
 
 AUTHORITIES: Final = "authorities"
 """The prefix of legacy SDS names for CA bundles."""
@@ -159,10 +159,6 @@ def named(text: str) -> SubjectAltNameMatcher:
     kind = SubjectAltNameMatcher.DNS
     if "://" in text:
         kind = SubjectAltNameMatcher.URI
-    else:
-        try:
-            ipaddress.ip_address(text)
-            kind = SubjectAltNameMatcher.IP_ADDRESS
-        except ValueError:
-            pass
+    elif is_ip(text):
+        kind = SubjectAltNameMatcher.IP_ADDRESS
     return SubjectAltNameMatcher(san_type=kind, matcher=StringMatcher(exact=text))

@@ -8,13 +8,13 @@ import re
 from base64 import urlsafe_b64decode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qs
 
 from kvstore.extensions.mesh.access import JwtRule, TokenHeader
 from kvstore.extensions.mesh.explain.rules import claim_values
 from kvstore.extensions.mesh.path_normalization import PathNormalization
+from kvstore.model.checks.addresses import is_ip
 from kvstore.model.names import ValidationError
 
 _CHARS_MAX: Final = 64 * 1024
@@ -62,13 +62,10 @@ class Request:
                 f"invalid principal {self.principal!r:.100}: expected the form "
                 "cluster.local/ns/shop/sa/order"
             )
-        try:
-            ip_address(self.source_ip or "::")
-        except ValueError:
-            text = (
+        if self.source_ip and not is_ip(self.source_ip):
+            raise ValidationError(
                 f"invalid source IP {self.source_ip!r:.100}: expected an address such as 10.1.2.3"
             )
-            raise ValidationError(text) from None
 
 
 def parse_claims(text: str | bytes) -> dict[str, Any]:

@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from kvstore.base.go_values import json_object
 from kvstore.extensions.mesh.quotas.records import DAY_MS, MONTH_MS, UNITS, Limit
 from kvstore.model.times import milliseconds, rfc3339
 
@@ -213,12 +214,8 @@ def _end(length_ms: int, start_ms: int) -> int:
 
 def _read(value: bytes) -> dict[int, _Window]:
     """Parses an earlier leader's record. An invalid record counts as nothing granted."""
-    try:
-        record_json: Any = json.loads(value or b"{}")
-    except (ValueError, RecursionError):
-        return {}
     found: dict[int, _Window] = {}
-    for unit, window in record_json.items() if isinstance(record_json, dict) else ():
+    for unit, window in json_object(value).items():
         match window:
             case [int(start_ms), int(granted)] if unit in UNITS and granted >= 0:
                 found[UNITS[unit]] = _Window(start_ms, granted)

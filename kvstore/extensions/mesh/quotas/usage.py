@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
+from kvstore.base.go_values import json_object
 from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX
 from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
 from kvstore.model.times import milliseconds, rfc3339
@@ -69,12 +70,8 @@ def counted(key: bytes, value: bytes, *, by_hour: bool) -> Iterator[UsageCount]:
 
 
 def _read(value: bytes) -> dict[int, tuple[int, int]]:
-    try:
-        by_hour: Any = json.loads(value or b"{}")
-    except (ValueError, RecursionError):
-        return {}
     found: dict[int, tuple[int, int]] = {}
-    for hour, calls in by_hour.items() if isinstance(by_hour, Mapping) else ():
+    for hour, calls in json_object(value).items():
         match calls:
             case [int(passed), int(refused)] if hour.isascii() and hour.isdigit():
                 if int(hour) < DAY_MS // HOUR_MS and 0 <= min(calls) <= max(calls) <= _COUNT_MAX:

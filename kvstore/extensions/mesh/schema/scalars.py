@@ -75,12 +75,10 @@ def number(
         return into(found)
 
     return Scalar(
-        title or ("number" if maximum == NUMBER_MAX else f"{minimum} to {maximum}"), parse, _number
+        title or ("number" if maximum == NUMBER_MAX else f"{minimum} to {maximum}"),
+        parse,
+        SourceNode.number,
     )
-
-
-def _number(node: SourceNode) -> int:
-    return node.number()
 
 
 PORT: Final = number(1, 65_535, "port number")

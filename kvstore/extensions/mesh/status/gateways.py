@@ -45,6 +45,7 @@ from kvstore.extensions.mesh.status.context import (
     pending,
     worst,
 )
+from kvstore.model.checks.addresses import is_ip
 
 UNVERIFIED: Final = pending(RESOLVED, "no gateway is running that could load the certificates")
 _ADDRESSES_MAX: Final = 16
@@ -175,18 +176,11 @@ def _references(
 
 
 def _canonical(address: str) -> str:
-    try:
-        return str(ipaddress.ip_address(address))
-    except ValueError:
-        return address.lower()
+    return str(ipaddress.ip_address(address)) if is_ip(address) else address.lower()
 
 
 def _address(value: str) -> dict[str, str]:
-    try:
-        ipaddress.ip_address(value)
-    except ValueError:
-        return {"type": "Hostname", "value": value}
-    return {"type": "IPAddress", "value": value}
+    return {"type": "IPAddress" if is_ip(value) else "Hostname", "value": value}
 
 
 # ---- one listener -------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ import json
 import re
 import socket
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -196,12 +197,9 @@ async def admin_request(at: Path, path: str, method: str) -> str:
 
 
 def _request(at: Path, path: str, method: str) -> str:
-    connection = _Connection(at)
-    try:
+    with closing(_Connection(at)) as connection:
         connection.request(method, path)
         return connection.getresponse().read().decode()
-    finally:
-        connection.close()
 
 
 def _addresses(data: Any) -> set[str]:

@@ -17,13 +17,16 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
-from kvstore.agent.exits import AgentExit, StartError
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
 from kvstore.extensions.mesh.agent.envoy.check import ReportState
 from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
 from kvstore.extensions.mesh.agent.envoy.process import find_envoy
-from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance, UpdateRegistration
+from kvstore.extensions.mesh.agent.envoy.proxied_instance import (
+    ProxiedInstance,
+    UpdateRegistration,
+    failed,
+)
 from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Inbound, SidecarContext, bootstrap
 from kvstore.extensions.mesh.agent.sidecar.check import SidecarCheck
@@ -158,7 +161,7 @@ class Sidecar:
             preferred = port if self._uses_same_port else offset_port(port)
             taken = self._proxy.reserved.reserve_port(ip, configured or preferred)
             if configured and taken != configured:
-                raise _failed(f"--sidecar-port: {format_address(ip, configured)} is already in use")
+                raise failed(f"--sidecar-port: {format_address(ip, configured)} is already in use")
             self.claims.add_public(ip, taken)
             inbound.append(Inbound(name, port, ip, taken))
         return tuple(inbound)
@@ -224,7 +227,3 @@ class Sidecar:
         await self._proxy.close()
         if self.interception:
             await self.interception.close()
-
-
-def _failed(message: str) -> StartError:
-    return StartError(AgentExit.FAILED, message)

@@ -213,7 +213,7 @@ class NetworkNamespace:
     def __init__(self) -> None:
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(
-            target=self._run_loop, name="network namespace", daemon=True
+            target=self._loop.run_forever, name="network namespace", daemon=True
         )
         self._file = -1
 
@@ -263,9 +263,6 @@ class NetworkNamespace:
         if self._file >= 0:
             os.close(self._file)
             self._file = -1
-
-    def _run_loop(self) -> None:
-        self._loop.run_forever()
 
     async def _enter(self) -> None:
         """Moves this thread to a new network namespace. Raises OSError."""

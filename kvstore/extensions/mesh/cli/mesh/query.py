@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, TypeVar
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 import click
 
 from kvstore import client
+from kvstore.agent.addon import combine_options
 from kvstore.cli.context import Session
 from kvstore.cli.exits import ERROR, INVALID_INPUT, CliError, bad_args
 from kvstore.cli.printers import emit
@@ -37,9 +38,7 @@ from kvstore.extensions.mesh.cli.mesh.group import mesh
 # The options of `mesh explain` that describe one concrete request.
 
 
-CommandT = TypeVar("CommandT", bound=Callable[..., Any])
-
-_OPTIONS: Final = (
+request_options: Final = combine_options(
     click.option("--method", "-X", metavar="METHOD", help="Request method.  [default: GET]"),
     click.option("--path", metavar="PATH", help="Request path, with any query.  [default: /]"),
     click.option("--host", metavar="HOST", help="Host header.  [default: SERVICE]"),
@@ -67,13 +66,7 @@ _OPTIONS: Final = (
     ),
     click.option("--plaintext", is_flag=True, help="Connect without a client certificate."),
 )
-
-
-def request_options(command: CommandT) -> CommandT:
-    """Adds the options, whose values `request_of` reads."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command
+"""Adds the options, whose values `request_of` reads."""
 
 
 def request_of(options: Mapping[str, Any]) -> Request | None:
