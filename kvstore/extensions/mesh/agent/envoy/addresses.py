@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import errno
 import socket
+import struct
 from collections.abc import Sequence
+from ipaddress import ip_address
 from typing import Final
 
 from kvstore.extensions.mesh.agent.envoy.port_claims import Claims
@@ -24,6 +26,15 @@ _PORT_MAX: Final = 65_535
 def format_address(ip: str, port: int) -> str:
     """Formats an address as `10.0.0.5:8080` or `[::1]:8080`."""
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
+
+
+def parse_proc_address(text: str) -> tuple[str, int]:
+    """Parses an IP address and port in /proc/net/tcp, such as `0100007F:1F90`. The kernel prints
+    the address as 32-bit words in host byte order."""
+    host, _, port = text.partition(":")
+    words = struct.unpack(f"={len(host) // 8}I", bytes.fromhex(host))
+    ip = ip_address(struct.pack(f">{len(words)}I", *words))
+    return str(getattr(ip, "ipv4_mapped", None) or ip), int(port, 16)
 
 
 class ReservedAddresses:

@@ -22,6 +22,10 @@ KEYS_SOCKET: Final = "keys.sock"
 
 _TYPE: Final = "type.googleapis.com/"
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+_HTTP2: Final = {
+    "@type": _TYPE + _HTTP_OPTIONS,
+    "explicit_http_config": {"http2_protocol_options": {}},
+}
 _FILTERS: Final = f"{_TYPE}envoy.extensions.filters.http."
 _CODEC: Final = {
     "name": "codec",
@@ -74,7 +78,7 @@ def bootstrap(
 ) -> dict[str, Any]:
     """Returns the bootstrap configuration. `admin` is the admin socket, and `clusters` must include
     the control plane's."""
-    static = [*clusters, _issuers_cluster(str(Path(admin).with_name(KEYS_SOCKET)))]
+    static = [*clusters, socket_cluster(ISSUERS, str(Path(admin).with_name(KEYS_SOCKET)))]
     if "gateway" not in node_info.get("metadata", {}).get("kvstore", {}):
         # A gateway has no route that takes a cluster name from the request, and its API key checks
         # would pay for the filter on every request.
@@ -122,17 +126,15 @@ def _internal_only(cluster: Mapping[str, Any]) -> dict[str, Any]:
     return {**cluster, "typed_extension_protocol_options": {_HTTP_OPTIONS: options}}
 
 
-def _issuers_cluster(socket: str) -> dict[str, Any]:
-    """Returns the cluster from which Envoy fetches the signing keys of JWT issuers."""
+def socket_cluster(name: str, socket: str, *, is_grpc: bool = False) -> dict[str, Any]:
+    """Returns a static cluster for a service of the agent on a Unix socket."""
     endpoint = {"endpoint": {"address": {"pipe": {"path": socket}}}}
     return {
-        "name": ISSUERS,
+        "name": name,
         "type": "STATIC",
         "connect_timeout": f"{limits.CONNECT_S}s",
-        "load_assignment": {
-            "cluster_name": ISSUERS,
-            "endpoints": [{"lb_endpoints": [endpoint]}],
-        },
+        **({"typed_extension_protocol_options": {_HTTP_OPTIONS: _HTTP2}} if is_grpc else {}),
+        "load_assignment": {"cluster_name": name, "endpoints": [{"lb_endpoints": [endpoint]}]},
     }
 
 

@@ -16,10 +16,10 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
-from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvstore.extensions.mesh.agent.envoy.addresses import format_address, parse_proc_address
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.reauthorization import OpenStream
 
@@ -154,13 +154,7 @@ def _inodes(pid: int) -> dict[ConnectionAddresses, int]:
 
 
 def _address(text: str) -> str:
-    """Parses an address such as `0100007F:1F90`, whose 4-byte groups are in host byte order."""
-    host, _, port = text.partition(":")
-    words = [bytes.fromhex(host[at : at + 8])[::-1] for at in range(0, len(host), 8)]
-    ip = ip_address(b"".join(words))
-    if isinstance(ip, IPv6Address):
-        ip = ip.ipv4_mapped or ip
-    return f"[{ip}]:{int(port, 16)}" if ip.version == 6 else f"{ip}:{int(port, 16)}"
+    return format_address(*parse_proc_address(text))
 
 
 def _sockets(pid: int) -> Iterator[tuple[int, int]]:

@@ -83,7 +83,7 @@ def bootstrap(
     )
     clusters = [collector_cluster(collector, authorities)] if collector else []
     if credentials:
-        clusters.append(_credentials_cluster(credentials))
+        clusters.append(envoy.socket_cluster(_CREDENTIALS, credentials, is_grpc=True))
     member_cluster = {
         **members,
         **_prefer_leader(members["load_assignment"]),
@@ -120,24 +120,6 @@ def _prefer_leader(assignment: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "load_assignment": {**assignment, "endpoints": [*checked, *unchecked]},
         "health_checks": [_LEADER_CHECK],
-    }
-
-
-def _credentials_cluster(socket: str) -> dict[str, Any]:
-    options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
-    http2: dict[str, Any] = {"explicit_http_config": {"http2_protocol_options": {}}}
-    endpoint = {"endpoint": {"address": {"pipe": {"path": socket}}}}
-    return {
-        "name": _CREDENTIALS,
-        "type": "STATIC",
-        "connect_timeout": f"{limits.CONNECT_S}s",
-        "typed_extension_protocol_options": {
-            options: {"@type": f"type.googleapis.com/{options}", **http2}
-        },
-        "load_assignment": {
-            "cluster_name": _CREDENTIALS,
-            "endpoints": [{"lb_endpoints": [endpoint]}],
-        },
     }
 
 

@@ -13,7 +13,7 @@ import hashlib
 import json
 import logging
 from collections.abc import Container, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from kvstore.agent import limits
 from kvstore.agent.registration import PERMANENT_ERRORS
@@ -45,13 +45,6 @@ _LOG = logging.getLogger(__name__)
 _SERVICES_END: Final = SERVICES_PREFIX[:-1] + b"0"
 _NO_HTTP: Final = (Protocol.TCP, Protocol.TLS, Protocol.HTTPS)
 _API: Final = "networking.istio.io/v1"
-
-
-class _Port(NamedTuple):
-    """A non-HTTP service and its primary port."""
-
-    service: ServiceName
-    number: int
 
 
 async def allocate_ports(client: AsyncClient, ports: range, own: ServiceName) -> None:
@@ -108,7 +101,7 @@ async def _handle_instance(
         if len(allocated) >= SERVICES_CACHED:
             allocated.clear()
         allocated.add(service)
-        await _create_resources(client, ports, _Port(service, port))
+        await _create_resources(client, ports, service, port)
     return service_prefix(service)[:-1] + b"0"
 
 
@@ -123,30 +116,29 @@ def main_port(value: bytes) -> int:
         return 0
 
 
-async def _create_resources(client: AsyncClient, ports: range, service_port: _Port) -> None:
+async def _create_resources(
+    client: AsyncClient, ports: range, service: ServiceName, target: int
+) -> None:
     """Creates the resources for a service's port unless they exist."""
-    own = fixed_port_key(service_port.service)
+    own = fixed_port_key(service)
     while True:
         result = await client.get_prefix(GATEWAYS_PREFIX)
         if any(each.key == own for each in result.kvs):
             return
         taken = {port for each in result.kvs for port in ports_in(each.value)}
-        port = free_port(ports, str(service_port.service), taken)
+        port = free_port(ports, str(service), taken)
         if not port:
             _LOG.warning(
                 "cannot allocate a gateway port for %s: all ports in %d-%d are in use",
-                service_port.service,
+                service,
                 ports[0],
                 ports[-1],
             )
             return
-        puts = [
-            Put(key, text)
-            for key, text in resources(service_port.service, service_port.number, port)
-        ]
+        puts = [Put(key, text) for key, text in resources(service, target, port)]
         nothing_new = ModRevision(GATEWAYS_PREFIX, prefix=True) < result.header.revision + 1
         if (await client.txn().when(nothing_new).then(*puts).commit()).succeeded:
-            _LOG.info("exposing %s on gateway port %d", service_port.service, port)
+            _LOG.info("exposing %s on gateway port %d", service, port)
             return
 
 

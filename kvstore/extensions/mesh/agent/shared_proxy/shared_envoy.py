@@ -19,7 +19,7 @@ from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError, SendRequest, admin_request
-from kvstore.extensions.mesh.agent.envoy.bootstrap import KEYS_SOCKET, bootstrap
+from kvstore.extensions.mesh.agent.envoy.bootstrap import KEYS_SOCKET, bootstrap, socket_cluster
 from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY, Members
 from kvstore.extensions.mesh.agent.envoy.process import Envoy, find_envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import BootstrapBuilder, ProxiedInstance
@@ -94,35 +94,13 @@ class SharedEnvoy:
 
     def _bootstrap(self, _identity: str, socket: str) -> dict[str, Any]:
         node_info = {"id": _NAME, "cluster": _NAME}
-        relay = {
-            "name": DISCOVERY,
-            "type": "STATIC",
-            "connect_timeout": f"{limits.CONNECT_S}s",
-            "typed_extension_protocol_options": _HTTP2,
-            "load_assignment": {
-                "cluster_name": DISCOVERY,
-                "endpoints": [{"lb_endpoints": [{"endpoint": {"address": self._members}}]}],
-            },
-        }
+        relay = socket_cluster(DISCOVERY, str(self.proxy.directory / "members.sock"), is_grpc=True)
         return bootstrap(node_info, socket, (relay, *self._clusters), self._resources)
-
-    @property
-    def _members(self) -> dict[str, Any]:
-        return {"pipe": {"path": str(self.proxy.directory / "members.sock")}}
 
     async def close(self) -> None:
         """Stops Envoy and releases all resources."""
         await self.proxy.close()
         await self.relay.close()
-
-
-_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
-_HTTP2: Final = {
-    _OPTIONS: {
-        "@type": f"type.googleapis.com/{_OPTIONS}",
-        "explicit_http_config": {"http2_protocol_options": {}},
-    }
-}
 
 
 def _named(cluster: Mapping[str, Any], name: str) -> dict[str, Any]:

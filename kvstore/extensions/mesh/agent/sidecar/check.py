@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
-import struct
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.registration import RegistrationRejectedError
+from kvstore.extensions.mesh.agent.envoy.addresses import parse_proc_address
 from kvstore.extensions.mesh.agent.envoy.check import READY, EnvoyCheck, EnvoyState
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.extensions.mesh.agent.sidecar.environment import LOOPBACK
@@ -118,14 +118,4 @@ def read_listening(lines: Iterator[str]) -> Iterator[tuple[str, int]]:
         _, local, _, state, *_ = line.split()
         if state != _LISTEN:
             return
-        ip, _, port = local.partition(":")
-        yield _address(ip), int(port, 16)
-
-
-def _address(text: str) -> str:
-    """Parses an address, which the kernel prints as 32-bit words in host byte order."""
-    packed = bytes.fromhex(text)
-    words = struct.unpack(f"={len(packed) // 4}I", packed)
-    address = ipaddress.ip_address(struct.pack(f">{len(words)}I", *words))
-    mapped = getattr(address, "ipv4_mapped", None)
-    return str(mapped or address)
+        yield parse_proc_address(local)
