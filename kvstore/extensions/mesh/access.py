@@ -299,7 +299,7 @@ def _condition(
     values: tuple[str, ...] = (),
     not_values: tuple[str, ...] = (),
 ) -> Condition:
-    read, resolve = _value_reader(key[0]), _RESOLVERS.get(key[0], _unchanged)
+    read, resolve = _READERS.get(key[0], pattern), _RESOLVERS.get(key[0], _unchanged)
     included, excluded = (
         tuple(resolve(read(text), scope.domain) for text in patterns)
         for patterns in (values, not_values)
@@ -313,18 +313,21 @@ _RESOLVERS: Final = {
 }
 
 
-def _value_reader(key: str) -> Callable[[str], StringMatch]:
-    if key in _NETWORK_KEYS:
-        return _network
-    if key == "destination.port":
-        return lambda text: StringMatch(Match.EXACT, str(port_number(text)))
-    if key == "request.auth.principal":
-        return _request_principal
-    return _principal if key == "source.principal" else pattern
-
-
 def _network(text: str) -> StringMatch:
     return StringMatch(Match.EXACT, str(ipaddress.ip_network(text, strict=False)))
+
+
+def _destination_port(text: str) -> StringMatch:
+    return StringMatch(Match.EXACT, str(port_number(text)))
+
+
+_READERS: Final[Mapping[str, Callable[[str], StringMatch]]] = {
+    **dict.fromkeys(_NETWORK_KEYS, _network),
+    "destination.port": _destination_port,
+    "request.auth.principal": _request_principal,
+    "source.principal": _principal,
+}
+"""The parsers for the keys whose values are not ordinary patterns."""
 
 
 _CONDITION: Final = Message(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple, TypeAlias
@@ -105,6 +105,22 @@ def is_match(regex: str, value: str) -> bool:
     import re2  # imported lazily: most resources need none
 
     return re2.fullmatch(f"(?s){regex}", value) is not None
+
+
+Truth: TypeAlias = bool | None
+"""The result of a condition, or None if it is unknown."""
+
+
+def all_true(truths: Iterable[Truth]) -> Truth:
+    """Returns the conjunction in three-valued logic."""
+    found = list(truths)
+    return False if False in found else None if None in found else True
+
+
+def any_true(truths: Iterable[Truth]) -> Truth:
+    """Returns the disjunction in three-valued logic."""
+    found = list(truths)
+    return True if True in found else None if None in found else False
 
 
 class Protocol(StrEnum):

@@ -98,7 +98,6 @@ def backend_references(
 
 
 def _credentials_of(rule: DestinationRule) -> Iterator[Credential]:
-    for policy in filter(None, (rule.traffic_policy, *(it.traffic_policy for it in rule.subsets))):
-        for each in (policy, *policy.port_level_settings.values()):
-            if each.tls:
-                yield from filter(None, (each.tls.client_credential, each.tls.ca_credential))
+    for each in rule.traffic_policies():
+        if each.tls:
+            yield from filter(None, (each.tls.client_credential, each.tls.ca_credential))

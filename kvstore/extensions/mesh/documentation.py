@@ -17,7 +17,14 @@ from kvstore.extensions.mesh.lint.targets import UNSUPPORTED_FIELDS, UNSUPPORTED
 from kvstore.extensions.mesh.manifest_parser import SCHEMA
 from kvstore.extensions.mesh.model import Kind
 from kvstore.extensions.mesh.schema.annotations import ANNOTATIONS, PREFIX
-from kvstore.extensions.mesh.schema.fields import Field, FieldType, ListOf, MapOf, Message, Scalar
+from kvstore.extensions.mesh.schema.fields import (
+    Field,
+    ListOf,
+    MapOf,
+    Message,
+    Scalar,
+    innermost,
+)
 from kvstore.extensions.mesh.schema.unsupported import KINDS
 
 _INTRODUCTION = """\
@@ -257,7 +264,7 @@ def messages(root: Message) -> Iterator[Message]:
 def _within(message: Message) -> Iterator[tuple[str, Message]]:
     """Yields the directly nested message types with their field names."""
     for each in message.fields:
-        inner = _innermost(each.type)
+        inner = innermost(each.type)
         if isinstance(inner, Message) and not each.unsupported:
             yield each.name, inner
 
@@ -294,7 +301,7 @@ def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator
         message.fields, key=lambda each: each.unsupported or each.ignored or each.name
     ):
         fields = list(same)
-        first, inner = fields[0], _innermost(fields[0].type)
+        first, inner = fields[0], innermost(fields[0].type)
         # In a long group, only the first name gets the path prefix.
         before = path if len(fields) <= _SMALL else ""
         others = (f"{before}{each.name}" for each in fields[1:])
@@ -320,16 +327,10 @@ def _in_a_line(message: Message, parts: Mapping[str, Message]) -> str:
     return f"{message.description} {'. '.join(fields)}".lstrip()
 
 
-def _innermost(of: FieldType) -> FieldType:
-    while isinstance(of, ListOf | MapOf):
-        of = of.of
-    return of
-
-
 def _type(row: Field, parts: Mapping[str, Message]) -> str:
     if row.unsupported or row.ignored:
         return ""
-    inner = _innermost(row.type)
+    inner = innermost(row.type)
     if not isinstance(inner, Message):
         return row.type.title
     anchor = "common-types" if _is_small(inner, parts) else inner.title.lower()
@@ -346,7 +347,7 @@ def _meaning(row: Field) -> str:
         return f"ignored: {row.ignored}"
     if row.replaced_by:
         return f"deprecated; use `{row.replaced_by}`"
-    words = _innermost(row.type)
+    words = innermost(row.type)
     unsupported = words.unsupported if isinstance(words, Scalar) else {}
     text = f"{row.description} (required)".lstrip() if row.required else row.description
     return "; ".join(

@@ -1,21 +1,16 @@
 """The Sidecar resource, which controls egress to hosts outside the mesh."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Final
 
 from kvstore.extensions.mesh.common_types import Labels
 from kvstore.extensions.mesh.schema.fields import Field, Message, fields_of
-from kvstore.extensions.mesh.schema.scalars import LABELS, TEXT, choice
+from kvstore.extensions.mesh.schema.scalars import TEXT, choice, selector_type
 
 _EGRESS_UNSUPPORTED: Final = (
     "each proxy already receives only the services that its application calls; remove this field"
 )
-
-
-def _labels(labels: Mapping[str, str]) -> Mapping[str, str]:
-    return labels
 
 
 class OutboundMode(StrEnum):
@@ -39,12 +34,6 @@ OUTBOUND: Final = Message(
         ),
     ),
 )
-_WORKLOAD_SELECTOR: Final = Message(
-    "WorkloadSelector (Sidecar)",
-    "",
-    _labels,
-    (Field("labels", LABELS, "labels to match", required=True),),
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +42,11 @@ class EgressPolicy:
 
     selector: Annotated[
         Labels,
-        Field("workloadSelector", _WORKLOAD_SELECTOR, "workloads in this namespace; default: all"),
+        Field(
+            "workloadSelector",
+            selector_type("Sidecar"),
+            "workloads in this namespace; default: all",
+        ),
     ] = field(default_factory=dict)
     outbound_traffic_policy: Annotated[
         OutboundMode | None,

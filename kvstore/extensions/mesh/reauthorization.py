@@ -18,6 +18,7 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from kvstore.extensions.mesh.common_types import Truth, all_true, any_true
 from kvstore.extensions.mesh.limits import REPORT_HOST_CHARS_MAX, REPORT_PATH_CHARS_MAX
 
 REGEX_CACHE_SIZE: Final = 4_096
@@ -25,8 +26,6 @@ REGEX_CACHE_SIZE: Final = 4_096
 
 Rules: TypeAlias = Mapping[str, Any]
 """An Envoy `RBAC` message in JSON form: a set of rules with one action."""
-MatchResult: TypeAlias = bool | None
-"""A match result, or None if it is unknown."""
 
 LOCATION_FIELD: Final = "lasting"
 """The report field that names the route configuration or listener. The other fields are those of
@@ -133,30 +132,30 @@ def is_denied(stream: OpenStream, rules: Iterable[Rules]) -> bool:
     for each in rules:
         action = each.get("action", "ALLOW")
         policies = each.get("policies", {}).values()
-        is_match = _any(_policy(policy, stream) for policy in policies)
+        is_match = any_true(_policy(policy, stream) for policy in policies)
         if (action, is_match) in (("DENY", True), ("ALLOW", False)):
             return True
     return False
 
 
-def _policy(policy: Mapping[str, Any], stream: OpenStream) -> MatchResult:
-    return _all(
+def _policy(policy: Mapping[str, Any], stream: OpenStream) -> Truth:
+    return all_true(
         (
-            _any(_permission(each, stream) for each in policy["permissions"]),
-            _any(_principal(each, stream) for each in policy["principals"]),
+            any_true(_permission(each, stream) for each in policy["permissions"]),
+            any_true(_principal(each, stream) for each in policy["principals"]),
         )
     )
 
 
-def _permission(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
+def _permission(matcher: Mapping[str, Any], stream: OpenStream) -> Truth:
     ((kind, value),) = matcher.items()
     match kind:
         case "any":
             return True
         case "and_rules":
-            return _all(_permission(each, stream) for each in value["rules"])
+            return all_true(_permission(each, stream) for each in value["rules"])
         case "or_rules":
-            return _any(_permission(each, stream) for each in value["rules"])
+            return any_true(_permission(each, stream) for each in value["rules"])
         case "not_rule":
             return _not(_permission(value, stream))
         case "url_path":
@@ -171,7 +170,7 @@ def _permission(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
             return None
 
 
-def _header(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
+def _header(matcher: Mapping[str, Any], stream: OpenStream) -> Truth:
     value = {":method": stream.method, ":authority": stream.host}.get(matcher["name"])
     if not value or len(value) >= REPORT_HOST_CHARS_MAX or "string_match" not in matcher:
         return None
@@ -179,15 +178,15 @@ def _header(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
     return _not(is_match) if matcher.get("invert_match") else is_match
 
 
-def _principal(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
+def _principal(matcher: Mapping[str, Any], stream: OpenStream) -> Truth:
     ((kind, value),) = matcher.items()
     match kind:
         case "any":
             return True
         case "and_ids":
-            return _all(_principal(each, stream) for each in value["ids"])
+            return all_true(_principal(each, stream) for each in value["ids"])
         case "or_ids":
-            return _any(_principal(each, stream) for each in value["ids"])
+            return any_true(_principal(each, stream) for each in value["ids"])
         case "not_id":
             return _not(_principal(value, stream))
         case "authenticated":
@@ -204,7 +203,7 @@ def _principal(matcher: Mapping[str, Any], stream: OpenStream) -> MatchResult:
             return None
 
 
-def _in_network(address: str, network: Mapping[str, Any]) -> MatchResult:
+def _in_network(address: str, network: Mapping[str, Any]) -> Truth:
     host = address if address.count(":") != 1 else address.partition(":")[0]
     host = host.partition("]")[0].removeprefix("[")
     try:
@@ -214,7 +213,7 @@ def _in_network(address: str, network: Mapping[str, Any]) -> MatchResult:
         return None
 
 
-def _matches_string(matcher: Mapping[str, Any], text: str) -> MatchResult:
+def _matches_string(matcher: Mapping[str, Any], text: str) -> Truth:
     if "safe_regex" in matcher:
         return _matches_regex(matcher["safe_regex"]["regex"], text)
     (how,) = (each for each in matcher if each != "ignore_case")
@@ -241,17 +240,5 @@ def _matches_regex(regex: str, text: str) -> bool:
     return re2.fullmatch(regex, text) is not None
 
 
-# ---- three-valued logic -------------------------------------------------------------------------
-
-
-def _not(value: MatchResult) -> MatchResult:
+def _not(value: Truth) -> Truth:
     return None if value is None else not value
-
-
-def _all(values: Iterable[MatchResult]) -> MatchResult:
-    results = [*values]
-    return False if False in results else None if None in results else True
-
-
-def _any(values: Iterable[MatchResult]) -> MatchResult:
-    return _not(_all(_not(each) for each in values))

@@ -40,6 +40,7 @@ from kvstore.extensions.mesh.schema.scalars import (
     label,
     number,
     one_line,
+    selector_type,
 )
 from kvstore.extensions.mesh.schema.unsupported import FIELDS, IGNORED
 from kvstore.model.names import check_label
@@ -221,16 +222,6 @@ class Resolution(StrEnum):
     """The addresses of the host in each request. Used for wildcard hosts."""
 
 
-def _labels(labels: Mapping[str, str]) -> Mapping[str, str]:
-    return labels
-
-
-_WORKLOAD_SELECTOR: Final = Message(
-    "WorkloadSelector (ServiceEntry)",
-    "",
-    _labels,
-    (Field("labels", LABELS, "labels to match", required=True),),
-)
 _EXPORT_TO: Final = export_to(allow_none=True)
 
 
@@ -274,7 +265,7 @@ class ServiceEntry:
     ] = ()
     workload_selector: Annotated[
         Labels,
-        _WORKLOAD_SELECTOR,
+        selector_type("ServiceEntry"),
         "selects backends in this namespace: registered instances and each "
         "[WorkloadEntry](#workloadentry)",
     ] = field(default_factory=dict)

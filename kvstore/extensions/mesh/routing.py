@@ -3,7 +3,7 @@
 import base64
 import binascii
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from http import HTTPStatus
@@ -632,19 +632,6 @@ class Delay:
     """Affected requests per million."""
 
 
-def _check_delay(delay: Delay, present: PresentFields) -> None:
-    _check_percentage(delay.per_million, present)
-
-
-def _check_percentage(per_million: int, present: PresentFields) -> None:
-    if not per_million:
-        present.warn(
-            "percentage",
-            "the percentage is 0, so the fault is never injected; set percentage: {value: 100} to "
-            "always inject it",
-        )
-
-
 @dataclass(frozen=True, slots=True)
 class Abort:
     """An injected failure. Exactly one of the two statuses is set."""
@@ -663,11 +650,20 @@ def _abort(http_status: int = 0, grpc_status: int = 0, per_million: int = 0) -> 
     return found if http_status or grpc_status else None
 
 
+def _check_percentage(fault: Delay | Abort, present: PresentFields) -> None:
+    if not fault.per_million:
+        present.warn(
+            "percentage",
+            "the percentage is 0, so the fault is never injected; set percentage: {value: 100} to "
+            "always inject it",
+        )
+
+
 def _check_abort(abort: Abort | None, present: PresentFields) -> None:
     if abort is None:
         present.warn("", "abort has no effect without httpStatus or grpcStatus")
     else:
-        _check_percentage(abort.per_million, present)
+        _check_percentage(abort, present)
 
 
 _DELAY: Final = Message(
@@ -679,7 +675,7 @@ _DELAY: Final = Message(
         Field("exponentialDelay", TEXT, "", unsupported=FIELDS["exponentialDelay"]),
     ),
     exclusive=(("percentage", "percent"),),
-    check=_check_delay,
+    check=_check_percentage,
 )
 _ABORT: Final = Message(
     "Abort",
@@ -983,14 +979,15 @@ class VirtualService:
     ] = ALL_NAMESPACES
     annotations: GatewayAnnotations = NO_ANNOTATIONS
 
+    def matches(self) -> Iterator[HttpMatch | StreamMatch]:
+        """Yields the matches of all routes."""
+        routes: tuple[HttpRoute | StreamRoute, ...] = (*self.http, *self.tls, *self.tcp)
+        for route in routes:
+            yield from route.match
+
     def all_gateways(self) -> set[ResourceName]:
         """Returns the gateways named at the top level or in any match."""
-        names = set(self.gateways)
-        for requests in self.http:
-            names.update(name for match in requests.match for name in match.gateways)
-        for streams in (*self.tls, *self.tcp):
-            names.update(name for match in streams.match for name in match.gateways)
-        return names
+        return {*self.gateways, *(name for match in self.matches() for name in match.gateways)}
 
 
 def _virtual_service(

@@ -759,6 +759,13 @@ class DestinationRule:
         default_factory=dict
     )
 
+    def traffic_policies(self) -> Iterator[TrafficPolicy]:
+        """Yields the policies of the host and of its subsets, and those for individual ports."""
+        for policy in (self.traffic_policy, *(each.traffic_policy for each in self.subsets)):
+            if policy:
+                yield policy
+                yield from policy.port_level_settings.values()
+
 
 def _destination_rule(
     scope: Scope, workload_selector: Any = None, export_to: Any = None, **values: Any

@@ -265,8 +265,7 @@ class InboundPolicies:
         self._resources = authorization_policies_of(
             context.push.policies, context.client.namespace, context.caller.labels
         )
-        for each in self._resources:
-            context.depend_on(each)
+        context.depend_on(*self._resources)
 
     def rules(self, *, sees_requests: bool, is_strict: bool = False) -> list[RbacRules]:
         """Returns the RBAC rules in evaluation order. `is_strict` means that callers need a
@@ -332,8 +331,7 @@ class InboundPolicies:
         resources = request_authentications_of(
             context.push.policies, context.client.namespace, context.caller.labels
         )
-        for each in resources:
-            context.depend_on(each)
+        context.depend_on(*resources)
         rules = jwt_rules_of(
             context.push.policies, context.client.namespace, context.caller.labels, self._ports
         )

@@ -241,16 +241,12 @@ def _is_plaintext(context: TranslationContext, backend: Backend) -> bool:
 
 def inbound_cluster(name: str, inbound: Inbound) -> Cluster:
     """Builds the cluster for the local application."""
-    endpoint = LbEndpoint()
-    endpoint.endpoint.address.CopyFrom(socket_address(inbound.to))
     cluster = Cluster(
         name=name,
         type=Cluster.STATIC,
         connect_timeout=duration(CONNECT_TIMEOUT_MS),
         circuit_breakers=circuit_breakers(ConnectionPool()),
-        load_assignment=ClusterLoadAssignment(
-            cluster_name=name, endpoints=[LocalityLbEndpoints(lb_endpoints=[endpoint])]
-        ),
+        load_assignment=_single_endpoint(name, inbound.to),
     )
     options = downstream_protocol(Http2ProtocolOptions())
     if protocol_of(inbound.name) is Protocol.GRPC_WEB:
@@ -264,21 +260,20 @@ def inbound_cluster(name: str, inbound: Inbound) -> Cluster:
 
 def key_cluster(name: str, server: KeyServer, client: XdsClient) -> Cluster:
     """Builds the cluster for a JWKS server."""
-    endpoint = LbEndpoint()
-    endpoint.endpoint.address.CopyFrom(socket_address(Address(server.host, server.port)))
     cluster = Cluster(name=name, connect_timeout=duration(CONNECT_TIMEOUT_MS))
-    _look_up(
-        cluster,
-        Resolution.DNS,
-        ClusterLoadAssignment(
-            cluster_name=name, endpoints=[LocalityLbEndpoints(lb_endpoints=[endpoint])]
-        ),
-    )
+    _look_up(cluster, Resolution.DNS, _single_endpoint(name, Address(server.host, server.port)))
     if server.scheme == "https":
         names = (server.host,)
         secure = custom_tls(ClientTls(ClientTlsMode.SIMPLE), names, server.host, (), client)
         cluster.transport_socket.CopyFrom(secure)
     return cluster
+
+
+def _single_endpoint(name: str, address: Address) -> ClusterLoadAssignment:
+    endpoint = LbEndpoint(endpoint={"address": socket_address(address)})
+    return ClusterLoadAssignment(
+        cluster_name=name, endpoints=[LocalityLbEndpoints(lb_endpoints=[endpoint])]
+    )
 
 
 def passthrough_cluster() -> Cluster:

@@ -72,11 +72,7 @@ def subset_of(
     cluster_name: ClusterName, found: Backend, context: TranslationContext
 ) -> Labels | None:
     """Returns the labels of a subset, or None if there is no such subset."""
-    if not cluster_name.subset:
-        return {}
-    rule = context.rule(found.host)
-    subsets = rule.subsets if rule else ()
-    return next((each.labels for each in subsets if each.name == cluster_name.subset), None)
+    return context.subset(found.host, cluster_name.subset)
 
 
 def assignment_of(

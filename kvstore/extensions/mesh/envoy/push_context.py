@@ -180,10 +180,11 @@ class TranslationContext:
         sources = tuple(self._sources.values())
         return BuildResult(resource, basis, tuple(dict.fromkeys(refers_to)), about, sources)
 
-    def depend_on(self, resource: AnyResource) -> None:
-        """Records a dependency on a resource, or on the resources that it was generated from."""
-        for each in resource.parts or (resource,):
-            self._sources[each.key] = each
+    def depend_on(self, *resources: AnyResource) -> None:
+        """Records a dependency on resources, or on those that they were generated from."""
+        for resource in resources:
+            for each in resource.parts or (resource,):
+                self._sources[each.key] = each
 
     # ---- instances -----------------------------------------------------------------------------
 
@@ -262,8 +263,7 @@ class TranslationContext:
     def workload_entries(self, namespace: str, labels: Labels) -> list[Endpoint]:
         """Returns the WorkloadEntries in a namespace that have these labels."""
         found = workload_entries_of(self.push.policies, namespace, labels)
-        for each in found:
-            self.depend_on(each)
+        self.depend_on(*found)
         return [each.spec for each in found]
 
     def endpoint_slices(
@@ -272,8 +272,7 @@ class TranslationContext:
         """Returns the slices of a Service. They are tracked like its DestinationRules."""
         self.rules_of.add(service.spec.host.name)
         found = self.push.policies.endpoint_slices.get(service.name, [])
-        for each in found:
-            self.depend_on(each)
+        self.depend_on(*found)
         return found
 
     def rule(self, host: Host) -> DestinationRule | None:
@@ -284,6 +283,15 @@ class TranslationContext:
             return None
         self.depend_on(found)
         return found.spec
+
+    def subset(self, host: Host, name: str) -> Labels | None:
+        """Returns the labels of a host's subset, or None if there is no such subset. An empty name
+        selects all instances."""
+        if not name:
+            return {}
+        rule = self.rule(host)
+        subsets = rule.subsets if rule else ()
+        return next((each.labels for each in subsets if each.name == name), None)
 
     def policy(self, host: Host, subset: str, port: int) -> TrafficPolicy:
         """Returns this caller's traffic policy for a subset and port."""

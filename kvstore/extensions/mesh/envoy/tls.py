@@ -55,14 +55,14 @@ def upstream_mutual_tls(identity: str, accounts: Iterable[str], sni: str) -> Tra
     """Builds the upstream mutual TLS socket, which accepts servers with one of these identities
     (`spiffe://…`)."""
     common = _with_identity(identity, map(named, accounts), (MESH_PROTOCOL,))
-    return _socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
+    return tls_socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
 
 
 def downstream_mutual_tls(identity: str, callers: StringMatcher) -> TransportSocket:
     """Builds the downstream mutual TLS socket, which accepts callers whose identity matches."""
     names = SubjectAltNameMatcher(san_type=SubjectAltNameMatcher.URI, matcher=callers)
     common = _with_identity(identity, (names,), ("h2", "http/1.1"))
-    return _socket(
+    return tls_socket(
         DownstreamTlsContext(require_client_certificate=boolean(True), common_tls_context=common)
     )
 
@@ -112,10 +112,11 @@ def custom_tls(
         checked.match_typed_subject_alt_names.extend(map(named, names))
         if tls.ca_crl:
             checked.crl.filename = tls.ca_crl
-    return _socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
+    return tls_socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
 
 
-def _socket(context: UpstreamTlsContext | DownstreamTlsContext) -> TransportSocket:
+def tls_socket(context: UpstreamTlsContext | DownstreamTlsContext) -> TransportSocket:
+    """Builds a TLS transport socket."""
     return TransportSocket(name="envoy.transport_sockets.tls", typed_config=packed(context))
 
 

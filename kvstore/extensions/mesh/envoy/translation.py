@@ -58,8 +58,7 @@ from kvstore.extensions.mesh.proxyless.resources import (
 )
 from kvstore.extensions.mesh.proxyless.resources import routes_of as grpc_routes
 from kvstore.extensions.mesh.registry_entries import Resolution
-from kvstore.extensions.mesh.routing import HttpMatch, StreamMatch
-from kvstore.extensions.mesh.traffic import DestinationRule, TrafficPolicy
+from kvstore.extensions.mesh.traffic import TrafficPolicy
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 
 _NOTHING: Final = BuildResult(None)
@@ -415,30 +414,19 @@ def traits_of(policies: Policies) -> CallerTraits:
 
 def _uses_labels(policies: Policies) -> bool:
     return (
-        any(match.source_labels for match in _matches(policies))
+        any(
+            match.source_labels
+            for each in policies.virtual_services
+            for match in each.spec.matches()
+        )
         or any(each.spec.workload_selector for each in policies.destination_rules)
         or any(map(_has_failover_priority, _policies(policies)))
     )
 
 
-def _matches(policies: Policies) -> Iterator[HttpMatch | StreamMatch]:
-    for each in policies.virtual_services:
-        for http in each.spec.http:
-            yield from http.match
-        for stream in (*each.spec.tls, *each.spec.tcp):
-            yield from stream.match
-
-
 def _policies(policies: Policies) -> Iterator[TrafficPolicy]:
     for each in policies.destination_rules:
-        yield from _all_of(each.spec)
-
-
-def _all_of(rule: DestinationRule) -> Iterator[TrafficPolicy]:
-    for policy in (rule.traffic_policy, *(each.traffic_policy for each in rule.subsets)):
-        if policy:
-            yield policy
-            yield from policy.port_level_settings.values()
+        yield from each.spec.traffic_policies()
 
 
 def _has_failover_priority(policy: TrafficPolicy) -> bool:

@@ -11,12 +11,12 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, MutualTls
-from kvstore.extensions.mesh.common_types import Labels
+from kvstore.extensions.mesh.common_types import Labels, Truth
 from kvstore.extensions.mesh.envoy.backends import Backend
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding, by_instance
-from kvstore.extensions.mesh.explain.rules import Attributes, Truth, evaluate
+from kvstore.extensions.mesh.explain.rules import Attributes, evaluate
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import DOMAIN, identity_of
@@ -152,8 +152,7 @@ class ConnectionAnalysis:
 
     def _policies_of(self, instance: _Callee) -> list[MeshResource[AuthorizationPolicy]]:
         found = authorization_policies_of(self._policies, instance.namespace, instance.labels)
-        for each in found:
-            self._context.depend_on(each)
+        self._context.depend_on(*found)
         return found
 
     def _has_policy(self, instance: _Callee) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import Labels, matches_labels
+from kvstore.extensions.mesh.common_types import matches_labels
 from kvstore.extensions.mesh.envoy.backends import Backend, backend_of
 from kvstore.extensions.mesh.envoy.detection import detection_of, outbound_obstacle
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
@@ -145,17 +145,12 @@ def _destination(
     upstream = (
         backend if host == backend.host else backend_of(context, host, port or backend.port.number)
     )
-    chosen: Sequence[Instance] = upstream.instances
-    labels: Labels = {}
-    if subset:
-        rule = context.rule(host)
-        named = next((s.labels for s in rule.subsets if s.name == subset), None) if rule else None
-        if named is None:
-            return DestinationSummary(
-                str(host), subset, share, (), (), f"{host} has no subset {subset}"
-            )
-        labels = named
-        chosen = [each for each in chosen if matches_labels(labels, labels_of(each))]
+    labels = context.subset(host, subset)
+    if labels is None:
+        return DestinationSummary(
+            str(host), subset, share, (), (), f"{host} has no subset {subset}"
+        )
+    chosen = [each for each in upstream.instances if matches_labels(labels, labels_of(each))]
     if upstream.lookup is Resolution.DYNAMIC_DNS:
         return DestinationSummary(str(host), subset, share, (host.name,))
     added = tuple(

@@ -18,10 +18,15 @@ from kvstore.extensions.mesh.access import (
     Operation,
     Source,
 )
-from kvstore.extensions.mesh.common_types import Match, StringMatch, is_match
+from kvstore.extensions.mesh.common_types import (
+    Match,
+    StringMatch,
+    Truth,
+    all_true,
+    any_true,
+    is_match,
+)
 from kvstore.extensions.mesh.model import MeshResource
-
-Truth: TypeAlias = bool | None
 
 _HTTP_ONLY: Final = "request."
 """The prefix of the keys that only HTTP has."""
@@ -48,16 +53,6 @@ class Attributes:
     """The claims of the validated token, or empty without one."""
 
 
-def _some(truths: Iterable[Truth]) -> Truth:
-    found = list(truths)
-    return True if True in found else None if None in found else False
-
-
-def _every(truths: Iterable[Truth]) -> Truth:
-    found = list(truths)
-    return False if False in found else None if None in found else True
-
-
 def evaluate(
     policy: MeshResource[AuthorizationPolicy], rule: AuthorizationRule, seen: Attributes
 ) -> Truth:
@@ -67,15 +62,15 @@ def evaluate(
     """
 
     def holds(conditions: Iterable[Condition]) -> Truth:
-        return _every(_holds(each, seen, policy.name.namespace) for each in conditions)
+        return all_true(_holds(each, seen, policy.name.namespace) for each in conditions)
 
     needs_http = (each.key.startswith(_HTTP_ONLY) for each in _all_conditions(rule))
     if policy.spec.action is Action.ALLOW and not seen.is_http and any(needs_http):
         return False
-    return _every(
+    return all_true(
         (
-            _some(holds(each.conditions) for each in rule.sources or (Source(),)),
-            _some(holds(each.conditions) for each in rule.operations or (Operation(),)),
+            any_true(holds(each.conditions) for each in rule.sources or (Source(),)),
+            any_true(holds(each.conditions) for each in rule.operations or (Operation(),)),
             holds(rule.conditions),
         )
     )

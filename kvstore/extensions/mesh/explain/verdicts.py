@@ -14,6 +14,7 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.mesh.access import Action, AuthorizationPolicy
+from kvstore.extensions.mesh.common_types import Truth
 from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, is_split, paths_for_host
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding
@@ -21,7 +22,6 @@ from kvstore.extensions.mesh.explain.paths import is_ambiguous_for_routes
 from kvstore.extensions.mesh.explain.request import Request, authenticate, normalized_path
 from kvstore.extensions.mesh.explain.rules import (
     Attributes,
-    Truth,
     evaluate,
     matches,
     missing_attributes,

@@ -90,6 +90,7 @@ from kvstore.extensions.mesh.envoy.push_context import (
     accepts_mutual_tls,
 )
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder, table
+from kvstore.extensions.mesh.envoy.tls import tls_socket
 from kvstore.extensions.mesh.envoy.traffic_policy import outlier_detection
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.precedence import authorization_policies_of
@@ -214,8 +215,7 @@ def server_listener(name: str, context: TranslationContext) -> Listener:
     at = Address.of(name.removeprefix(f"{INBOUND}|"))
     client, policies, labels = context.client, context.push.policies, context.caller.labels
     resources = authorization_policies_of(policies, client.namespace, labels)
-    for each in resources:
-        context.depend_on(each)
+    context.depend_on(*resources)
     rules = rules_of(resources, Inbound(at.port, at, at), sees_tokens=False)
     enforced = [
         each.enforced for each in rules if each.enforced and each.action in _ENFORCED_ACTIONS
@@ -290,7 +290,7 @@ def client_transport(accounts: Iterable[str]) -> TransportSocket:
     """Returns the client transport socket, which accepts servers with one of these identities
     (`spiffe://…`)."""
     names = [StringMatcher(exact=account) for account in accounts]
-    return _socket(UpstreamTlsContext(common_tls_context=_common(names)))
+    return tls_socket(UpstreamTlsContext(common_tls_context=_common(names)))
 
 
 def server_transport() -> TransportSocket:
@@ -299,7 +299,7 @@ def server_transport() -> TransportSocket:
     context = DownstreamTlsContext(
         common_tls_context=_common([]), require_client_certificate=boolean(True)
     )
-    return _socket(context)
+    return tls_socket(context)
 
 
 def _common(names: list[StringMatcher]) -> CommonTlsContext:
@@ -310,7 +310,3 @@ def _common(names: list[StringMatcher]) -> CommonTlsContext:
             ca_certificate_provider_instance=provider, match_subject_alt_names=names
         ),
     )
-
-
-def _socket(context: UpstreamTlsContext | DownstreamTlsContext) -> TransportSocket:
-    return TransportSocket(name="envoy.transport_sockets.tls", typed_config=packed(context))

@@ -392,11 +392,16 @@ class Message:
         self, node: SourceNode, nodes: Mapping[str, SourceNode], reader: Reader
     ) -> bool:
         """Records missing and mutually exclusive fields, and returns whether there were any."""
-        errors = [f"{each.name} is required" for each in self.fields if each.required]
-        errors = [description for description in errors if description.split()[0] not in nodes]
-        for group in (*self.one_of, *self.some_of):
-            if not any(name in nodes for name in group):
-                errors.append(f"{_join_with_or(group)} is required")
+        errors = [
+            f"{each.name} is required"
+            for each in self.fields
+            if each.required and each.name not in nodes
+        ]
+        errors += (
+            f"{_join_with_or(group)} is required"
+            for group in (*self.one_of, *self.some_of)
+            if not any(name in nodes for name in group)
+        )
         for group in (*self.one_of, *self.exclusive):
             both = [name for name in group if name in nodes]
             if len(both) > 1:
@@ -411,12 +416,17 @@ def _join_with_or(names: tuple[str, ...]) -> str:
     return f"{', '.join(first)} or {last}" if first else last
 
 
+def innermost(of: FieldType) -> FieldType:
+    """Returns the type of the values in nested lists and maps."""
+    while isinstance(of, ListOf | MapOf):
+        of = of.of
+    return of
+
+
 def _paths_of(name: str, message: Message, path: str = "") -> Iterator[str]:
     """Yields the paths under which a resource kind has a field with this name."""
     for each in message.fields:
-        inner = each.type
-        while isinstance(inner, ListOf | MapOf):
-            inner = inner.of
+        inner = innermost(each.type)
         if isinstance(inner, Message) and not each.unsupported:
             field_path = f"{path}.{each.name}".lstrip(".")
             if name in inner.fields_by_name and not inner.fields_by_name[name].unsupported:

@@ -272,6 +272,16 @@ SELECTOR: Final = Message(
 )
 
 
+def selector_type(kind: str) -> Message:
+    """Returns the type of a kind's `workloadSelector`, which has `labels`, not `matchLabels`."""
+    return Message(
+        f"WorkloadSelector ({kind})",
+        "",
+        lambda labels: labels,
+        (Field("labels", LABELS, "labels to match", required=True),),
+    )
+
+
 def export_to(*, allow_none: bool = False) -> Scalar:
     """Returns the type of `exportTo`. If `allow_none` is set, `~` (no namespace) is allowed."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks, Proxy
@@ -17,6 +17,7 @@ _METHOD: Final = "mesh_proxies"
 _RESPONSE_TIMEOUT_S: Final = 1.0
 """Timeout for another member's response."""
 
+T = TypeVar("T")
 LocalProxies: TypeAlias = Callable[[ServiceName | None], Sequence[Proxy]]
 
 
@@ -27,6 +28,20 @@ class ProxyList(NamedTuple):
     """The proxies, sorted by name."""
     silent_members: list[int]
     """Members that did not respond, so their proxies are missing."""
+
+
+async def _query_peer(
+    node: Node, member: int, method: str, request: list[str], parse: Callable[[Any], T]
+) -> list[T] | None:
+    """Returns the parsed items of another member's response, or None if there is no valid one."""
+    try:
+        response = await node.peer_rpc.call(member, method, request, _RESPONSE_TIMEOUT_S)
+        return [parse(each) for each in response]
+    except EtcdError as error:
+        detach(error)
+    except (TypeError, ValueError):
+        pass  # the response is from an incompatible version
+    return None
 
 
 class ProxyCollector:
@@ -52,15 +67,7 @@ class ProxyCollector:
     async def _query(self, member: int, service: ServiceName | None) -> Sequence[Proxy] | None:
         if member == self._node.member_id:
             return self.local(service)
-        request = list(service or ())
-        try:
-            response = await self._node.peer_rpc.call(member, _METHOD, request, _RESPONSE_TIMEOUT_S)
-            return [Proxy.of_packed(each) for each in response]
-        except EtcdError as error:
-            detach(error)
-        except (TypeError, ValueError):
-            pass  # the response is from an incompatible version
-        return None
+        return await _query_peer(self._node, member, _METHOD, list(service or ()), Proxy.of_packed)
 
     async def _respond(self, request: Any) -> Any:
         match request:
@@ -78,7 +85,6 @@ class ProxyCollector:
 
 
 _ACKS_METHOD: Final = "mesh_gateway_acks"
-_TIMEOUT_S: Final = 1.0
 
 
 class AckCollector:
@@ -93,21 +99,16 @@ class AckCollector:
 
     async def collect(self) -> GatewayAcks:
         """Returns the acknowledgments of all connected gateways."""
-        replies = await asyncio.gather(*map(self._query, self._node.remote_members))
+        replies = await asyncio.gather(
+            *(
+                _query_peer(self._node, member, _ACKS_METHOD, [], GatewayAck.parse)
+                for member in self._node.remote_members
+            )
+        )
         acks = [*self.local(), *(ack for reply in replies for ack in reply or ())]
         # A gateway that has just reconnected can have two streams.
         acks.sort(key=lambda each: each.revision)
         return GatewayAcks({each.node: each for each in acks}, None not in replies)
-
-    async def _query(self, member: int) -> Sequence[GatewayAck] | None:
-        try:
-            reply = await self._node.peer_rpc.call(member, _ACKS_METHOD, [], _TIMEOUT_S)
-            return [GatewayAck.parse(each) for each in reply]
-        except EtcdError as error:
-            detach(error)
-        except (TypeError, ValueError):
-            pass  # the reply is from an incompatible version
-        return None
 
     async def _respond(self, _request: Any) -> Any:
         return [list(each) for each in self.local()]
