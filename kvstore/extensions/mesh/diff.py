@@ -20,13 +20,6 @@ class FieldChange(NamedTuple):
     after: Any
     """The new JSON value, or None if the field was removed."""
 
-    def __str__(self) -> str:
-        if self.before is None:
-            return f"+ {self.field}: {_format(self.after)}"
-        if self.after is None:
-            return f"- {self.field}: {_format(self.before)}"
-        return f"~ {self.field}: {_format(self.before)} → {_format(self.after)}"
-
 
 def diff(before: AnyResource | None, after: AnyResource | None) -> tuple[FieldChange, ...]:
     """Returns the changes between two resources, ignoring field order. None means that the resource
@@ -69,7 +62,3 @@ def _list_changes(path: str, before: list[Any], after: list[Any]) -> Iterator[Fi
 
 def _serialized(items: list[Any]) -> list[str]:
     return [json.dumps(item, sort_keys=True) for item in items]
-
-
-def _format(value: Any) -> str:
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

@@ -97,14 +97,12 @@ class AuthorityStore:
         from kvstore.extensions.mesh.services.authorities import unpack
 
         kv = await self._store.get(RECORD)
-        cached: tuple[int, Authorities | None] = 0, None
-        if kv is not None:
-            if kv.mod_revision == self._cached[0]:
-                return self._cached
+        if kv is None:
+            self._cached = 0, None
+        elif kv.mod_revision != self._cached[0]:
             record = decrypt_value(cipher, kv, _DESCRIPTION)
-            cached = kv.mod_revision, await asyncio.to_thread(unpack, record)
-        self._cached = cached
-        return cached
+            self._cached = kv.mod_revision, await asyncio.to_thread(unpack, record)
+        return self._cached
 
     async def _write(self, revision: int, ciphertext: bytes) -> bool:
         """Writes the record. Returns False if it has been modified since `revision`."""

@@ -40,9 +40,6 @@ Steps: TypeAlias = Generator[None, None, BuildResult]
 class ResourceBuilder(Protocol):
     """Builds resources. Implemented by `kvstore.extensions.mesh.envoy.translation.Translation`."""
 
-    def build(self, kind: ResourceType, name: str, client: XdsClient) -> BuildResult:
-        """Builds one resource."""
-
     def steps(self, kind: ResourceType, name: str, client: XdsClient) -> Steps:
         """Builds one resource incrementally, because some are slow. Endpoints take a single
         step."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from kvstore.extensions.mesh.cli import views
 from kvstore.extensions.mesh.diff import diff
+from kvstore.extensions.mesh.services import messages
 from tests.unit.extensions.mesh.builders import document, route
 
 V1 = "- {name: v1, labels: {version: v1}}\n"
@@ -11,7 +13,7 @@ V2 = "- {name: v2, labels: {version: v2}}\n"
 
 def diff_lines(before: str | None, after: str | None, kind: str = "vs") -> list[str]:
     return [
-        str(each)
+        views._change(messages._change(each)).text.strip()
         for each in diff(
             document(kind, before) if before else None, document(kind, after) if after else None
         )
