@@ -8,7 +8,6 @@ that refers to a missing file.
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable
 from typing import Final
 
@@ -39,6 +38,7 @@ from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.messages import boolean, packed
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
+from kvstore.model.checks.addresses import is_ip
 
 AUTHORITIES: Final = "authorities"
 """The prefix of legacy SDS names for CA bundles."""
@@ -55,14 +55,14 @@ def upstream_mutual_tls(identity: str, accounts: Iterable[str], sni: str) -> Tra
     """Builds the upstream mutual TLS socket, which accepts servers with one of these identities
     (`spiffe://…`)."""
     common = _with_identity(identity, map(named, accounts), (MESH_PROTOCOL,))
-    return _socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
+    return tls_socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
 
 
 def downstream_mutual_tls(identity: str, callers: StringMatcher) -> TransportSocket:
     """Builds the downstream mutual TLS socket, which accepts callers whose identity matches."""
     names = SubjectAltNameMatcher(san_type=SubjectAltNameMatcher.URI, matcher=callers)
     common = _with_identity(identity, (names,), ("h2", "http/1.1"))
-    return _socket(
+    return tls_socket(
         DownstreamTlsContext(require_client_certificate=boolean(True), common_tls_context=common)
     )
 
@@ -112,10 +112,11 @@ def custom_tls(
         checked.match_typed_subject_alt_names.extend(map(named, names))
         if tls.ca_crl:
             checked.crl.filename = tls.ca_crl
-    return _socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
+    return tls_socket(UpstreamTlsContext(sni=sni, common_tls_context=common))
 
 
-def _socket(context: UpstreamTlsContext | DownstreamTlsContext) -> TransportSocket:
+def tls_socket(context: UpstreamTlsContext | DownstreamTlsContext) -> TransportSocket:
+    """Builds a TLS transport socket."""
     return TransportSocket(name="envoy.transport_sockets.tls", typed_config=packed(context))
 
 
@@ -159,10 +160,6 @@ def named(text: str) -> SubjectAltNameMatcher:
     kind = SubjectAltNameMatcher.DNS
     if "://" in text:
         kind = SubjectAltNameMatcher.URI
-    else:
-        try:
-            ipaddress.ip_address(text)
-            kind = SubjectAltNameMatcher.IP_ADDRESS
-        except ValueError:
-            pass
+    elif is_ip(text):
+        kind = SubjectAltNameMatcher.IP_ADDRESS
     return SubjectAltNameMatcher(san_type=kind, matcher=StringMatcher(exact=text))

@@ -75,12 +75,10 @@ def number(
         return into(found)
 
     return Scalar(
-        title or ("number" if maximum == NUMBER_MAX else f"{minimum} to {maximum}"), parse, _number
+        title or ("number" if maximum == NUMBER_MAX else f"{minimum} to {maximum}"),
+        parse,
+        SourceNode.number,
     )
-
-
-def _number(node: SourceNode) -> int:
-    return node.number()
 
 
 PORT: Final = number(1, 65_535, "port number")
@@ -272,6 +270,16 @@ SELECTOR: Final = Message(
     (Field("matchLabels", LABELS, "labels to match"),),
     check=_warn_if_empty,
 )
+
+
+def selector_type(kind: str) -> Message:
+    """Returns the type of a kind's `workloadSelector`, which has `labels`, not `matchLabels`."""
+    return Message(
+        f"WorkloadSelector ({kind})",
+        "",
+        lambda labels: labels,
+        (Field("labels", LABELS, "labels to match", required=True),),
+    )
 
 
 def export_to(*, allow_none: bool = False) -> Scalar:
