@@ -23,7 +23,8 @@ def lock(channel, lease_id):
     return method.future(request, timeout=within_s(20))
 
 
-def test_returning_member_leaves_the_lock_to_the_retry(tmp_path):
+@pytest.mark.parametrize("cut", [Cut.SWALLOW, Cut.HOLD])
+def test_returning_member_leaves_the_lock_to_the_retry(tmp_path, cut):
     cluster = FaultCluster(tmp_path, size=3, seed=0)
     victim, new, old = cluster.servers
     old.variables = {"PYTHONPATH": str(commits.require("631d81da", tmp_path / "old"))}
@@ -37,9 +38,12 @@ def test_returning_member_leaves_the_lock_to_the_retry(tmp_path):
         waiting = lock(first, lease_id)
         until(lambda: client.range("l/", prefix=True).count == 2)
         for peer in (new, old):
-            cluster.proxy.set(victim.name, peer.name, Rules(Cut.SWALLOW))
-            cluster.proxy.set(peer.name, victim.name, Rules(Cut.SWALLOW))
-        assert waiting.exception().details() == "etcdserver: no leader"
+            cluster.proxy.set(victim.name, peer.name, Rules(cut))
+            cluster.proxy.set(peer.name, victim.name, Rules(cut))
+        if cut is Cut.HOLD:  # the member submits its undo before it notices the partition
+            waiting.cancel()
+        else:
+            assert waiting.exception().details() == "etcdserver: no leader"
         holder.release()
         key = lock(second, lease_id).result().key
         cluster.proxy.heal()

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from kvstore.errors import CANCELED, COMPACTED, LEASE_NOT_FOUND, Code, EtcdError
+from kvstore.errors import CANCELED, COMPACTED, LEASE_NOT_FOUND, Code, EtcdError, detach
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.validation import check_quota, put_cost
@@ -152,32 +152,44 @@ class AsyncKV:
         request, response = rpc_pb2.DeleteRangeRequest(key=key), rpc_pb2.DeleteRangeResponse()
         return await self._write(CommandKind.DELETE_RANGE, request, response)
 
-    def submit_undo(self, request: rpc_pb2.TxnRequest) -> None:
-        """Submits a transaction without waiting for the result, so it also works in a canceled
-        task.
+    def submit_undo(self, request: rpc_pb2.TxnRequest, is_first: rpc_pb2.Compare) -> None:
+        """Submits a transaction that removes the call's key from a queue. Does not wait for the
+        result, so it also works in a canceled task. It runs as the member, because the calling user
+        may no longer exist.
 
-        Used to undo the call's effects. It runs as the member, because the calling user may no
-        longer exist. It is retried while the cluster is unavailable, so it must be idempotent.
+        The transaction can be applied long after the caller has retried elsewhere, and a member of
+        1.0.0 grants a retry without rewriting the key. So if `is_first` holds by then, the key is
+        removed only if there is no such member.
         """
 
-        def done(_result: Response | None, error: EtcdError | None) -> None:
-            if error is not None and error.code is Code.UNAVAILABLE and not self._node.stopped:
-                asyncio.get_running_loop().call_later(UNDO_RETRY_S, self.submit_undo, request)
+        def done(result: Response | None, _error: EtcdError | None) -> None:
+            if result is None or rpc_pb2.TxnResponse.FromString(result.body).succeeded:
+                self._undo = asyncio.create_task(self._undo_unless_old_member(request))
 
-        if self._node.is_isolated and not self._node.stopped:
-            self._undo = asyncio.create_task(self._undo_after_isolation(request))
+        if self._node.is_isolated:
+            done(None, None)
         else:
-            self._node.write(CommandKind.TXN, serialize(request), done, MEMBER)
+            undo = rpc_pb2.RequestOp(request_txn=request)
+            unless_first = rpc_pb2.TxnRequest(compare=[is_first], failure=[undo])
+            self._node.write(CommandKind.TXN, serialize(unless_first), done, MEMBER)
 
-    async def _undo_after_isolation(self, request: rpc_pb2.TxnRequest) -> None:
-        """Submits the undo once there is a leader, unless a member may run 1.0.0.
-
-        Such a member may have granted the lock to the caller's retry without rewriting the key.
-        """
-        while self._node.is_isolated and not self._node.stopped:  # noqa: ASYNC110 - no event
+    async def _undo_unless_old_member(self, request: rpc_pb2.TxnRequest) -> None:
+        """Submits the undo unless a member may run 1.0.0. Retries while the cluster is
+        unavailable."""
+        node = self._node
+        features = node.background_tasks.features
+        while not node.stopped:
+            try:
+                if not node.is_isolated and not await features.may_have_member_before_1_1():
+                    await node.write_async(CommandKind.TXN, serialize(request), MEMBER)
+                    return
+                if not node.is_isolated:  # or else the members could not respond
+                    return
+            except EtcdError as error:
+                detach(error)
+                if error.code is not Code.UNAVAILABLE:
+                    return
             await asyncio.sleep(UNDO_RETRY_S)
-        if not await self._node.background_tasks.features.may_have_member_before_1_1():
-            self.submit_undo(request)
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""

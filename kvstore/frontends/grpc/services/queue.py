@@ -58,11 +58,19 @@ def dequeue_txn(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
     return rpc_pb2.TxnRequest(compare=[created_at(key, revision)], success=[delete_op(key)])
 
 
-def _undo_txn(key: bytes, response: rpc_pb2.TxnResponse) -> rpc_pb2.TxnRequest:
-    """Returns a transaction that deletes the key that a call has written, unless a later call with
-    the same lease has taken it over. That call may hold the lock by now."""
-    is_own = unchanged(key, response.header.revision)
-    return rpc_pb2.TxnRequest(compare=[is_own], success=[delete_op(key)])
+def _undo(store: AsyncKV, key: bytes, created: int, written: int) -> None:
+    """Deletes the key that a call has written, unless a later call with the same lease has taken it
+    over. That call may hold the lock by now. `created` and `written` are the key's revisions."""
+    prefix = key[: key.rindex(b"/") + 1]
+    is_first = rpc_pb2.Compare(
+        key=prefix,
+        range_end=prefix_end(prefix),
+        target=rpc_pb2.Compare.CREATE,
+        result=rpc_pb2.Compare.GREATER,
+        create_revision=created - 1,
+    )
+    request = rpc_pb2.TxnRequest(compare=[unchanged(key, written)], success=[delete_op(key)])
+    store.submit_undo(request, is_first)
 
 
 class QueuePosition:
@@ -84,7 +92,7 @@ class QueuePosition:
         try:
             yield
         except BaseException:
-            self._store.submit_undo(_undo_txn(self._key, self.response))
+            _undo(self._store, self._key, self.revision, self.response.header.revision)
             raise
 
     async def wait_until_owner(
@@ -110,7 +118,7 @@ async def enqueue(
 
     def abandoned(late: rpc_pb2.TxnResponse) -> None:
         if late.succeeded:
-            store.submit_undo(_undo_txn(put.key, late))
+            _undo(store, put.key, late.header.revision, late.header.revision)
 
     write = rpc_pb2.RequestOp(request_put=put)
     read_existing = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=put.key))

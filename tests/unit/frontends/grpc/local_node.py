@@ -113,7 +113,9 @@ class LocalNode:
         self.metrics = Metrics()
         self.peer_rpc = SimpleNamespace(call=AsyncMock(return_value=None))
         self.users = LocalUsers(self)
-        self.features = SimpleNamespace(demand=self.users._allow)
+        self.features = SimpleNamespace(
+            demand=self.users._allow, may_have_member_before_1_1=AsyncMock(return_value=False)
+        )
         self.renewals = SimpleNamespace(
             keeping_alive=lambda _leases, _principal: nullcontext(),
             renew_if_permitted=self._renew_if_permitted,
