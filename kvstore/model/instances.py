@@ -339,7 +339,7 @@ def decode(value: bytes, name: InstanceName) -> Instance:
     if not isinstance(raw, dict):
         raise ValidationError("value is not a JSON object")
     for part in ("namespace", "service", "id"):
-        if raw.get(part, getattr(name, part)) != getattr(name, part):
+        if raw.pop(part, getattr(name, part)) != getattr(name, part):
             raise ValidationError(f"{part} in the value does not match the key")
     instance = _instance(raw, name)
     _check_stored(instance)
@@ -349,8 +349,6 @@ def decode(value: bytes, name: InstanceName) -> Instance:
 def _instance(raw: dict[str, Any], name: InstanceName) -> Instance:
     """Builds an instance by removing the known fields from a JSON object. The rest becomes
     `extra`."""
-    for part in ("namespace", "service", "id"):
-        raw.pop(part, None)
     status = _optional(raw, "status", _status)
     reported = _optional(raw, "reported", _status)
     registered_ms, changed_ms = _times(raw)
@@ -534,10 +532,10 @@ def check(instance: Instance, before: Instance | None = None) -> None:
 def _check_stored(instance: Instance) -> None:
     """Validates a stored instance. Its address need not be a valid host name."""
     _check_address_and_ports(instance)
-    _check_length("zone", instance.zone, limits.TEXT_CHARS_MAX)
-    _check_length("region", instance.region, limits.TEXT_CHARS_MAX)
-    _check_length("version", instance.version, limits.TEXT_CHARS_MAX)
-    _check_length("reason", instance.reason.text, limits.REASON_CHARS_MAX)
+    check_length("zone", instance.zone, limits.TEXT_CHARS_MAX)
+    check_length("region", instance.region, limits.TEXT_CHARS_MAX)
+    check_length("version", instance.version, limits.TEXT_CHARS_MAX)
+    check_length("reason", instance.reason.text, limits.REASON_CHARS_MAX)
     if not 0 <= instance.weight <= limits.WEIGHT_MAX:
         raise ValidationError(
             f"invalid weight {instance.weight}: must be between 0 and {limits.WEIGHT_MAX}"
@@ -545,7 +543,7 @@ def _check_stored(instance: Instance) -> None:
     if len(instance.tags) > limits.TAGS_MAX:
         raise ValidationError(f"too many tags: {len(instance.tags)} (limit {limits.TAGS_MAX})")
     for tag in instance.tags:
-        _check_length("tag", tag, limits.TAG_CHARS_MAX)
+        check_length("tag", tag, limits.TAG_CHARS_MAX)
     size = 0
     for name, value in instance.metadata.items():
         size += len(f"{name}{value}".encode("utf-8", "replace"))
@@ -560,19 +558,15 @@ def _check_stored(instance: Instance) -> None:
             validate(each)
     except BadCheckError as error:
         raise ValidationError(str(error)) from None
-    least = 1 if instance.lease else 0
-    if not least <= instance.ttl_s <= limits.DURATION_MAX_S:
-        raise ValidationError(
-            f"invalid TTL {instance.ttl_s} s: must be between {least} s and "
-            f"{limits.DURATION_MAX_S} s"
-        )
-    for what, duration in (
-        ("grace period", instance.grace_s),
-        ("drain time", instance.drain_s or 0),
+    for what, duration, least in (
+        ("TTL", instance.ttl_s, 1 if instance.lease else 0),
+        ("grace period", instance.grace_s, 0),
+        ("drain time", instance.drain_s or 0, 0),
     ):
-        if not 0 <= duration <= limits.DURATION_MAX_S:
+        if not least <= duration <= limits.DURATION_MAX_S:
             raise ValidationError(
-                f"invalid {what} {duration} s: must be between 0 s and {limits.DURATION_MAX_S} s"
+                f"invalid {what} {duration} s: must be between {least} s and "
+                f"{limits.DURATION_MAX_S} s"
             )
 
 
@@ -583,7 +577,7 @@ def _check_address_and_ports(instance: Instance) -> None:
     address = instance.address
     if not address:
         raise ValidationError("instance has no address")
-    _check_length("address", address, limits.ADDRESS_CHARS_MAX)
+    check_length("address", address, limits.ADDRESS_CHARS_MAX)
     if _NOT_IN_ADDRESSES.search(address):
         raise _no_host(address)
     if not instance.ports:
@@ -602,7 +596,7 @@ def _no_host(address: str) -> ValidationError:
     return ValidationError(f"address {address!r} is neither an IP address nor a host name")
 
 
-def _check_length(what: str, text: str, limit: int) -> None:
+def check_length(what: str, text: str, limit: int) -> None:
     if len(text) > limit:
         raise ValidationError(f"{what} is too long: {len(text)} characters (limit {limit})")
 

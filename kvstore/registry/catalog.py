@@ -57,9 +57,14 @@ __all__ = ("Catalog", "CatalogEntry", "Delta", "SelfPreservationRecord", "Servic
 
 _LOG = logging.getLogger(__name__)
 _ROOT: Final = b"/kvstore/"
+_CHECKER_PREFIXES: Final = (
+    names.CHECKERS_PREFIX,
+    names.TLS_CHECKERS_PREFIX,
+    names.EXTENDED_CHECKERS_PREFIX,
+)
 _PREFIXES: Final = (
     *(names.SERVICES_PREFIX, names.SETTINGS_PREFIX, names.SELF_PRESERVATION_PREFIX),
-    *(names.CHECKERS_PREFIX, names.TLS_CHECKERS_PREFIX, names.EXTENDED_CHECKERS_PREFIX),
+    *_CHECKER_PREFIXES,
     names.NAMESPACES_PREFIX,
 )
 _ROOT_END: Final = b"/kvstore0"
@@ -198,17 +203,17 @@ class Catalog:
     def checkers(self) -> frozenset[int]:
         """The members that run agentless checks. All members see the same set at the same
         revision."""
-        return self._content.checkers
+        return self._content.checkers[names.CHECKERS_PREFIX]
 
     @property
     def tls_checkers(self) -> frozenset[int]:
         """The subset of `checkers` that supports TLS settings. Older members do not."""
-        return self._content.tls_checkers
+        return self._content.checkers[names.TLS_CHECKERS_PREFIX]
 
     @property
     def extended_checkers(self) -> frozenset[int]:
         """The subset of `tls_checkers` that supports extended checks (see `is_extended`)."""
-        return self._content.extended_checkers
+        return self._content.checkers[names.EXTENDED_CHECKERS_PREFIX]
 
     def table(self, prefix: bytes) -> KeyTable:
         """Returns the table of a prefix, which is empty if no extension declares it. A reload
@@ -227,14 +232,9 @@ class Catalog:
     ) -> Subscription:
         """Subscribes `callback` to the changes of one service, or of all services."""
         if service is None:
-            subscription = Subscription(callback, self._global_subscriptions)
-            self._global_subscriptions[subscription] = None
-        else:
-            subscriptions = self._by_service.setdefault(service, {})
-            on_empty = partial(self._by_service.pop, service)
-            subscription = Subscription(callback, subscriptions, on_empty)
-            subscriptions[subscription] = None
-        return subscription
+            return Subscription(callback, self._global_subscriptions)
+        subscriptions = self._by_service.setdefault(service, {})
+        return Subscription(callback, subscriptions, partial(self._by_service.pop, service))
 
     def subscribe_table(self, prefix: bytes, callback: TableCallback) -> None:
         """Subscribes `callback` to the changes of a declared table."""
@@ -359,21 +359,17 @@ class Catalog:
         self._loading = True
         self._in_sync.clear()
         self._reload_pending = False
-        self._node.read(self._read_everything, self._loaded, linearizable=False)
-
-    def _read_everything(self, view: StateView) -> Job[_Content]:
-        return _read_everything(view, _Content(self._specs))
+        self._node.read(partial(_read_everything, self._specs), self._loaded, linearizable=False)
 
     def _loaded(self, content: _Content | None, error: EtcdError | None) -> None:
         if error == STOPPED:
             return
-        self._loading = False
         if content is None or self._reload_pending:
             if error is not None:
                 _LOG.info("cannot load the service catalog: %s; retrying", error)
-            self._loading = True
             asyncio.get_running_loop().call_later(REBUILD_RETRY_S, self._retry)
             return
+        self._loading = False
         self._content = content
         buffer, self._buffer = self._buffer, []
         for change in buffer:
@@ -411,9 +407,8 @@ class _Content:
         self.namespaces: set[str] = set()
         self.settings: dict[ServiceName, SelfPreservationSettings] = {}
         self.self_preservation: dict[ServiceName, SelfPreservationRecord] = {}
-        self.checkers: frozenset[int] = frozenset()
-        self.tls_checkers: frozenset[int] = frozenset()
-        self.extended_checkers: frozenset[int] = frozenset()
+        self.checkers: dict[bytes, frozenset[int]] = dict.fromkeys(_CHECKER_PREFIXES, frozenset())
+        """The members that have a key under each prefix."""
         self.tables: dict[bytes, KeyTable] = {spec.prefix: KeyTable(spec) for spec in specs}
         self.invalid_keys: dict[bytes, str] = {}
 
@@ -440,14 +435,8 @@ class _Content:
                 )
             elif key.startswith(names.NAMESPACES_PREFIX):
                 self._namespace(names.namespace_of_key(key), kv)
-            elif key.startswith(names.CHECKERS_PREFIX):
-                self.checkers = _with(self.checkers, names.checker_of_key(key), kv)
-            elif key.startswith(names.TLS_CHECKERS_PREFIX):
-                member = names.checker_of_key(key, names.TLS_CHECKERS_PREFIX)
-                self.tls_checkers = _with(self.tls_checkers, member, kv)
-            elif key.startswith(names.EXTENDED_CHECKERS_PREFIX):
-                member = names.checker_of_key(key, names.EXTENDED_CHECKERS_PREFIX)
-                self.extended_checkers = _with(self.extended_checkers, member, kv)
+            elif key.startswith(_CHECKER_PREFIXES):
+                self._checker(key, kv)
             else:
                 for table in self.tables.values():
                     if table.spec.holds(key):
@@ -516,6 +505,11 @@ class _Content:
             kv.mod_revision, json_object(kv.value)
         )
 
+    def _checker(self, key: bytes, kv: Any) -> None:
+        prefix = next(each for each in _CHECKER_PREFIXES if key.startswith(each))
+        member, members = names.checker_of_key(key, prefix), self.checkers[prefix]
+        self.checkers[prefix] = members - {member} if kv is None else members | {member}
+
     def _namespace(self, namespace: str, kv: Any) -> None:
         (self.namespaces.discard if kv is None else self.namespaces.add)(namespace)
 
@@ -529,13 +523,9 @@ def _service_of(key: bytes) -> ServiceName | None:
     return None
 
 
-def _with(members: frozenset[int], member: int, kv: Any) -> frozenset[int]:
-    """Returns `members` updated for a put or delete of one member's key."""
-    return members - {member} if kv is None else members | {member}
-
-
-def _read_everything(view: StateView, content: _Content) -> Job[_Content]:
-    """Fills empty content from a store view."""
+def _read_everything(specs: list[TableSpec], view: StateView) -> Job[_Content]:
+    """Builds the content from a store view."""
+    content = _Content(specs)
     content.revision = content.floor = view.revision
     start = _ROOT
     while True:

@@ -228,7 +228,8 @@ class Subscription:
         subscriptions: dict[Subscription, None],
         on_empty: Callable[[], object] = lambda: None,
     ) -> None:
-        """`on_empty` is called when the last subscription in `subscriptions` closes."""
+        """Adds itself to `subscriptions`. `on_empty` is called when the last of them closes."""
+        subscriptions[self] = None
         self.callback = callback
         self._subscriptions = subscriptions
         self._on_empty = on_empty

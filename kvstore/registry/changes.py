@@ -24,6 +24,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import errors
@@ -42,7 +43,7 @@ from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL, note_instance, note_key, permit_key
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not_written
-from kvstore.registry.health_reserve import is_health_change, lacked_space, use_reserve
+from kvstore.registry.health_reserve import is_health_change, submit_health, use_reserve
 from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.node.stages import Trace, TraceScope, current_traces
 from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome
@@ -102,14 +103,13 @@ class Writer:
         for item in items:
             note_key(item.key)
         try:
-            response = await self._node.write_batch_async(items, principal=PRINCIPAL.get())
-            if not lacked_space(response) or not self._may_use_reserve(items):
-                return response.revision, response.outcomes
+            qualifies = partial(self._may_use_reserve, items)
+            response = await submit_health(
+                self._node, items, principal=PRINCIPAL.get(), qualifies=qualifies
+            )
         except EtcdError as error:
-            if error != NO_SPACE or not self._may_use_reserve(items):
-                raise not_written(error) from None
-            detach(error)
-        return await self._submit_to_reserve(items)
+            raise not_written(error) from None
+        return response.revision, response.outcomes
 
     async def submit_one(self, item: BatchItem) -> int:
         """Proposes one item. Returns the revision, or 0 after a conflict."""
@@ -121,20 +121,14 @@ class Writer:
             if error != NO_SPACE or not self._may_use_reserve((item,)):
                 raise
             detach(error)
-        revision, outcomes = await self._submit_to_reserve((item,))
-        return revision if _applied(outcomes[0]) else 0
+        try:
+            response = await use_reserve(self._node, (item,), principal=PRINCIPAL.get())
+        except EtcdError as error:
+            raise not_written(error) from None
+        return response.revision if _applied(response.outcomes[0]) else 0
 
     def _may_use_reserve(self, items: Sequence[BatchItem]) -> bool:
         return all(is_health_change(self._catalog, item) for item in items)
-
-    async def _submit_to_reserve(
-        self, items: Sequence[BatchItem]
-    ) -> tuple[int, list[BatchOutcome]]:
-        try:
-            response = await use_reserve(self._node, items, principal=PRINCIPAL.get())
-        except EtcdError as error:
-            raise not_written(error) from None
-        return response.revision, response.outcomes
 
     async def submit_detached(self, entry: CatalogEntry, value: bytes) -> int:
         """Like `submit_one` for a put that detaches an instance from its lease.
@@ -226,10 +220,9 @@ class Writer:
         entries: list[CatalogEntry] = []
         unchanged: list[CatalogEntry] = []
         size = taken = 0
-        while taken < len(todo) and len(items) < limits.WRITE_BATCH_ITEMS:
-            if size >= limits.WRITE_BATCH_BYTES:
+        for name in todo:
+            if len(items) >= limits.WRITE_BATCH_ITEMS or size >= limits.WRITE_BATCH_BYTES:
                 break
-            name = todo[taken]
             taken += 1
             if taken % limits.WRITE_SLICE_ITEMS == 0:
                 await asyncio.sleep(0)

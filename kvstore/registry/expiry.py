@@ -217,8 +217,7 @@ class ExpiryManager:
         if not entry.owned:
             self._untrack(entry.lease, entry.name)  # overwritten by a client
             return
-        instance = entry.instance
-        assert instance is not None
+        instance = entry.valid_instance
         lease = entry.lease
         if lease not in self._liveness:
             self._names[lease] = entry.name
@@ -323,16 +322,13 @@ class ExpiryManager:
         Parsing is deferred to this point because thousands can be committed together. Their
         deadlines start here instead of at the commit, which adds at most one tick.
         """
-        left = limits.WRITE_SLICE_ITEMS
-        for name in list(self._pending):
+        for number, name in enumerate(list(self._pending), 1):
             previous_entries = self._pending.pop(name, [])
             entry = self._catalog.entry(name)
             if entry is not None:
                 self._track(entry)
                 self._handle_reregistration([*previous_entries, entry])
-            left -= 1
-            if not left:
-                left = limits.WRITE_SLICE_ITEMS
+            if number % limits.WRITE_SLICE_ITEMS == 0:
                 await asyncio.sleep(0)
 
     # ---- deadlines -------------------------------------------------------------------------
@@ -353,13 +349,9 @@ class ExpiryManager:
             self._apply_decision(
                 service, tracked.self_preservation.record_missed(leases, now, tracked.total)
             )
-        for lease in due.overdue:
-            self._overdue[lease] = None
+        self._overdue.update(dict.fromkeys(due.overdue))
         for service in list(self._active):
-            alerted = self._services.get(service)
-            if alerted is None:
-                del self._active[service]
-                continue
+            alerted = self._services[service]
             self._apply_operator_action(service, alerted.self_preservation)
             self._apply_decision(service, alerted.self_preservation.tick(now))
             self._drop_if_idle(service)

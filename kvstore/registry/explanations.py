@@ -55,22 +55,18 @@ def explain(
 ) -> Explanation:
     """Evaluates the rules for an instance. Raises NOT_FOUND if it has neither an entry nor any
     history."""
-    if entry is None:
-        if not recent:
+    if entry is None or entry.instance is None:
+        if entry is not None:
+            text = f"the stored value is invalid: {entry.problem}"
+        elif recent:
+            last = recent[0]
+            text = f"removed at {rfc3339(last.time_ms)}: {last.event}, {last.reason.line}"
+        else:
             raise no_instance(name)
-        last = recent[0]
-        text = f"removed at {rfc3339(last.time_ms)}: {last.event}, {last.reason.line}"
         findings = [RuleResult("registered", False, text)]
-        return Explanation(
-            None, False, findings, list(recent), f"{name} receives no traffic: {text}"
-        )
-    instance = entry.instance
-    if instance is None:
-        findings = [
-            RuleResult("registered", False, f"the stored value is invalid: {entry.problem}")
-        ]
-        verdict = f"{name} receives no traffic: {findings[0].text}"
+        verdict = f"{name} receives no traffic: {text}"
         return Explanation(entry, False, findings, list(recent), verdict)
+    instance = entry.instance
     findings = [
         RuleResult("registered", True, f"since {rfc3339(instance.registered_ms)}"),
         _lease(entry, instance, context),

@@ -314,9 +314,7 @@ class Feed:
     def _plain(self, deltas: Sequence[Delta], standby: StandbyTracker) -> list[FeedEvent]:
         if not self.selection.omits_standby:
             return plain_events(deltas, self.selection)
-        touched: dict[ServiceName, list[Delta]] = {}
-        for delta in deltas:
-            touched.setdefault(delta.name.of, []).append(delta)
+        touched = _by_service(deltas)
         rules = {
             name: standby.advance(name, service_deltas) for name, service_deltas in touched.items()
         }
@@ -324,7 +322,7 @@ class Feed:
         events: list[FeedEvent] = []
         for delta in deltas:
             before, after = rules[delta.name.of]
-            old, new = standby.healthy(delta.before), standby.healthy(delta.after)
+            old, new = _taken(self.selection, delta.before), _taken(self.selection, delta.after)
             # An earlier change in this batch has already moved the instance to the new rule.
             previous = after if delta.name in changed else before
             changed.add(delta.name)
@@ -337,7 +335,7 @@ class Feed:
                 continue
             revision = touched[name][-1].revision
             for entry in self._catalog.entries(name):
-                instance = standby.healthy(entry)
+                instance = _taken(self.selection, entry)
                 if instance is None or entry.name in changed:
                     continue
                 left = after.excludes(instance)
@@ -401,11 +399,8 @@ class Feed:
     def _diff_events(self, deltas: Sequence[Delta]) -> list[FeedEvent]:
         """Returns events by comparing each changed service's selected instances before and
         after."""
-        touched: dict[ServiceName, list[Delta]] = {}
-        for delta in deltas:
-            touched.setdefault(delta.name.of, []).append(delta)
         events: list[FeedEvent] = []
-        for name, service_deltas in touched.items():
+        for name, service_deltas in _by_service(deltas).items():
             before = self._selected.pop(name, None) or self._choose(name, service_deltas)
             after = self._choose(name)
             if after:
@@ -471,17 +466,24 @@ def plain_events(deltas: Iterable[Delta], selection: Selection) -> list[FeedEven
     """Returns the events for a selection that evaluates each instance independently."""
     events: list[FeedEvent] = []
     for delta in deltas:
-        was = _takes(selection, delta.before)
-        now = _takes(selection, delta.after)
+        was = _taken(selection, delta.before) is not None
+        now = _taken(selection, delta.after) is not None
         if was or now:
             events.append(_event(delta, left=not now))
     return events
 
 
-def _takes(selection: Selection, entry: CatalogEntry | None) -> bool:
-    if entry is None or entry.instance is None:
-        return False
-    return selection.takes(entry.instance)
+def _by_service(deltas: Sequence[Delta]) -> dict[ServiceName, list[Delta]]:
+    groups: dict[ServiceName, list[Delta]] = {}
+    for delta in deltas:
+        groups.setdefault(delta.name.of, []).append(delta)
+    return groups
+
+
+def _taken(selection: Selection, entry: CatalogEntry | None) -> Instance | None:
+    """Returns the entry's instance if a plain selection includes it, ignoring standby."""
+    instance = None if entry is None else entry.instance
+    return instance if instance is not None and selection.takes(instance) else None
 
 
 def _event(delta: Delta, *, left: bool) -> FeedEvent:
@@ -519,11 +521,6 @@ class StandbyTracker:
         """Discards the totals after the catalog was reloaded."""
         self._capacities.clear()
 
-    def healthy(self, entry: CatalogEntry | None) -> Instance | None:
-        """Returns the entry's instance if it is healthy and matches the selection."""
-        instance = None if entry is None else entry.instance
-        return instance if instance is not None and self._selection.takes(instance) else None
-
     def advance(self, service: ServiceName, deltas: Sequence[Delta]) -> RuleChange:
         """Accounts for all changes of a service since the last call; the catalog has them."""
         capacity = self._capacities.pop(service, None)
@@ -544,6 +541,6 @@ class StandbyTracker:
             self._add(capacity, delta.after, direction)
 
     def _add(self, capacity: Capacity, entry: CatalogEntry | None, count: int) -> None:
-        instance = self.healthy(entry)
+        instance = _taken(self._selection, entry)
         if instance is not None:
             capacity.add(instance, count)

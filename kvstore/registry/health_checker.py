@@ -25,7 +25,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
@@ -201,14 +201,11 @@ class HealthChecker:
         service: RegistryService,
         networks: Sequence[Network],
         methods: Sequence[str],
-        *,
-        rng: Callable[[], float] = random.random,
     ) -> None:
         """`networks` and `methods` are the allowed target networks and HTTP methods."""
         self._node = node
         self._catalog = catalog
         self._service = service
-        self._rng = rng
         self._prober = Prober(TargetPolicy(networks, methods))
         self._scheduler = Scheduler(
             self._prober, concurrency=outgoing_connection_limit(CONCURRENCY)
@@ -230,11 +227,6 @@ class HealthChecker:
         """Set when there are results to write."""
         self._tasks: list[asyncio.Task[None]] = []
         self._subscription = catalog.subscribe(self._changed)
-
-    @property
-    def assignments(self) -> frozenset[InstanceName]:
-        """The instances assigned to this member."""
-        return frozenset(self._assignments)
 
     @property
     def _keys(self) -> list[bytes]:
@@ -327,13 +319,10 @@ class HealthChecker:
             _LOG.info("members that run checks: %s", ", ".join(f"{m:x}" for m in sorted(members)))
             self._members = current
             self._pending.update(self._checked)
-        left = limits.WRITE_SLICE_ITEMS
-        for name in list(self._pending):
+        for number, name in enumerate(list(self._pending), 1):
             self._pending.pop(name, None)
             self._consider(name)
-            left -= 1
-            if not left:
-                left = limits.WRITE_SLICE_ITEMS
+            if number % limits.WRITE_SLICE_ITEMS == 0:
                 await asyncio.sleep(0)
 
     def _consider(self, name: InstanceName) -> None:
@@ -346,11 +335,10 @@ class HealthChecker:
             self._stop_checks(name)
             return
         self._checked[name] = None
+        assignment = self._assignments.get(name)
         if not self._is_responsible(instance):
             self._stop_checks(name)
-            return
-        assignment = self._assignments.get(name)
-        if assignment is None or not assignment.matches(instance):
+        elif assignment is None or not assignment.matches(instance):
             self._stop_checks(name)
             self._start_checks(_Assignment(entry, instance))
         elif assignment.unstored_results(instance):
@@ -371,7 +359,7 @@ class HealthChecker:
                 assignment.target,
                 partial(self._on_result, assignment, index),
                 tally=assignment.states[index],
-                first_after_s=spread_s * self._rng(),
+                first_after_s=spread_s * random.random(),
             )
 
     def _stop_checks(self, name: InstanceName) -> None:
@@ -387,7 +375,7 @@ class HealthChecker:
         now = self._node.clock()
         due = [assignment for assignment in self._assignments.values() if now >= assignment.beat_at]
         for assignment in due:
-            jitter = 1 + limits.CHECKING_JITTER * (2 * self._rng() - 1)
+            jitter = 1 + limits.CHECKING_JITTER * (2 * random.random() - 1)
             assignment.beat_at = now + assignment.ttl_s / limits.BEATS_PER_TTL * jitter
         own: list[int] = []
         if self._lease and now >= self._beat_at:

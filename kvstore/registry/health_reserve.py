@@ -13,7 +13,7 @@ a change is proposed as a RESERVE_BATCH entry, which members apply despite the N
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, PERMISSION_DENIED, EtcdError, detach
@@ -63,17 +63,18 @@ async def submit_health(
     *,
     if_term: int = 0,
     principal: Principal | None = MEMBER,
+    qualifies: Callable[[], bool] = lambda: True,
 ) -> BatchResult:
-    """Like `Node.write_batch_async`, but uses the reserve if the store is full.
+    """Like `Node.write_batch_async`, but uses the reserve if the store is full and `qualifies`.
 
     The items must be all puts or all deletes, because a rejected batch is retried as a whole.
     """
     try:
         response = await node.write_batch_async(items, if_term=if_term, principal=principal)
-        if not lacked_space(response):
+        if not lacked_space(response) or not qualifies():
             return response
     except EtcdError as error:
-        if error != NO_SPACE:
+        if error != NO_SPACE or not qualifies():
             raise
         detach(error)
     return await use_reserve(node, items, if_term=if_term, principal=principal)

@@ -78,22 +78,8 @@ class Liveness:
         self._states: dict[int, _LeaseState] = {}
         self._heap: list[tuple[float, int]] = []
 
-    def __len__(self) -> int:
-        return len(self._states)
-
     def __contains__(self, lease: int) -> bool:
         return lease in self._states
-
-    def promote(self, leases: Iterable[TrackedLease], now: float) -> None:
-        """Starts tracking as the new leader. Every instance gets its full TTL, and one that has
-        missed a heartbeat also gets its full grace period.
-
-        The times of the heartbeats that the previous leader received are unknown.
-        """
-        self.demote()
-        for tracked in leases:
-            self._states[tracked.lease] = _LeaseState(tracked, now)
-        self._rebuild()
 
     def demote(self) -> None:
         """Clears the table when this member loses leadership."""

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Generator, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
 from sys import getsizeof
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -104,7 +104,7 @@ class ResponseCache:
         """The estimated memory of all entries, in bytes."""
         self.evictions = 0
         """The number of entries removed to stay within `max_bytes`."""
-        self._sections: dict[str, CacheSection[Any]] = {}
+        self.sections: dict[str, CacheSection[Any]] = {}
         self._by_use: OrderedDict[_Entry, None] = OrderedDict()
         """All entries, the least recently used first."""
         self._dependents: dict[Hashable, set[_Entry]] = {}
@@ -112,16 +112,11 @@ class ResponseCache:
         """The former dependents of invalidated dependencies, until they have been removed."""
         self._freeing: asyncio.Handle | None = None
 
-    @property
-    def sections(self) -> Mapping[str, CacheSection[Any]]:
-        """The sections by name."""
-        return self._sections
-
     def section(self, name: str) -> CacheSection[Any]:
         """Returns the section with this name, which also labels its metrics."""
-        if name not in self._sections:
-            self._sections[name] = CacheSection(self)
-        return self._sections[name]
+        if name not in self.sections:
+            self.sections[name] = CacheSection(self)
+        return self.sections[name]
 
     def invalidate(self, dependency: Hashable) -> None:
         """Invalidates the values that depend on `dependency`, including those still being built."""

@@ -18,10 +18,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.model.names import ValidationError
 from kvstore.registry import limits
+
+_SETTING_TYPES: Final[Mapping[str, tuple[type, ...]]] = {
+    "enabled": (bool,),
+    "percent": (int,),
+    "at_least": (int,),
+    "window_s": (int, float),
+    "hold_s": (int, float),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,23 +55,10 @@ class SelfPreservationSettings:
         values = raw.get("guard", {})
         if not isinstance(values, Mapping):
             raise ValidationError("guard: expected an object")
-        field_types = {
-            "enabled": bool,
-            "percent": int,
-            "at_least": int,
-            "window_s": int,
-            "hold_s": int,
-        }
-        fields: dict[str, Any] = {}
-        for name, kind in field_types.items():
-            if name not in values:
-                continue
-            value = values[name]
-            if kind is int and isinstance(value, float) and name.endswith("_s"):
-                pass
-            elif not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
+        fields = {name: values[name] for name in _SETTING_TYPES if name in values}
+        for name, value in fields.items():
+            if type(value) not in _SETTING_TYPES[name]:
                 raise ValidationError(f"invalid guard.{name}: {value!r}")
-            fields[name] = value
         settings = cls(**fields)
         if not 0 <= settings.percent <= 100 or settings.at_least < 1:
             raise ValidationError(
@@ -136,7 +131,7 @@ class SelfPreservation:
         return instance in self._held
 
     def resume(self, held: Iterable[int], until: float) -> None:
-        """Resumes a hold that the previous leader started."""
+        """Starts a hold, or resumes one that the previous leader started."""
         self.engaged = True
         self.until = until
         self._held = dict.fromkeys(held)
@@ -153,9 +148,7 @@ class SelfPreservation:
         self._prune(now)
         if not too_many(len(self._recent), total, self.settings):
             return None
-        self.engaged = True
-        self.until = now + self.settings.hold_s
-        self._held = dict.fromkeys(self._recent)
+        self.resume(self._recent, now + self.settings.hold_s)
         self._recent.clear()
         return Decision(DecisionKind.ENGAGED, self.held)
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from kvstore.errors import NO_SPACE, Code, EtcdError
 from kvstore.model.checks.addresses import BadAddressError, default_instance_id, split_address
 from kvstore.model.checks.spec import Check, is_extended, sets_tls
-from kvstore.model.instances import Instance, Status, check, encode, ports_in_order
+from kvstore.model.instances import Instance, Status, check, check_length, encode, ports_in_order
 from kvstore.model.limits import DEFAULT_TTL_S, REASON_CHARS_MAX
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
@@ -513,7 +513,6 @@ class RegistryService:
     async def explain(self, name: InstanceName, selection: Selection = HEALTHY) -> Explanation:
         """Explains why an instance does or does not receive traffic."""
         await self.require_known_namespace(name.namespace)
-        await self.catalog.wait_ready()
         entry = self.catalog.entry(name)
         recent = await self.history.since(name, limit=limits.EXPLAIN_EVENTS, newest_first=True)
         record = self.catalog.self_preservation.get(name.of)
@@ -620,10 +619,7 @@ def address_and_ports(requested: Instance) -> tuple[str, dict[str, int]]:
 
 
 def _reason(text: str) -> str:
-    if len(text) > REASON_CHARS_MAX:
-        raise ValidationError(
-            f"reason is too long: {len(text)} characters (limit {REASON_CHARS_MAX})"
-        )
+    check_length("reason", text, REASON_CHARS_MAX)
     return text
 
 

@@ -193,8 +193,6 @@ class AckTracker:
     ) -> _MemberAcks | None:
         """Returns a member's result, or None if the request fails."""
         try:
-            if member == self._node.member_id:
-                return _parse_member_acks(await self._wait_locally(request))
             return _parse_member_acks(
                 await self._node.peer_rpc.call(member, _METHOD, request, timeout_s)
             )

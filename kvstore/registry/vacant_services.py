@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
@@ -111,11 +111,8 @@ class VacantServices:
 
     def _expire(self) -> None:
         """Drops the services whose records have left the journal."""
-        view = self._node.machine.view()
-        try:
+        with closing(self._node.machine.view()) as view:
             oldest = view.journal_oldest()
-        finally:
-            view.close()
         expired = []
         while oldest is not None and self._heap and self._heap[0][0] < oldest.revision:
             revision, name = heappop(self._heap)

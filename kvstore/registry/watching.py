@@ -133,11 +133,9 @@ class WatchManager:
         self.on_left(subscriber)
         if not feed.subscribers:
             feed.close()
-            of_scope = self._feeds.get(feed.scope, {})
-            if of_scope.get(feed.selection) is feed:
-                del of_scope[feed.selection]
-                if not of_scope:
-                    del self._feeds[feed.scope]
+            del self._feeds[feed.scope][feed.selection]
+            if not self._feeds[feed.scope]:
+                del self._feeds[feed.scope]
 
     def _tick(self) -> None:
         """Sends progress notifications to idle subscribers, or to all if a leader was lost or

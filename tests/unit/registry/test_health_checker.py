@@ -141,7 +141,9 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
             "exactly one member must probe, once a second"
         )
         owners = [
-            each for each in cluster.registries.values() if name in health_checker(each).assignments
+            each
+            for each in cluster.registries.values()
+            if name in health_checker(each)._assignments
         ]
         assert len(owners) == 1
         assert "unhealthy" not in seen.events()
@@ -168,7 +170,7 @@ async def test_one_member_checks_and_sends_the_heartbeats(tmp_path: Path) -> Non
         await leader.service.deregister(name)
         await until_async(
             lambda: (
-                not any(health_checker(each).assignments for each in cluster.registries.values())
+                not any(health_checker(each)._assignments for each in cluster.registries.values())
             )
         )
 
@@ -193,11 +195,11 @@ def test_handover(tmp_path: Path, crash: bool) -> None:
                 await follower.service.register(requested)
                 await until_async(
                     lambda name=requested.name: any(  # type: ignore[misc]
-                        name in health_checker(each).assignments
+                        name in health_checker(each)._assignments
                         for each in cluster.registries.values()
                     )
                 )
-                mine = len(health_checker(follower).assignments)
+                mine = len(health_checker(follower)._assignments)
             assert mine, "the member must be assigned some of the eight"
             others = [each for each in cluster.registries.values() if each is not follower]
             seen = Observer(others[0])
@@ -211,7 +213,7 @@ def test_handover(tmp_path: Path, crash: bool) -> None:
                 await follower.stop()
 
             def shared_out() -> bool:
-                return sum(len(health_checker(each).assignments) for each in others) == 8
+                return sum(len(health_checker(each)._assignments) for each in others) == 8
 
             await until_async(shared_out)
             took_s = loop.time() - started
@@ -292,8 +294,8 @@ async def test_checks_run_only_on_members_that_support_them(
         await leader.node.write_batch_async([BatchItem(unknown, ANY_REVISION, BatchAction.DELETE)])
         for number in range(1, 9):
             await leader.service.register(checked(server.port, number, checks=(tls,)))
-        await until_async(lambda: len(health_checker(new).assignments) == 8)
-        await until_async(lambda: not health_checker(old).assignments)
+        await until_async(lambda: len(health_checker(new)._assignments) == 8)
+        await until_async(lambda: not health_checker(old)._assignments)
         await until_async(lambda: status(leader) is Status.DOWN)  # the target does not support TLS
         await health_checker(new).stop()
         await until_async(lambda: leader.catalog.checkers == {old.node.member_id})

@@ -14,9 +14,16 @@ from tests.support.sizes import for_examples
 ALL = 1 << 30
 
 
+def promote(liveness, tracked, now):
+    """Starts over, as a new leader does."""
+    liveness.demote()
+    for each in tracked:
+        liveness.track(each, now)
+
+
 def table(*tracked: TrackedLease, now: float = 0.0) -> Liveness:
     liveness = Liveness()
-    liveness.promote(tracked, now)
+    promote(liveness, tracked, now)
     return liveness
 
 
@@ -103,7 +110,7 @@ def test_churn_keeps_heap_small() -> None:
         liveness.track(TrackedLease(number, 10, 30, False), 0.0)
         liveness.untrack(number)
     assert len(liveness._heap) <= 1_100
-    assert len(liveness) == 0
+    assert len(liveness._states) == 0
 
 
 @dataclass
@@ -189,8 +196,10 @@ def test_table_agrees_with_reference_model(
                         each.remove_at = max(each.remove_at, now + each.grace)
             case "promote":
                 now += 1
-                liveness.promote(
-                    [TrackedLease(n, p.ttl, p.grace, p.silent) for n, p in brute.all.items()], now
+                promote(
+                    liveness,
+                    [TrackedLease(n, p.ttl, p.grace, p.silent) for n, p in brute.all.items()],
+                    now,
                 )
                 for p in brute.all.values():
                     p.last, p.held, p.remove_at = now, False, now + p.ttl + p.grace

@@ -49,9 +49,7 @@ class FakeCatalog:
         return self.now
 
     def subscribe(self, callback: DeltaCallback) -> Subscription:
-        subscription = Subscription(callback, self._subscriptions)
-        self._subscriptions[subscription] = None
-        return subscription
+        return Subscription(callback, self._subscriptions)
 
     def entry(self, name: InstanceName) -> CatalogEntry | None:
         service = self.services.get(name.of)

@@ -126,9 +126,7 @@ class FakeCatalog:
     def subscribe(
         self, callback: DeltaCallback, service: ServiceName | None = None
     ) -> Subscription:
-        subscription = Subscription(callback, self._subscriptions)
-        self._subscriptions[subscription] = None
-        return subscription
+        return Subscription(callback, self._subscriptions)
 
 
 class ResponderHarness:
