@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Final, Protocol
 
 from kvstore.base.audit_events import Actor, AuditSink
@@ -79,6 +80,11 @@ def _token_in(metadata: Mapping[str, str | bytes]) -> str | None:
     return value.removeprefix(_BEARER) if isinstance(value, str) else None
 
 
+@lru_cache(_CACHE_SIZE)
+def _certificate_principal(name: str) -> Principal:
+    return Principal(AuthMethod.CERTIFICATE, name)
+
+
 def carries_token(metadata: Mapping[str, str | bytes]) -> bool:
     """Returns whether the metadata includes a token."""
     return "token" in metadata or "authorization" in metadata
@@ -108,7 +114,6 @@ class Authenticator:
         The server shares one metadata mapping among calls with identical headers, and most calls
         resemble the previous one.
         """
-        self._certificates: dict[str, Principal] = {}
         self._verified: dict[str, tuple[Principal, float]] = {}
         """Verified signed tokens, with their principals and expiry times."""
         self.users.subscribe(self._on_auth_change)
@@ -238,14 +243,7 @@ class Authenticator:
         if getattr(source, "via_gateway", False):
             return None
         name = getattr(source, "certificate_user", None)
-        if name is None:
-            return None
-        principal = self._certificates.get(name)
-        if principal is None:
-            if len(self._certificates) >= _CACHE_SIZE:
-                self._certificates.clear()
-            principal = self._certificates[name] = Principal(AuthMethod.CERTIFICATE, name)
-        return principal
+        return None if name is None else _certificate_principal(name)
 
     def _from_long_lived_token(self, token: str, caught_up: bool) -> Principal | None:
         """Returns the principal of a long-lived or signed token, or None if it is invalid."""

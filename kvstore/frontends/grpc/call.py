@@ -21,9 +21,10 @@ Everything here runs on the event loop. A method fails by raising an `EtcdError`
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Container, Coroutine, Iterator, Mapping
-from typing import Any, ClassVar, Final, Protocol
+from typing import Any, Final, Protocol
 
 from mypy_extensions import mypyc_attr
 
@@ -58,6 +59,7 @@ UnaryHandler = Callable[["Call"], UnaryResult]
 StreamHandler = Callable[["Call"], AsyncIterator[bytes]]
 SessionHandler = Callable[["StreamWriter"], "Session"]
 
+_LOG = logging.getLogger(__name__)
 _CODES: Final = len(Code)
 _CANCELLED: Final = EtcdError(Code.CANCELLED, "the call was interrupted", outcome_known=False)
 _DURATION_BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -78,9 +80,6 @@ class Call(ABC):
         "peer",
         "principal",
     )
-    via_gateway: ClassVar[bool] = False
-    """Whether the call was translated from another protocol. If so, the client certificate does not
-    identify a user."""
 
     def __init__(
         self,
@@ -112,6 +111,12 @@ class Call(ABC):
         if type(metadata) is tuple:
             metadata = self._metadata = dict(metadata)
         return metadata  # type: ignore[return-value]
+
+    @property
+    def via_gateway(self) -> bool:
+        """Whether the call was translated from another protocol. If so, the client certificate does
+        not identify a user."""
+        return False
 
     @property
     def certificate_user(self) -> str | None:
@@ -371,6 +376,14 @@ def report_denial(writer: StreamWriter, error: EtcdError, fields: dict[str, Any]
     report = getattr(writer, "report_denial", None)
     if report is not None:
         report(error, fields)
+
+
+def handler_error(method: Method, error: BaseException) -> EtcdError:
+    """Returns the error to send to the client when a handler raises. Logs an unexpected one."""
+    if isinstance(error, EtcdError):
+        return error
+    _LOG.error("%s failed", method.path, exc_info=error)
+    return internal_error(method, error)
 
 
 def internal_error(method: Method, error: BaseException) -> EtcdError:

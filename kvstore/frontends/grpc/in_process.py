@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from time import monotonic
 from typing import Any, Final
@@ -24,7 +23,7 @@ from kvstore.frontends.grpc.call import (
     Session,
     StreamMethod,
     UnaryMethod,
-    internal_error,
+    handler_error,
 )
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.encoding import serialize
@@ -33,7 +32,6 @@ from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.grpc.slow_calls import record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
 
-_LOG = logging.getLogger(__name__)
 _LEADER_CHANGES_MAX: Final = 3
 """The number of leader changes that a call survives."""
 
@@ -64,30 +62,17 @@ class CallerInfo:
 
 
 class _Call(AwaitableCall):
-    via_gateway = True
-
     def __init__(self, payload: bytes, caller: CallerInfo) -> None:
         super().__init__(payload, caller.metadata, caller.peer, caller.timeout_s)
-
-
-class _CertificateCall(_Call):
-    """A call authenticated by a client certificate."""
-
-    __slots__ = ("_user",)
-    via_gateway = False
-
-    def __init__(self, payload: bytes, caller: CallerInfo) -> None:
-        super().__init__(payload, caller)
         self._user = caller.certificate_user
+
+    @property
+    def via_gateway(self) -> bool:
+        return self._user is None
 
     @property
     def certificate_user(self) -> str | None:
         return self._user
-
-
-def _call(payload: bytes, caller: CallerInfo) -> _Call:
-    kind = _Call if caller.certificate_user is None else _CertificateCall
-    return kind(payload, caller)
 
 
 class _InProcessWriter:
@@ -127,14 +112,10 @@ class InProcessCalls:
 
     def __init__(self, table: MethodTable, api: str = "") -> None:
         """`api` names a front end whose slow requests are logged as their calls."""
-        self._table = table
+        self.table = table
         self._api = api
         self._timeouts: set[asyncio.Timeout] = set()
         self._stopped = False
-
-    @property
-    def table(self) -> MethodTable:
-        return self._table
 
     def stop(self) -> None:
         """Cancels in-flight calls and rejects new ones."""
@@ -146,7 +127,7 @@ class InProcessCalls:
 
     async def call_raw(self, path: str, payload: bytes, caller: CallerInfo) -> bytes:
         """Calls the unary method at the given gRPC path."""
-        method = self._table.get(path)
+        method = self.table.get(path)
         assert isinstance(method, UnaryMethod), path
         return await self.unary(method, payload, caller)
 
@@ -161,7 +142,7 @@ class InProcessCalls:
         async with self._tracked(method, caller):
             self._received(method, payload)
             for retries_left in reversed(range(_LEADER_CHANGES_MAX + 1)):
-                call, start, response = _call(payload, caller), monotonic(), b""
+                call, start, response = _Call(payload, caller), monotonic(), b""
                 try:
                     response = await call.result(method.handler)
                     break
@@ -172,10 +153,10 @@ class InProcessCalls:
                 finally:
                     if (
                         self._api
-                        and (took_s := monotonic() - start) > self._table.slow_requests.threshold_s
+                        and (took_s := monotonic() - start) > self.table.slow_requests.threshold_s
                     ):
                         record_slow_call(
-                            self._table,
+                            self.table,
                             self._api,
                             method,
                             call,
@@ -198,7 +179,7 @@ class InProcessCalls:
 
         async with self._tracked(method, caller):
             self._received(method, payload)
-            call = _call(payload, caller)
+            call = _Call(payload, caller)
             try:
                 await send_all(method.handler(call), forward)
             except (asyncio.CancelledError, ConnectionError):
@@ -242,11 +223,8 @@ class InProcessCalls:
                     return
                 session.received(payload)
             session.half_closed()
-        except EtcdError as error:
-            writer.finish(error)
         except Exception as error:
-            _LOG.exception("%s failed", method.path)
-            writer.finish(internal_error(method, error))
+            writer.finish(handler_error(method, error))
 
     async def _write(
         self, method: BidiMethod, session: Session, writer: _InProcessWriter, send: Send
@@ -268,11 +246,11 @@ class InProcessCalls:
 
     def _received(self, method: Method, payload: bytes) -> None:
         method.received += 1
-        self._table.received_bytes += len(payload)
+        self.table.received_bytes += len(payload)
 
     def _sent(self, method: Method, payload: bytes) -> None:
         method.sent += 1
-        self._table.sent_bytes += len(payload)
+        self.table.sent_bytes += len(payload)
 
     @contextlib.asynccontextmanager
     async def _tracked(self, method: Method, caller: CallerInfo) -> AsyncIterator[None]:
@@ -299,9 +277,8 @@ class InProcessCalls:
         except ConnectionError:  # the client disconnected
             raise
         except Exception as error:
-            _LOG.exception("%s failed", method.path)
             code = Code.INTERNAL
-            raise internal_error(method, error) from None
+            raise handler_error(method, error) from None
         finally:
             self._timeouts.discard(timeout)
             method.handled[code] += 1

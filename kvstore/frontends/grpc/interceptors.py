@@ -242,8 +242,7 @@ class Interceptors:
         node, monitor = self._node, self.monitor
 
         def intercepted(writer: StreamWriter) -> Session:
-            if is_restricted_learner(node):
-                raise NOT_SUPPORTED_FOR_LEARNER
+            self.reject_if_learner()
             requires_leader = self.admit("stream", writer.metadata) or needs_leader
             if (error := node.fenced_error or node.background_tasks.staleness.error) is not None:
                 raise error

@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from mypy_extensions import mypyc_attr
+
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.authentication import Authenticator, carries_token
@@ -23,6 +25,7 @@ class ResponseSlot:
         self.response = response
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)  # reflection is not compiled
 class OrderedSession:
     """Base class of ordered streams. Subclasses implement `received`, which queues one slot per
     request."""

@@ -52,12 +52,12 @@ _NONE: Final = rpc_pb2.RangeRequest.NONE
 _ASCEND: Final = rpc_pb2.RangeRequest.ASCEND
 
 
-def parse(kind: type[M], payload: bytes) -> M:
+def parse(kind: type[M], payload: bytes, failure: str = "error unmarshalling request") -> M:
     """Decodes a request, raising grpc-go's error on failure."""
     try:
         message: M = kind.FromString(payload)
     except DecodeError as error:
-        raise EtcdError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
+        raise EtcdError(Code.INTERNAL, f"grpc: {failure}: {error}") from None
     return message
 
 
@@ -73,13 +73,7 @@ def parse_txn(payload: bytes) -> rpc_pb2.TxnRequest:
 
 def parse_streamed(kind: type[M], payload: bytes) -> M:
     """Decodes a streamed request like `parse`, raising grpc-go's error for streams."""
-    try:
-        message: M = kind.FromString(payload)
-    except DecodeError as error:
-        raise EtcdError(
-            Code.INTERNAL, f"grpc: failed to unmarshal the received message: {error}"
-        ) from None
-    return message
+    return parse(kind, payload, "failed to unmarshal the received message")
 
 
 def check_quota(node: Node, cost_bytes: int) -> None:

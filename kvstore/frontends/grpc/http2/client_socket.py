@@ -212,9 +212,6 @@ class ClientSocket(asyncio.Protocol):
         else:
             transport.resume_reading()
 
-    def eof_received(self) -> bool:
-        return False
-
     def connection_lost(self, _error: Exception | None) -> None:
         self._server.sockets.discard(self)
         if self._timer is not None:
@@ -239,7 +236,7 @@ class ClientSocket(asyncio.Protocol):
     def _sniff(self, data: bytes) -> Connection | None:
         """Detects the client's protocol. Returns the connection once it is known to be HTTP/2."""
         transport = self._transport
-        if transport is None or self._closing:
+        if transport is None:
             return None
         self._first_bytes += data
         start, preface = self._first_bytes, frames.PREFACE

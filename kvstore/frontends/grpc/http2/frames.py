@@ -110,13 +110,7 @@ def strip(flags: int, payload: bytes, *, priority: bool = False) -> bytes:
 
 def parse_settings(payload: bytes) -> list[tuple[int, int]]:
     """Returns (identifier, value) pairs. The payload length must be a multiple of six."""
-    return [
-        (
-            int.from_bytes(payload[at : at + 2], "big"),
-            int.from_bytes(payload[at + 2 : at + 6], "big"),
-        )
-        for at in range(0, len(payload), 6)
-    ]
+    return list(struct.iter_unpack(">HL", payload))
 
 
 def _frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:

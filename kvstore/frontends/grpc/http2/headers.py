@@ -19,6 +19,7 @@ from hpack.exceptions import HPACKDecodingError
 from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
+from kvstore.base.protobuf_wire import varint
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 
@@ -194,13 +195,7 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
 def _encode_integer(value: int, mask: int, flags: int) -> bytes:
     if value < mask:
         return bytes((flags | value,))
-    out = bytearray((flags | mask,))
-    value -= mask
-    while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
+    return bytes((flags | mask,)) + varint(value - mask)
 
 
 _STATIC_NAMES: Final = {name: number for number, (name, _) in reversed(list(enumerate(_STATIC, 1)))}

@@ -34,10 +34,7 @@ class _RawSender(Sender):
         if self.done or not size:
             return size
         self._queue.extend(each for each in messages if each)
-        self.queued += size
-        self._connection.queue(size)
-        if self.queued == size:
-            self._write(min(self.capacity(), limits.ITERATION_BYTES))
+        self._enqueued(size)
         return size
 
     def _close(self) -> None:
@@ -109,12 +106,6 @@ class Http1BridgeStream(SendingStream):
     def lost(self) -> None:
         self._sender.discard()
         self._detach()
-
-    def stop(self) -> None:
-        self._connection.reset(self._stream_id, ErrorCode.CANCEL)
-
-    def expire(self) -> None:
-        pass
 
     def _forward(self, data: bytes) -> None:
         if self._pending or not self._reading:
@@ -197,12 +188,10 @@ class Http1BridgeStream(SendingStream):
 
     def close(self) -> None:
         """Closes the stream. This completes a response of unknown length and aborts any other."""
-        if self._closing:
-            return
-        if self._remaining < 0:
+        if self._remaining < 0 and not self._closing:
             self._finish()
         else:
-            self._connection.reset(self._stream_id, ErrorCode.INTERNAL_ERROR)
+            self.abort()
 
     def abort(self) -> None:
         if not self._closing:

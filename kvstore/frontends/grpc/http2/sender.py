@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.http2 import limits, responses
+from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.flow import MAX_WINDOW
 from kvstore.frontends.grpc.http2.frames import MAX_FRAME, data_head
 from kvstore.frontends.grpc.http2.output import Output, SendState
@@ -91,11 +92,15 @@ class Sender:
             self._queue.append(pack(0, len(message)))
             if message:
                 self._queue.append(message)
-        self.queued += total
-        connection.queue(total)
-        if self.queued == total:
-            self._write(min(self.capacity(), limits.ITERATION_BYTES))
+        self._enqueued(total)
         return size
+
+    def _enqueued(self, count: int) -> None:
+        """Accounts for bytes that were added to the queue, and sends them if none are ahead."""
+        self.queued += count
+        self._connection.queue(count)
+        if self.queued == count:
+            self._write(min(self.capacity(), limits.ITERATION_BYTES))
 
     def try_send(self, message: bytes) -> bool:
         """Fast path: sends a message if it needs only one frame, nothing is queued and flow control
@@ -138,6 +143,10 @@ class Sender:
             self._final_block = responses.final_block(error, started=self.started)
             self._clear_queue()
             self._close()
+
+    def cancel(self) -> None:
+        """Resets the stream, without trailers."""
+        self._connection.reset(self._stream_id, ErrorCode.CANCEL)
 
     def drain(self) -> SendState:
         """Sends up to one share of the queued bytes."""
@@ -224,3 +233,9 @@ class SendingStream:
 
     def increase_window(self, increment: int) -> bool:
         return self._sender.increase_window(increment)
+
+    def stop(self) -> None:
+        self._sender.cancel()
+
+    def expire(self) -> None:
+        """Does nothing, unless a subclass enforces a deadline."""

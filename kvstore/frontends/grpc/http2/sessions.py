@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 
 from kvstore.errors import STOPPED, Code, EtcdError
 from kvstore.frontends.grpc import limits as api_limits
-from kvstore.frontends.grpc.call import BidiMethod, Session, detach, internal_error
+from kvstore.frontends.grpc.call import BidiMethod, Session, detach, handler_error
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.deadlines import Bucket
@@ -214,10 +214,7 @@ class BidiCall(SendingStream):
             self._failed(error)
 
     def _failed(self, error: Exception) -> None:
-        if not isinstance(error, EtcdError):
-            log.error("%s failed", self._method.path, exc_info=error)
-            error = internal_error(self._method, error)
-        self.finish(error)
+        self.finish(handler_error(self._method, error))
 
     def drain(self) -> SendState:
         if self._closed:

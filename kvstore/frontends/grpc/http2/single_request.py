@@ -7,7 +7,6 @@ no task, future or timer: the response is in the connection's output by the time
 from __future__ import annotations
 
 import asyncio
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from time import monotonic
@@ -22,7 +21,7 @@ from kvstore.frontends.grpc.call import (
     StreamMethod,
     UnaryMethod,
     UnaryResult,
-    internal_error,
+    handler_error,
 )
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.connection import Connection
@@ -37,8 +36,6 @@ from kvstore.frontends.grpc.http2.responses import trailers_only
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 from kvstore.frontends.grpc.slow_calls import HEAD_BYTES, record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -249,11 +246,8 @@ class UnaryCall(_SingleRequest):
         self._head = self.payload if size <= HEAD_BYTES else self.payload[:HEAD_BYTES]
         try:
             result = method.handler(self)
-        except EtcdError as error:
-            self.fail(error)
         except Exception as error:
-            log.exception("%s failed", method.path)
-            self.fail(internal_error(method, error))
+            self.fail(handler_error(method, error))
         else:
             if result is None:
                 if not self.finished:
@@ -272,11 +266,8 @@ class UnaryCall(_SingleRequest):
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if error is None:
             self.reply(task.result())
-        elif isinstance(error, EtcdError):
-            self.fail(error)
         else:
-            log.error("%s failed", self.method.path, exc_info=error)
-            self.fail(internal_error(self.method, error))
+            self.fail(handler_error(self.method, error))
 
     def _send(self, body: bytes, error: EtcdError | None) -> None:
         connection, method = self._connection, self.method
@@ -320,13 +311,12 @@ class UnaryCall(_SingleRequest):
 class _LargeResponse(SendingStream):
     """Sends a unary response that exceeds one frame or the flow control windows."""
 
-    __slots__ = ("_connection",)
+    __slots__ = ()
 
     def __init__(
         self, connection: Connection, stream_id: int, still_open: bool, delta: int, body: bytes
     ) -> None:
         super().__init__(Sender(connection, stream_id, delta), stream_id, still_open=still_open)
-        self._connection = connection
         connection.streams[stream_id] = self
         self._sender.send((body,))
         self._sender.finish()
@@ -344,12 +334,6 @@ class _LargeResponse(SendingStream):
 
     def lost(self) -> None:
         self._sender.discard()
-
-    def stop(self) -> None:
-        self._connection.reset(self._stream_id, ErrorCode.CANCEL)
-
-    def expire(self) -> None:
-        pass
 
 
 class StreamCall(_SingleRequest):
@@ -411,11 +395,8 @@ class StreamCall(_SingleRequest):
         assert isinstance(method, StreamMethod)
         try:
             await send_all(method.handler(self), self._send_message)
-        except EtcdError as error:
-            self.fail(error)
         except Exception as error:
-            log.exception("%s failed", method.path)
-            self.fail(internal_error(method, error))
+            self.fail(handler_error(method, error))
         else:
             self.reply(b"")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from kvstore.base.listeners import ConnectionListener
@@ -38,10 +39,14 @@ class Http2Transport:
     ) -> None:
         self._table = table
         self._max_message_bytes = max_request_bytes + api_limits.REQUEST_OVERHEAD_BYTES
-        self._max_streams = max_concurrent_streams
-        self._keepalive_s = keepalive_time_ms / 1000
-        self._keepalive_timeout_s = keepalive_timeout_ms / 1000
-        self._min_ping_s = min_client_ping_ms / 1000
+        self._new_server = partial(
+            ServerState,
+            max_streams=max_concurrent_streams,
+            keepalive_s=keepalive_time_ms / 1000,
+            keepalive_timeout_s=keepalive_timeout_ms / 1000,
+            http1=http1,
+            min_ping_s=min_client_ping_ms / 1000,
+        )
         self._http1 = http1
         self._bound: list[tuple[ProtocolFactory, list[socket.socket]]] = []
         """Sockets that are bound but not yet serving."""
@@ -53,13 +58,8 @@ class Http2Transport:
         if self._server is None:
             loop = asyncio.get_running_loop()
             deadlines = Deadlines(loop.time, loop.call_later)
-            self._server = ServerState(
-                Dispatcher(self._table, self._max_message_bytes, deadlines, self._http1),
-                self._max_streams,
-                self._keepalive_s,
-                self._keepalive_timeout_s,
-                self._http1,
-                self._min_ping_s,
+            self._server = self._new_server(
+                Dispatcher(self._table, self._max_message_bytes, deadlines, self._http1)
             )
             self._table.writers.append(self._server.flush)
             self._table.traffic.append(self._server.traffic)

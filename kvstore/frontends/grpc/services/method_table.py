@@ -114,7 +114,7 @@ def build_api(
         ElectionService(node, interceptors),
         health,
         *(() if registry is None else (RegistryApi(registry, interceptors),)),
-        ReflectionService(),
+        ReflectionService(interceptors.authenticator),
     ):
         service.register(table)
     table.authenticate = interceptors.authenticator.authenticate

@@ -5,14 +5,15 @@ etcd does not offer it. Descriptors come from the project's private descriptor p
 
 from __future__ import annotations
 
-from collections import deque
 from contextlib import suppress
 from typing import Any
 
 from kvstore.errors import Code
 from kvstore.frontends.grpc import limits, validation
+from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.call import MethodTable, StreamWriter
 from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.ordered_session import OrderedSession, ResponseSlot
 from kvstore.pb import pool, reflection_pb2
 
 _Response = reflection_pb2.ServerReflectionResponse
@@ -21,13 +22,16 @@ _Response = reflection_pb2.ServerReflectionResponse
 class ReflectionService:
     """Serves both v1 and v1alpha, which have identical messages."""
 
+    def __init__(self, authenticator: Authenticator) -> None:
+        self._authenticator = authenticator
+
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods."""
         for version in ("v1", "v1alpha"):
             service = f"grpc.reflection.{version}.ServerReflection"
             table.session(
                 f"/{service}/ServerReflectionInfo",
-                lambda writer: _ReflectionSession(_services(table), writer),
+                lambda writer: _ReflectionSession(self._authenticator, writer, _services(table)),
             )
 
 
@@ -40,39 +44,23 @@ def _services(table: MethodTable) -> list[str]:
     return names
 
 
-class _ReflectionSession:
-    def __init__(self, services: list[str], writer: StreamWriter) -> None:
+class _ReflectionSession(OrderedSession):
+    def __init__(
+        self, authenticator: Authenticator, writer: StreamWriter, services: list[str]
+    ) -> None:
+        super().__init__(authenticator, writer)
         self._services = services
-        self._writer = writer
-        self._responses: deque[bytes] = deque()
-        self._half_closed = False
 
     @property
     def accepting(self) -> bool:
-        return len(self._responses) < limits.TAKE_MESSAGES
+        return len(self._queue) < limits.TAKE_MESSAGES
 
     def received(self, payload: bytes) -> None:
         request = validation.parse_streamed(reflection_pb2.ServerReflectionRequest, payload)
         response = _Response(valid_host=request.host, original_request=request)
         self._respond(request, response)
-        self._responses.append(serialize(response))
+        self._queue.append(ResponseSlot(serialize(response)))
         self._writer.wake()
-
-    def half_closed(self) -> None:
-        self._half_closed = True
-        if not self._responses:
-            self._writer.finish(None)
-
-    def take(self, max_messages: int, max_bytes: int) -> list[bytes]:
-        responses = [
-            self._responses.popleft() for _ in range(min(max_messages, len(self._responses)))
-        ]
-        if self._half_closed and not self._responses:
-            self._writer.finish(None)
-        return responses
-
-    def closed(self) -> None:
-        self._responses.clear()
 
     def _respond(self, request: Any, response: Any) -> None:
         which = request.WhichOneof("message_request")

@@ -31,6 +31,7 @@ from kvstore.model.names import (
     ServiceName,
     check_instance_id,
     check_label,
+    check_service,
     instance_key,
 )
 from kvstore.pb import registry_pb2 as pb
@@ -443,8 +444,7 @@ async def _serialize_lookup(result: LookupResult) -> bytes:
 def _service(message: Any) -> ServiceName:
     """Returns the validated service name in a request. Raises ValidationError."""
     name = messages.service_name(message)
-    check_label(name.namespace, "namespace")
-    check_label(name.service, "service")
+    check_service(*name)
     return name
 
 
@@ -480,7 +480,7 @@ def _history_scope(message: Any) -> InstanceName | ServiceName | str | None:
         return _service(message)
     if message.namespace in ("", ALL_NAMESPACES):
         return None
-    return check_label(message.namespace or DEFAULT_NAMESPACE, "namespace")
+    return check_label(message.namespace, "namespace")
 
 
 async def _add_events(history: History, request: Any, response: Any) -> None:
