@@ -70,18 +70,13 @@ def parse_duration(text: str) -> float:
     sign = -1.0 if text.startswith("-") else 1.0
     if body == "0":
         return 0.0
-    end = 0
-    seconds = 0.0
-    while end < len(body) <= _DURATION_CHARS_MAX:
-        part = _PART.match(body, end)
-        if part is None:
-            break
-        seconds += float(part[1]) * _UNIT_SECONDS[part[2]]
-        end = part.end()
-    if not body or end != len(body):
+    if not 0 < len(body) <= _DURATION_CHARS_MAX or _PART.sub("", body):
         raise BadValueError(
             f"{text!r:.100} is not a duration; use a value such as 100ms, 5s or 1h30m"
         )
+    seconds = 0.0
+    for number, unit in _PART.findall(body):
+        seconds += float(number) * _UNIT_SECONDS[unit]
     if seconds > DURATION_MAX_S:
         raise BadValueError(f"{text!r:.100} exceeds the maximum duration of 292 years")
     return sign * seconds

@@ -243,7 +243,6 @@ class ConnectionListener:
         self._tls = tls
         self._loop = asyncio.get_running_loop()
         self._connecting: set[asyncio.Task[None]] = set()
-        self._is_closed = False
         self._retry_timer: asyncio.TimerHandle | None = None
         for listener in self.sockets:
             listener.setblocking(False)
@@ -269,7 +268,6 @@ class ConnectionListener:
         _open.discard(self)
         for listener in self.sockets:
             listener.close()
-        self._is_closed = True
         if self._tls is not None:
             for task in list(self._connecting):
                 task.cancel()  # a TLS handshake can take a long time
@@ -327,7 +325,7 @@ class ConnectionListener:
         # Without TLS this takes one or two loop iterations, during which the protocol may already
         # respond. It must not be canceled, because uvloop would close the connection while it is in
         # use.
-        if self._is_closed:
+        if self not in _open:
             client.close()
             return
         try:

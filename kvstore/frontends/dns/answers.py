@@ -195,9 +195,13 @@ class AnswerBuilder:
         """Adds the matching records. Returns False if the name does not exist."""
         ttl_s = self._settings.ttl_s
         match parsed.target:
-            case NameKind.SERVICE | NameKind.PORT | NameKind.INSTANCE | NameKind.PROTOCOL:
-                return self._of_service(answer, parsed, owner, kind)
-            case NameKind.QUERY:
+            case (
+                NameKind.SERVICE
+                | NameKind.PORT
+                | NameKind.INSTANCE
+                | NameKind.PROTOCOL
+                | NameKind.QUERY
+            ):
                 return parsed.service is not None and self._of_service(answer, parsed, owner, kind)
             case NameKind.APEX:
                 self._apex(answer, parsed, kind)
@@ -459,17 +463,20 @@ class AnswerBuilder:
 
     # ---- addresses -------------------------------------------------------------------------
 
+    def _candidates(self, key: bytes | str) -> Iterator[Instance]:
+        """Yields the visible instances that the index lists under an address or node."""
+        for name in sorted(self._find_at(key)):
+            entry = self._services.entry(name)
+            if entry is not None and entry.instance is not None:
+                yield entry.instance
+
     def _reverse(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
         ttl_s = self._settings.ttl_s
         consul = self._settings.consul
         nodes = self._services.nodes_at(parsed.address)
         targets = [wire for each in nodes if consul and (wire := node_name(consul, each))]
         is_node = bool(targets)
-        for name in sorted(self._find_at(parsed.address)):
-            entry = self._services.entry(name)
-            instance = entry.instance if entry is not None else None
-            if instance is None:
-                continue
+        for instance in self._candidates(parsed.address):
             # As in Consul, a node hides the services at its address, and health does not matter.
             if is_node if consul_data(instance) else not instance.routable:
                 continue
@@ -486,10 +493,8 @@ class AnswerBuilder:
         instances."""
         packed = packed_address(parsed.detail)
         addresses: dict[str, None] = {}
-        for name in sorted(self._find_at(packed or parsed.detail)):
-            entry = self._services.entry(name)
-            instance = entry.instance if entry is not None else None
-            if instance is not None and node_of(instance).lower() == parsed.detail:
+        for instance in self._candidates(packed or parsed.detail):
+            if node_of(instance).lower() == parsed.detail:
                 addresses[node_address_of(instance)] = None
         fields = self._services.node(parsed.detail)
         if stored := node_address(fields, kind):

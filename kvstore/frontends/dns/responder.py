@@ -373,12 +373,10 @@ class Responder:
             self._counts.drops["waiting"] += 1
             return False
         self._waiters += 1
-        waiting = self._waiting.get(deferred.service)
-        if waiting is not None:
-            waiting.append(callback)
-            return True
-        self._waiting[deferred.service] = [callback]
-        self._run(self._read_service(deferred.service))
+        waiting = self._waiting.setdefault(deferred.service, [])
+        waiting.append(callback)
+        if len(waiting) == 1:
+            self._run(self._read_service(deferred.service))
         return True
 
     def _read_service(self, name: ServiceName) -> Iterator[None]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from time import perf_counter, sleep
 from typing import cast
 
@@ -51,9 +52,8 @@ class TcpEndpoint:
 
     async def start(self, sockets: Sequence[socket.socket]) -> None:
         """Starts accepting connections."""
-        loop = asyncio.get_running_loop()
         self._listener = ConnectionListener("dns", self.connect, sockets)
-        self._sweep = loop.call_later(min(SWEEP_S, self._idle_s), self._close_idle)
+        self._close_idle()  # starts the timer
 
     def connect(self) -> TcpConnection:
         """Creates the protocol for a new connection."""
@@ -227,18 +227,15 @@ class TcpConnection(asyncio.Protocol):
         if isinstance(response, bytes):
             self._write(response)
         elif response is not None and self._endpoint.responder.when_loaded(
-            response, self._retry_callback(message)
+            response, partial(self._retry, message)
         ):
             self._deferred += 1
 
-    def _retry_callback(self, message: bytes) -> Callable[[], None]:
-        def retry() -> None:
-            self._deferred -= 1
-            if self._transport is not None:
-                self._respond(message)
-                self._endpoint.scheduler.defer(self._work)
-
-        return retry
+    def _retry(self, message: bytes) -> None:
+        self._deferred -= 1
+        if self._transport is not None:
+            self._respond(message)
+            self._endpoint.scheduler.defer(self._work)
 
     def _write(self, response: bytes) -> None:
         if self._transport is not None:

@@ -355,12 +355,11 @@ def _describe_os_error(error: OSError) -> str:
 
 def _of_status(status: int, reason: str, body: str, expected: Sequence[int]) -> ProbeResult:
     summary = one_line(f"HTTP {status} {reason}")
-    if expected:
-        verdict = ProbeVerdict.PASSING if status in expected else ProbeVerdict.CRITICAL
-        if verdict is ProbeVerdict.CRITICAL:
-            summary += f", expected {' or '.join(map(str, expected))}"
-    elif 200 <= status <= 299:
+    if status in (expected or range(200, 300)):
         verdict = ProbeVerdict.PASSING
+    elif expected:
+        verdict = ProbeVerdict.CRITICAL
+        summary += f", expected {' or '.join(map(str, expected))}"
     else:
         verdict = ProbeVerdict.WARNING if status == _TOO_MANY_REQUESTS else ProbeVerdict.CRITICAL
     return ProbeResult(verdict, one_line(summary), body)
@@ -481,12 +480,10 @@ _NOT_CHARSETS: Final = ("idna", "punycode", "unicode-escape", "raw-unicode-escap
 
 async def read_text(response: Any) -> str:
     """Returns the start of the body of an aiohttp response that was not decompressed."""
-    data = b""
-    while len(data) < limits.OUTPUT_BYTES_MAX:
-        more = await response.content.read(limits.OUTPUT_BYTES_MAX - len(data))
-        if not more:
-            break
-        data += more
+    try:
+        data = await response.content.readexactly(limits.OUTPUT_BYTES_MAX)
+    except asyncio.IncompleteReadError as short:
+        data = short.partial
     return decode_body(data, response.headers.get("Content-Encoding", ""), response.charset or "")
 
 

@@ -64,8 +64,6 @@ def allowed(text: str, networks: Iterable[Network]) -> bool:
         address = ip_address(text)
     except ValueError:
         return False
-    if isinstance(address, IPv6Address) and address.scope_id is not None:
-        address = IPv6Address(int(address))
     inside = tuple(networks)
     return all(any(each in net for net in inside) for each in destinations(address))
 

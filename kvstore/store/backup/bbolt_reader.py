@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -34,13 +34,8 @@ _DEPTH_MAX: Final = 64
 
 def is_bolt(disk: Disk, path: Path) -> bool:
     """Returns whether a file has a bbolt meta page. The rest of the file is not checked."""
-    file = disk.open(path)
-    try:
-        return any(
-            unpack_meta(start) for start in _meta_candidates(file.read_at(0, 2 * _PAGE_BYTES_MAX))
-        )
-    finally:
-        file.close()
+    with closing(disk.open(path)) as file:
+        return any(map(unpack_meta, _meta_candidates(file.read_at(0, 2 * _PAGE_BYTES_MAX))))
 
 
 def _meta_candidates(data: bytes | mmap.mmap) -> Iterator[bytes]:
@@ -133,13 +128,12 @@ class BoltFile:
         """Yields (flags, key, value) for each record in a subtree. `seen` holds the visited
         pages."""
         page = self._page(number, bucket, seen)
-        kind = HEADER.unpack_from(page)[1]
+        _, kind, count, _ = HEADER.unpack_from(page)
         if kind == LEAF:
             yield from self._elements(page, number)
             return
         if kind != BRANCH or depth > _DEPTH_MAX:
             self._raise_corrupt(self._offset(number), f"page {number} has unexpected type {kind}")
-        count = HEADER.unpack_from(page)[2]
         if HEADER.size + count * BRANCH_ELEMENT.size > len(page):
             self._raise_corrupt(
                 self._offset(number), f"page {number} is too short for its elements"

@@ -57,11 +57,8 @@ def check_not_behind_wal(file: Path, index: int, content: BoltFile | None = None
     if missing:
         reason = (
             f"etcd's WAL has {missing} later writes because etcd did not shut down cleanly. "
-            f"{remedy}"
-        )
-        reason += (
-            " (with 3.4, only the latter helps if the last writes were denied or exceeded the "
-            "quota)"
+            f"{remedy} (with 3.4, only the latter helps if the last writes were denied or exceeded "
+            "the quota)"
         )
         raise SnapshotCorruptError(file, 0, reason)
 
@@ -98,7 +95,5 @@ def _is_write(data: bytes) -> bool:
 
     Other entries are each leader's initial empty entry and the attributes that members publish.
     """
-    if not data:
-        return False
     request = etcd_files_pb2.Request.FromString(data)
     return not request.old and bool(request.ListFields())
