@@ -4,24 +4,34 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import grpc
 
 from kvstore.client import lazy
-from kvstore.client.aio.platform import AsyncTransport, Lock, acquire_within
+from kvstore.client.aio.platform import (
+    AsyncTransport,
+    Lock,
+    Signal,
+    Task,
+    Work,
+    acquire_within,
+    cancel,
+)
 from kvstore.client.base import check_process
-from kvstore.client.call import Unary
+from kvstore.client.call import Method, Unary
+from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, DeadlineError, KvError
 from kvstore.client.lazy import wraps_lazily
 from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.client.logins import Metadata
+from kvstore.client.retry import LeaderPreference
 
 if TYPE_CHECKING:
     from kvstore.client.recipes.steps import RecipeGenerator
 
-__all__ = ("AsyncConnection", "as_method")
+__all__ = ("AsyncConnection", "AsyncStreamLoop", "as_method")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -113,6 +123,98 @@ class AsyncConnection(AsyncTransport):
 
     else:
         run = lazy.LazyMethod(lambda: lazy.load("kvstore.client.aio.runner", "run_recipe"))
+
+
+class AsyncStreamLoop:
+    """Keeps a watch's stream open in a background task, failing over when it is interrupted."""
+
+    def __init__(self, connection: AsyncConnection) -> None:
+        self._connection = connection
+        self.call: Any = None
+        """The open stream, if there is one."""
+        self.sent_metadata: Metadata = ()
+        """The metadata, including the token, with which the latest stream was opened."""
+        self.failures = 0
+        """The number of consecutive failures. The owner resets it when a stream works."""
+        self._preference = LeaderPreference()
+        self._stopped = False
+        self._changed = Signal()
+        self._task: Task | None = None
+
+    @property
+    def started(self) -> bool:
+        return self._task is not None
+
+    def spawn(self, work: Work, name: str) -> None:
+        """Starts the background task, which must call `run`."""
+        self._task = self._connection.spawn(work, name)
+
+    def stop(self) -> None:
+        """Signals the task to exit; call `join` to wait for it. Idempotent."""
+        with self._changed:
+            self._stopped = True
+            call = self.call
+            self._changed.fire()
+        if call is not None:
+            call.cancel()
+        cancel(self._task)
+
+    async def join(self) -> None:
+        """Waits for the task to exit."""
+        await self._connection.join(self._task)
+
+    async def run(
+        self, read: Callable[[Endpoint], Awaitable[KvError]], may_resume: Callable[[KvError], bool]
+    ) -> None:
+        """Reads one stream after another until `stop`, or until `may_resume` returns False.
+
+        `read` calls `open`, and returns or raises the error that closed the stream.
+        """
+        rotation = self._connection.rotation
+        while not self._stopped:
+            endpoint = rotation.current
+            error = await self._read_until_closed(read, endpoint)
+            if not self._preference.has_failed(endpoint, error):
+                continue
+            if self._stopped or not may_resume(error):
+                return
+            rotation.failed(endpoint)
+            self.failures += 1
+            backoff = self._connection.reconnect_delay_s(self.failures)
+            await self._changed.wait_for(lambda: self._stopped, backoff)
+
+    async def open(
+        self,
+        endpoint: Endpoint,
+        method: Method,
+        request: Any = None,
+        *,
+        kind: str = "unary_stream",
+        require_leader: bool,
+    ) -> Any:
+        """Logs in if necessary and opens a stream, which `run` cancels after it has been read."""
+        self.sent_metadata = await self._connection.ensure_logged_in()
+        options = self._preference.options(endpoint, self.sent_metadata, required=require_leader)
+        call = self._connection.open_stream(endpoint, method, request, kind=kind, **options)
+        with self._changed:
+            self.call = call
+            if self._stopped:
+                call.cancel()
+        return call
+
+    async def _read_until_closed(
+        self, read: Callable[[Endpoint], Awaitable[KvError]], endpoint: Endpoint
+    ) -> KvError:
+        try:
+            return await read(endpoint)
+        except grpc.RpcError as failure:
+            return await self._connection.handle_failure(failure, endpoint)
+        except KvError as error:
+            return error
+        finally:
+            call, self.call = self.call, None
+            if call is not None:
+                call.cancel()
 
 
 class _HasConnection(Protocol):

@@ -5,17 +5,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Any
 
 import grpc
 
-from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.aio.platform import CLOSED_CHANNEL, Task, cancel
+from kvstore.client.aio.connection import AsyncConnection, AsyncStreamLoop
+from kvstore.client.aio.platform import CLOSED_CHANNEL
 from kvstore.client.aio.updates import AsyncUpdates
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import KvError, UnavailableError, WatchCanceled
-from kvstore.client.logins import Metadata
-from kvstore.client.retry import LeaderPreference
 from kvstore.client.values import Event, RangeResult, WatchResponse
 from kvstore.client.watching import WATCH, WatchCursor
 from kvstore.errors import Code
@@ -52,11 +49,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         super().__init__(connection, timeout)
         self._cursor = WatchCursor(create, require_leader=require_leader, seen=seen)
         self._pending_events: deque[Event] = deque()
-        self._preference = LeaderPreference()
-        self._call: Any = None
-        self._failures = 0
-        self._sent_metadata: Metadata = ()
-        self._task: Task | None = None
+        self._stream = AsyncStreamLoop(connection)
 
     # Methods called by the consumer.
 
@@ -67,7 +60,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
 
     async def cancel(self) -> None:
         self._stop()
-        await self._connection.join(self._task)
+        await self._stream.join()
 
     def _stop(self) -> None:
         if self._connection.threads_gone:
@@ -77,11 +70,8 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
             self._canceled = True
             self._ready.clear()
             self._pending_events.clear()
-            call = self._call
             self._changed.fire()
-        if call is not None:
-            call.cancel()
-        cancel(self._task)
+        self._stream.stop()
         self._connection.closing.unsubscribe(self._stop)
 
     async def request_progress(self) -> None:
@@ -89,7 +79,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
 
         None arrives while the watch is catching up or reconnecting.
         """
-        call = self._call
+        call = self._stream.call
         if call is not None and self._cursor.created:
             progress = pb.WatchRequest(progress_request=pb.WatchProgressRequest())
             # If the stream has just closed, the reader task reopens it.
@@ -104,7 +94,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
     @property
     def current_error(self) -> KvError | None:
         """The error that is currently interrupting the watch, or None if it is connected."""
-        return self._last_error if self._failures else None
+        return self._last_error if self._stream.failures else None
 
     trouble = current_error  # alias for backward compatibility
 
@@ -117,10 +107,10 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         return self._cursor.next_revision
 
     def _start(self) -> None:
-        if self._task is None and not self._canceled:
+        if not self._stream.started and not self._canceled:
             self._connection.check_usable()
             self._connection.closing.subscribe(self._stop)
-            self._task = self._connection.spawn(self._run, "kvstore-watch")
+            self._stream.spawn(self._run, "kvstore-watch")
 
     async def _next_event(self) -> Event | None:
         with self._changed:
@@ -135,64 +125,39 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
 
     async def _run(self) -> None:
         try:
-            await self._read_streams()
+            await self._stream.run(self._read_stream, self._may_resume)
         except Exception as error:
             # Report any failure, so that the consumer does not wait forever.
             self._final_error = KvError(f"watch: {error!r}", code=Code.INTERNAL)
         self._connection.closing.unsubscribe(self._stop)
         self._changed.fire()
 
-    async def _read_streams(self) -> None:
-        rotation = self._connection.rotation
-        while not self._canceled:
-            endpoint = rotation.current
-            error = await self._read_stream(endpoint)
-            if not self._preference.has_failed(endpoint, error):
-                continue
-            if self._canceled or not self._may_resume(error, len(rotation.all)):
-                return
-            rotation.failed(endpoint)
-            self._failures += 1
-            backoff = self._connection.reconnect_delay_s(self._failures)
-            await self._changed.wait_for(lambda: self._canceled, backoff)
-
-    def _may_resume(self, error: KvError, endpoints: int) -> bool:
+    def _may_resume(self, error: KvError) -> bool:
         self._last_error = error
         login = self._connection.login
-        error = login.after_stream(error, self._sent_metadata, established=self._established)
-        final = self._cursor.stream_failed(error, endpoints)
+        error = login.after_stream(error, self._stream.sent_metadata, established=self._established)
+        final = self._cursor.stream_failed(error, len(self._connection.rotation.all))
         if final is None and self._connection.closed:
             final = WatchCanceled("the client was closed")
         self._final_error = final
         return final is None
 
     async def _read_stream(self, endpoint: Endpoint) -> KvError:
-        """Reads one stream until it closes, and returns the error that closed it."""
-        call: Any = None
+        """Reads one stream until it closes, and returns or raises the error that closed it."""
+        # This comes first, so that `request_progress` cannot write before it.
+        request = self._cursor.open_request()
+        required = self._established or self._cursor.require_leader
         try:
-            self._sent_metadata = await self._connection.ensure_logged_in()
-            required = self._established or self._cursor.require_leader
-            options = self._preference.options(endpoint, self._sent_metadata, required=required)
-            call = self._connection.open_stream(endpoint, WATCH, kind="stream_stream", **options)
-            await call.write(self._cursor.open_request())
-            with self._changed:
-                self._call = call
-                if self._canceled:
-                    call.cancel()
+            call = await self._stream.open(
+                endpoint, WATCH, kind="stream_stream", require_leader=required
+            )
+            await call.write(request)
             async for message in call:
                 await self._accept(self._cursor.feed(message))
                 if self._cursor.needs_revision_check:
                     self._cursor.check_revision(await self._read_cluster_revision())
-        except grpc.RpcError as failure:
-            return await self._connection.handle_failure(failure, endpoint)
-        except KvError as error:
-            return error
         except CLOSED_CHANNEL as closed:
             return UnavailableError(str(closed))
-        finally:
-            self._call = None
-            if call is not None:
-                call.cancel()
         return UnavailableError("the server closed the watch stream", endpoint=endpoint.text)
 
     async def _read_cluster_revision(self) -> RangeResult:
@@ -204,7 +169,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
     async def _accept(self, response: WatchResponse | None) -> None:
         with self._changed:
             if self._cursor.created:
-                self._failures = 0
+                self._stream.failures = 0
                 if not self._established:
                     self._established = True
                     self._changed.fire()

@@ -6,17 +6,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
 
 import grpc
 
-from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.platform import CLOSED_CHANNEL, Thread, cancel
+from kvstore.client.blocking.connection import Connection, StreamLoop
+from kvstore.client.blocking.platform import CLOSED_CHANNEL
 from kvstore.client.blocking.updates import Updates
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import KvError, UnavailableError, WatchCanceled
-from kvstore.client.logins import Metadata
-from kvstore.client.retry import LeaderPreference
 from kvstore.client.values import Event, RangeResult, WatchResponse
 from kvstore.client.watching import WATCH, WatchCursor
 from kvstore.errors import Code
@@ -50,11 +47,7 @@ class Watch(Updates[WatchResponse]):
         super().__init__(connection, timeout)
         self._cursor = WatchCursor(create, require_leader=require_leader, seen=seen)
         self._pending_events: deque[Event] = deque()
-        self._preference = LeaderPreference()
-        self._call: Any = None
-        self._failures = 0
-        self._sent_metadata: Metadata = ()
-        self._thread: Thread | None = None
+        self._stream = StreamLoop(connection)
 
     # Methods called by the consumer.
 
@@ -65,7 +58,7 @@ class Watch(Updates[WatchResponse]):
 
     def cancel(self) -> None:
         self._stop()
-        self._connection.join(self._thread)
+        self._stream.join()
 
     def _stop(self) -> None:
         if self._connection.threads_gone:
@@ -75,11 +68,8 @@ class Watch(Updates[WatchResponse]):
             self._canceled = True
             self._ready.clear()
             self._pending_events.clear()
-            call = self._call
             self._changed.fire()
-        if call is not None:
-            call.cancel()
-        cancel(self._thread)
+        self._stream.stop()
         self._connection.closing.unsubscribe(self._stop)
 
     def request_progress(self) -> None:
@@ -87,7 +77,7 @@ class Watch(Updates[WatchResponse]):
 
         None arrives while the watch is catching up or reconnecting.
         """
-        call = self._call
+        call = self._stream.call
         if call is not None and self._cursor.created:
             progress = pb.WatchRequest(progress_request=pb.WatchProgressRequest())
             # If the stream has just closed, the reader thread reopens it.
@@ -102,7 +92,7 @@ class Watch(Updates[WatchResponse]):
     @property
     def current_error(self) -> KvError | None:
         """The error that is currently interrupting the watch, or None if it is connected."""
-        return self._last_error if self._failures else None
+        return self._last_error if self._stream.failures else None
 
     trouble = current_error  # alias for backward compatibility
 
@@ -115,10 +105,10 @@ class Watch(Updates[WatchResponse]):
         return self._cursor.next_revision
 
     def _start(self) -> None:
-        if self._thread is None and not self._canceled:
+        if not self._stream.started and not self._canceled:
             self._connection.check_usable()
             self._connection.closing.subscribe(self._stop)
-            self._thread = self._connection.spawn(self._run, "kvstore-watch")
+            self._stream.spawn(self._run, "kvstore-watch")
 
     def _next_event(self) -> Event | None:
         with self._changed:
@@ -133,64 +123,37 @@ class Watch(Updates[WatchResponse]):
 
     def _run(self) -> None:
         try:
-            self._read_streams()
+            self._stream.run(self._read_stream, self._may_resume)
         except Exception as error:
             # Report any failure, so that the consumer does not wait forever.
             self._final_error = KvError(f"watch: {error!r}", code=Code.INTERNAL)
         self._connection.closing.unsubscribe(self._stop)
         self._changed.fire()
 
-    def _read_streams(self) -> None:
-        rotation = self._connection.rotation
-        while not self._canceled:
-            endpoint = rotation.current
-            error = self._read_stream(endpoint)
-            if not self._preference.has_failed(endpoint, error):
-                continue
-            if self._canceled or not self._may_resume(error, len(rotation.all)):
-                return
-            rotation.failed(endpoint)
-            self._failures += 1
-            backoff = self._connection.reconnect_delay_s(self._failures)
-            self._changed.wait_for(lambda: self._canceled, backoff)
-
-    def _may_resume(self, error: KvError, endpoints: int) -> bool:
+    def _may_resume(self, error: KvError) -> bool:
         self._last_error = error
         login = self._connection.login
-        error = login.after_stream(error, self._sent_metadata, established=self._established)
-        final = self._cursor.stream_failed(error, endpoints)
+        error = login.after_stream(error, self._stream.sent_metadata, established=self._established)
+        final = self._cursor.stream_failed(error, len(self._connection.rotation.all))
         if final is None and self._connection.closed:
             final = WatchCanceled("the client was closed")
         self._final_error = final
         return final is None
 
     def _read_stream(self, endpoint: Endpoint) -> KvError:
-        """Reads one stream until it closes, and returns the error that closed it."""
-        call: Any = None
+        """Reads one stream until it closes, and returns or raises the error that closed it."""
+        # This comes first, so that `request_progress` cannot write before it.
+        request = self._cursor.open_request()
+        required = self._established or self._cursor.require_leader
         try:
-            self._sent_metadata = self._connection.ensure_logged_in()
-            required = self._established or self._cursor.require_leader
-            options = self._preference.options(endpoint, self._sent_metadata, required=required)
-            call = self._connection.open_stream(endpoint, WATCH, kind="stream_stream", **options)
-            call.write(self._cursor.open_request())
-            with self._changed:
-                self._call = call
-                if self._canceled:
-                    call.cancel()
+            call = self._stream.open(endpoint, WATCH, kind="stream_stream", require_leader=required)
+            call.write(request)
             for message in call:
                 self._accept(self._cursor.feed(message))
                 if self._cursor.needs_revision_check:
                     self._cursor.check_revision(self._read_cluster_revision())
-        except grpc.RpcError as failure:
-            return self._connection.handle_failure(failure, endpoint)
-        except KvError as error:
-            return error
         except CLOSED_CHANNEL as closed:
             return UnavailableError(str(closed))
-        finally:
-            self._call = None
-            if call is not None:
-                call.cancel()
         return UnavailableError("the server closed the watch stream", endpoint=endpoint.text)
 
     def _read_cluster_revision(self) -> RangeResult:
@@ -202,7 +165,7 @@ class Watch(Updates[WatchResponse]):
     def _accept(self, response: WatchResponse | None) -> None:
         with self._changed:
             if self._cursor.created:
-                self._failures = 0
+                self._stream.failures = 0
                 if not self._established:
                     self._established = True
                     self._changed.fire()

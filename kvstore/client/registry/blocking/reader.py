@@ -11,17 +11,15 @@ from typing import Any, Protocol
 
 import grpc
 
-from kvstore.client.blocking.connection import Connection
-from kvstore.client.blocking.platform import CLOSED_CHANNEL, Signal, Thread, cancel
+from kvstore.client.blocking.connection import Connection, StreamLoop
+from kvstore.client.blocking.platform import CLOSED_CHANNEL
 from kvstore.client.call import Unary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
-from kvstore.client.logins import Metadata
 from kvstore.client.registry import operations
 from kvstore.client.registry.limits import ACK_TIMEOUT_S
 from kvstore.client.registry.results import Update
 from kvstore.client.registry.stream import Position
-from kvstore.client.retry import LeaderPreference
 from kvstore.errors import Code
 
 __all__ = ("Reader", "Sink")
@@ -42,7 +40,7 @@ class Sink(Protocol):
         """
 
 
-class Reader:
+class Reader(StreamLoop):
     """Reads one watch from `start` until `stop`, or until its sink declines to reconnect."""
 
     def __init__(
@@ -54,105 +52,55 @@ class Reader:
         acknowledges: bool = True,
     ) -> None:
         """Creates a reader. If `acknowledges` is false, the sink must call `applied` itself."""
-        self._connection = connection
+        super().__init__(connection)
         self._acknowledges = acknowledges
         self._cursor = cursor
         self._sink = sink
-        self._preference = LeaderPreference()
-        self._call: Any = None
-        self._failures = 0
-        self._sent_metadata: Metadata = ()
         self._established = False
-        self._stopped = False
-        self._changed = Signal()
         self._acks = _Acks(connection, cursor)
-        self._thread: Thread | None = None
-
-    @property
-    def started(self) -> bool:
-        return self._thread is not None
 
     def start(self) -> None:
         """Starts the background thread."""
         self._connection.check_usable()
-        self._thread = self._connection.spawn(self._run, "kvstore-registry-watch")
-
-    def stop(self) -> None:
-        """Signals the thread to exit; call `join` to wait for it. Idempotent."""
-        with self._changed:
-            self._stopped = True
-            call = self._call
-            self._changed.fire()
-        if call is not None:
-            call.cancel()
-        cancel(self._thread)
-
-    def join(self) -> None:
-        """Waits for the thread to exit."""
-        self._connection.join(self._thread)
+        self.spawn(lambda: self.run(self._read_stream, self._may_resume), "kvstore-registry-watch")
 
     def applied(self, update: Update) -> None:
         """Acknowledges an update and all earlier ones."""
         self._acks.applied(update)
 
-    def _run(self) -> None:
-        rotation = self._connection.rotation
-        while not self._stopped:
-            endpoint = rotation.current
-            error = self._read_stream(endpoint)
-            if self._stopped:
-                return
-            if not self._preference.has_failed(endpoint, error):
-                continue
-            login = self._connection.login
-            error = login.after_stream(error, self._sent_metadata, established=self._established)
-            rejected = not self._cursor.failed(error, len(rotation.all))
-            logger.debug("registry watch of %s was interrupted: %s", self._cursor.service, error)
-            if not self._sink.lost(error, rejected) or self._connection.closed:
-                return
-            rotation.failed(endpoint)
-            self._failures += 1
-            backoff = self._connection.reconnect_delay_s(self._failures)
-            self._changed.wait_for(lambda: self._stopped, backoff)
+    def _may_resume(self, error: KvError) -> bool:
+        login = self._connection.login
+        error = login.after_stream(error, self.sent_metadata, established=self._established)
+        rejected = not self._cursor.failed(error, len(self._connection.rotation.all))
+        logger.debug("registry watch of %s was interrupted: %s", self._cursor.service, error)
+        return self._sink.lost(error, rejected) and not self._connection.closed
 
     def _read_stream(self, endpoint: Endpoint) -> KvError:
-        """Reads one stream until it closes, and returns the error that closed it."""
-        call: Any = None
+        """Reads one stream until it closes, and returns or raises the error that closed it."""
         try:
             if self._cursor.revision:
                 self._connection.run(self._cursor.check_for_restore(endpoint.text))
-            self._sent_metadata = self._connection.ensure_logged_in()
-            options = self._preference.options(
-                endpoint, self._sent_metadata, required=self._established
+            call = self.open(
+                endpoint,
+                self._cursor.method,
+                self._cursor.request(),
+                require_leader=self._established,
             )
-            call = self._connection.open_stream(
-                endpoint, self._cursor.method, self._cursor.request(), **options
-            )
-            with self._changed:
-                self._call = call
-                if self._stopped:
-                    call.cancel()
             for message in call:
                 update = self._cursor.feed(message, endpoint.text)
-                self._failures = 0
+                self.failures = 0
                 self._established = True
                 self._sink.apply(update)
                 if self._acknowledges:
                     self.applied(update)
-        except grpc.RpcError as failure:
-            return self._connection.handle_failure(failure, endpoint)
-        except KvError as error:
-            return error
+        except (grpc.RpcError, KvError):
+            raise
         except CLOSED_CHANNEL:
             return ClientClosedError("the client was closed")
         except Exception as error:
             # Report unexpected errors to the sink, or its consumers would wait forever.
             logger.exception("registry watch of %s failed", self._cursor.service)
             return KvError(f"registry watch: {error!r}", code=Code.INTERNAL)
-        finally:
-            self._call = None
-            if call is not None:
-                call.cancel()
         return UnavailableError("the server closed the registry watch", endpoint=endpoint.text)
 
 
