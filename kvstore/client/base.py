@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, Self, TypeVar
 
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint, Rotation, parse_endpoints
@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from kvstore.client.values import MembersResult
 
 __all__ = (
+    "AnySignal",
     "ClientBase",
     "ConnectionBase",
     "Pem",
@@ -82,6 +83,17 @@ _UNREACHABLE_MARKERS = (
 """Fragments of gRPC error messages that indicate an unreachable server, not a TLS failure."""
 
 C = TypeVar("C", bound="ConnectionBase")
+T = TypeVar("T")
+
+
+class AnySignal(Protocol):
+    """The part of either client's `Signal` that does not wait."""
+
+    def __enter__(self) -> object: ...
+
+    def __exit__(self, kind: Any, error: Any, trace: Any, /) -> None: ...
+
+    def fire(self) -> None: ...
 
 
 @dataclass(eq=False, repr=False)
@@ -111,6 +123,7 @@ class ConnectionBase(ABC):
         self.pid = os.getpid()
         self.lease_clock = lease_clock if self.clock is time.monotonic else self.clock
         """The clock for lease expiry. An injected clock is used for leases too."""
+        self._singletons: dict[object, Any] = {}
         self._channels: dict[str, Any] = {}
         self._callables: dict[tuple[str, str], Any] = {}
         self._pinned: dict[str, Endpoint] = {}
@@ -141,6 +154,14 @@ class ConnectionBase(ABC):
         check_process(self.pid)
         if reason := unusable_reason(aio=self.uses_aio):
             raise ClientClosedError(f"cannot use gRPC in forked process {self.pid}: {reason}")
+
+    def singleton(self, factory: Callable[[Self], T]) -> T:
+        """Returns this connection's only instance of `factory`, creating it on first use."""
+        with self.lock:
+            if factory not in self._singletons:
+                self._singletons[factory] = factory(self)
+            instance: T = self._singletons[factory]
+            return instance
 
     def endpoint(self, text: str) -> Endpoint:
         """Returns the endpoint for `text`, or the current endpoint if `text` is empty."""

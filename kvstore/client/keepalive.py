@@ -1,4 +1,4 @@
-"""Schedules lease renewals and detects expiry. Does no I/O; callers pass in the time.
+"""Schedules lease renewals and detects expiry. Does no I/O.
 
 A lease is lost when the server reports a TTL of 0, or when its TTL has elapsed since the last
 successful renewal was *sent*. The server's timer started no earlier than that, so a client never
@@ -7,8 +7,14 @@ assumes that it holds a lock that another client may own. A lost lease stays los
 
 from __future__ import annotations
 
+import logging
+import math
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
+from kvstore.client.base import AnySignal, ConnectionBase
+from kvstore.client.endpoints import Endpoint
 from kvstore.client.limits import (
     KEEP_ALIVE_FRACTION,
     KEEP_ALIVE_PARALLEL,
@@ -16,8 +22,11 @@ from kvstore.client.limits import (
     KEEP_ALIVE_TIMEOUT_MAX_S,
     KEEP_ALIVE_TIMEOUT_MIN_S,
 )
+from kvstore.client.logins import Metadata
 
-__all__ = ("KeepAliveSchedule", "is_due")
+__all__ = ("KeepAliveSchedule", "LeaseBase", "Renewal", "is_due")
+
+logger = logging.getLogger("kvstore.client")
 
 
 def is_due(ttl_s: int, age_s: float) -> bool:
@@ -93,3 +102,85 @@ class KeepAliveSchedule:
     def next_wake(self) -> float | None:
         """Returns the time of the next renewal or expiry, or None if there are no leases."""
         return min((min(e.due, e.expires) for e in self._entries.values()), default=None)
+
+
+class LeaseBase:
+    """The local state of a lease, shared by both clients."""
+
+    _connection: ConnectionBase
+    _changed: AnySignal
+
+    def __init__(self, lease_id: int, ttl_s: int) -> None:
+        self.id = lease_id
+        self.ttl_s = ttl_s
+        self._lost = False
+        """Whether the lease was lost."""
+        self._revoked = False
+        """Whether this object revoked the lease."""
+        self._lost_callbacks: list[Callable[[], None]] = []
+        self._expires = math.inf
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease has expired or was revoked other than through this object."""
+        # Check the clock too, because the renewer may wake up later than the caller.
+        return not self._revoked and (self._lost or self._time_left_s() <= 0)
+
+    def remaining_s(self) -> float:
+        """Returns the seconds until the lease can expire if no further renewal succeeds.
+
+        Returns 0 if the lease is lost.
+        """
+        return 0.0 if self.lost else max(self._time_left_s(), 0.0)
+
+    def on_lost(self, callback: Callable[[], None]) -> None:
+        """Registers a callback for the loss of the lease.
+
+        Args:
+            callback: Called without arguments, immediately if the lease is already lost. Otherwise
+                it runs in the keep-alive thread or task and must return quickly.
+        """
+        with self._changed:
+            if not self.lost:
+                self._lost_callbacks.append(callback)
+                return
+        callback()
+
+    def off_lost(self, callback: Callable[[], None]) -> None:
+        """Removes a callback.
+
+        Args:
+            callback: A callback that was passed to `on_lost`. Unknown callbacks are ignored.
+        """
+        with self._changed:
+            if callback in self._lost_callbacks:
+                self._lost_callbacks.remove(callback)
+
+    def _time_left_s(self) -> float:
+        return self._expires - self._connection.lease_clock()
+
+    def _set_lost(self) -> None:
+        with self._changed:
+            if self._lost or self._revoked:
+                return
+            self._lost = True
+            callbacks, self._lost_callbacks = self._lost_callbacks, []
+            self._changed.fire()
+        for callback in callbacks:
+            try:
+                callback()
+            except Exception:
+                logger.exception("on_lost callback of lease %x failed", self.id)
+
+
+class Renewal(NamedTuple):
+    """A completed keep-alive request."""
+
+    lease_id: int
+    sent_at: float
+    """The time when the request was sent."""
+    endpoint: Endpoint
+    metadata: Metadata
+    """The metadata, including the token, that was sent with the request."""
+    response: Any
+    """The response, or the exception if the request failed."""

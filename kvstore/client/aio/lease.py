@@ -8,7 +8,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import grpc
 
@@ -16,10 +16,8 @@ from kvstore.client import operations
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Signal, Task
-from kvstore.client.call import Effect
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import KvError, LeaseNotFoundError
-from kvstore.client.keepalive import KeepAliveSchedule, is_due
+from kvstore.client.keepalive import KeepAliveSchedule, LeaseBase, Renewal, is_due
 from kvstore.client.logins import Metadata
 from kvstore.client.recipes.steps import deadline_of
 from kvstore.client.values import LeaseTimes
@@ -29,7 +27,7 @@ __all__ = ("AsyncLeaseRenewer", "AsyncLease")
 logger = logging.getLogger("kvstore.client")
 
 
-class AsyncLease(AutoStarted):
+class AsyncLease(AutoStarted, LeaseBase):
     """A lease that is renewed in the background until it is revoked, released or lost.
 
     Used as a context manager, it is revoked on exit, which deletes its keys.
@@ -54,33 +52,13 @@ class AsyncLease(AutoStarted):
         keep_alive: bool = True,
         timeout: float | None = None,
     ) -> None:
-        self._connection = connection
-        self.id = lease_id
-        self.ttl_s = ttl
+        super().__init__(lease_id, ttl)
+        self._connection: AsyncConnection = connection
+        self._changed: Signal = Signal()
         self._existing = existing
         self._keep_alive = keep_alive
         self._timeout_s = timeout
-        self._lost = False
-        """Whether the lease was lost."""
-        self._revoked = False
-        """Whether this object revoked the lease."""
-        self._changed = Signal()
-        self._lost_callbacks: list[Callable[[], None]] = []
-        self._expires = math.inf
         self._granted = False
-
-    @property
-    def lost(self) -> bool:
-        """Whether the lease has expired or was revoked other than through this object."""
-        # Check the clock too, because the keep-alive task may wake up later than the caller.
-        return not self._revoked and (self._lost or self._time_left_s() <= 0)
-
-    def remaining_s(self) -> float:
-        """Returns the seconds until the lease can expire if no further renewal succeeds.
-
-        Returns 0 if the lease is lost.
-        """
-        return 0.0 if self.lost else max(self._time_left_s(), 0.0)
 
     async def wait_lost(self, timeout: float | None = None) -> bool:
         """Waits until the lease is lost.
@@ -100,29 +78,6 @@ class AsyncLease(AutoStarted):
                 lambda: self._lost or self._revoked, min(remaining_s, self._time_left_s())
             )
         return self.lost
-
-    def on_lost(self, callback: Callable[[], None]) -> None:
-        """Registers a callback for the loss of the lease.
-
-        Args:
-            callback: Called without arguments, immediately if the lease is already lost. Otherwise
-                it runs in the keep-alive task and must return quickly.
-        """
-        with self._changed:
-            if not self.lost:
-                self._lost_callbacks.append(callback)
-                return
-        callback()
-
-    def off_lost(self, callback: Callable[[], None]) -> None:
-        """Removes a callback.
-
-        Args:
-            callback: A callback that was passed to `on_lost`. Unknown callbacks are ignored.
-        """
-        with self._changed:
-            if callback in self._lost_callbacks:
-                self._lost_callbacks.remove(callback)
 
     async def refresh(self) -> int:
         """Renews the lease immediately.
@@ -173,14 +128,11 @@ class AsyncLease(AutoStarted):
             self._changed.fire()
         self.release()
         # Safe to retry, because "lease not found" is ignored.
-        call = operations.lease_revoke(self.id)._replace(effect=Effect.REPEATABLE)
+        call = operations.lease_revoke(self.id).repeatable()
         try:
             await self._connection.call(call, deadline)
         except LeaseNotFoundError:
             pass
-
-    def _time_left_s(self) -> float:
-        return self._expires - self._connection.lease_clock()
 
     async def _grant(self) -> Self:
         if self._granted:
@@ -209,32 +161,6 @@ class AsyncLease(AutoStarted):
 
     _on_enter, _on_exit = _grant, revoke
 
-    def _set_lost(self) -> None:
-        with self._changed:
-            if self._lost or self._revoked:
-                return
-            self._lost = True
-            callbacks, self._lost_callbacks = self._lost_callbacks, []
-            self._changed.fire()
-        for callback in callbacks:
-            try:
-                callback()
-            except Exception:
-                logger.exception("on_lost callback of lease %x failed", self.id)
-
-
-class _Renewal(NamedTuple):
-    """A completed keep-alive request."""
-
-    lease_id: int
-    sent_at: float
-    """The time when the request was sent."""
-    endpoint: Endpoint
-    metadata: Metadata
-    """The metadata, including the token, that was sent with the request."""
-    response: Any
-    """The response, or the exception if the request failed."""
-
 
 class AsyncLeaseRenewer:
     """Renews a client's leases in a task that runs only while there are leases."""
@@ -243,7 +169,7 @@ class AsyncLeaseRenewer:
         self._connection = connection
         self._schedule = KeepAliveSchedule()
         self._leases: dict[int, AsyncLease] = {}
-        self._renewals: deque[_Renewal] = deque()
+        self._renewals: deque[Renewal] = deque()
         self._changed = Signal()
         self._task: Task | None = None
         self._closed = False
@@ -351,7 +277,7 @@ class AsyncLeaseRenewer:
 
         def on_response(response: Any) -> None:
             with self._changed:
-                self._renewals.append(_Renewal(lease_id, sent_at, endpoint, metadata, response))
+                self._renewals.append(Renewal(lease_id, sent_at, endpoint, metadata, response))
                 self._changed.fire()
 
         call = operations.keep_alive_once(lease_id)

@@ -8,17 +8,15 @@ from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import ContextManagerBase
 from kvstore.client.aio.recipe_base import Holder, awaited
 from kvstore.client.aio.tree import AsyncTreeCache
-from kvstore.client.keys import Key
-from kvstore.client.recipes.partitioner import PartitionerRecipe, PartitionState
+from kvstore.client.recipes.partitioner import PartitionerBase, PartitionerRecipe
 from kvstore.client.recipes.steps import deadline_of
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
 from kvstore.client.recipes.wait_queue import queue_prefix
-from kvstore.client.txn import Compare
 
 __all__ = ("AsyncPartitioner",)
 
 
-class AsyncPartitioner(ContextManagerBase, Holder[PartitionerRecipe]):
+class AsyncPartitioner(ContextManagerBase, Holder[PartitionerRecipe], PartitionerBase):
     """A member of a group that divides a set of items; see `Client.partitioner`.
 
     Used as a context manager, it joins the group on entry and leaves on exit.
@@ -32,43 +30,6 @@ class AsyncPartitioner(ContextManagerBase, Holder[PartitionerRecipe]):
     def __init__(self, connection: AsyncConnection, recipe: PartitionerRecipe) -> None:
         super().__init__(connection, recipe)
         self._members: AsyncTreeCache | None = None
-
-    @property
-    def state(self) -> PartitionState:
-        """The current state, which determines the method to call next."""
-        return self._recipe.state
-
-    @property
-    def owned(self) -> frozenset[bytes]:
-        """The items that this member owns; empty once the lease is lost."""
-        return self._recipe.owned
-
-    @property
-    def leaving(self) -> frozenset[bytes]:
-        """The owned items that have been reassigned and should be released."""
-        return self._recipe.leaving
-
-    def item_token(self, item: Key) -> int:
-        """Returns the fencing token of an owned item, which is larger for every later owner.
-
-        Args:
-            item: An item in `owned`.
-
-        Raises:
-            KvError: This member does not own the item.
-        """
-        return self._recipe.item_token(item)
-
-    def item_guard(self, item: Key) -> list[Compare]:
-        """Returns conditions for `Txn.when` that are true only while this member owns an item.
-
-        Args:
-            item: An item in `owned`.
-
-        Raises:
-            KvError: This member does not own the item.
-        """
-        return self._recipe.item_guard(item)
 
     async def join(self, timeout: float | None = None) -> None:
         """Joins the group. Call `acquire` afterwards to obtain items.

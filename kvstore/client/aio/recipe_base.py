@@ -12,10 +12,9 @@ from kvstore.client.aio.context_manager import ContextManagerBase
 from kvstore.client.aio.lease import AsyncLease
 from kvstore.client.aio.platform import Task, current_task
 from kvstore.client.lazy import wraps_lazily
-from kvstore.client.recipes.holder import HolderRecipe
+from kvstore.client.recipes.holder import H_co, HolderBase, HolderRecipe
 from kvstore.client.recipes.lock import ExclusiveRecipe
 from kvstore.client.recipes.steps import RecipeGenerator
-from kvstore.client.txn import Compare
 
 __all__ = ("Acquirable", "RecipeBase", "Holder", "awaited")
 
@@ -30,7 +29,6 @@ class _Recipe(Protocol):
 
 
 R_co = TypeVar("R_co", bound=_Recipe, covariant=True)
-H_co = TypeVar("H_co", bound=HolderRecipe, covariant=True)
 E_co = TypeVar("E_co", bound=ExclusiveRecipe, covariant=True)
 
 
@@ -62,7 +60,7 @@ def awaited(
     return wraps_lazily(method, build)
 
 
-class Holder(RecipeBase[H_co]):
+class Holder(RecipeBase[H_co], HolderBase[H_co]):
     """Base class for objects that hold a key attached to a lease, such as locks."""
 
     contenders = awaited(HolderRecipe.contenders)
@@ -71,55 +69,6 @@ class Holder(RecipeBase[H_co]):
     def lease(self) -> AsyncLease:
         """The lease that `key` is attached to. Raises `KvError` if nothing is held."""
         return cast("AsyncLease", self._recipe.lease)
-
-    @property
-    def key(self) -> bytes:
-        """The key that represents this holder. Raises `KvError` if nothing is held."""
-        return self._recipe.claim.key
-
-    @property
-    def fencing_token(self) -> int:
-        """The create revision of `key`, which is larger for every later holder."""
-        return self._recipe.claim.token
-
-    @property
-    def token(self) -> int:
-        """An alias of `fencing_token`."""
-        return self._recipe.claim.token
-
-    @property
-    def lost(self) -> bool:
-        """Whether the lease has expired or been revoked, so that another client may be the
-        holder."""
-        return self._recipe.lost
-
-    @property
-    def held(self) -> bool:
-        """Whether this object is the holder and its lease has not been lost."""
-        return self._recipe.held
-
-    def guard(self) -> list[Compare]:
-        """Returns conditions for `Txn.when` that are true only while this object is the holder.
-
-        Raises:
-            KvError: Nothing is held.
-        """
-        return self._recipe.guard()
-
-    def check(self) -> None:
-        """Checks locally that this object is still the holder.
-
-        No request is sent. Only a transaction that uses `guard()` gives a guarantee.
-
-        Raises:
-            LeaseLostError: The lease has expired or been revoked.
-            KvError: Nothing is held.
-        """
-        self._recipe.check()
-
-    def cancel(self) -> None:
-        """Interrupts a wait in another task, which then raises `LockCanceledError`."""
-        self._recipe.cancel()
 
 
 class Acquirable(ContextManagerBase, Holder[E_co]):

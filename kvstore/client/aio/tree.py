@@ -16,17 +16,16 @@ from kvstore.client.base import ClientBase, check_process, connection_of
 from kvstore.client.errors import ClientClosedError, CompactedError, KvError
 from kvstore.client.keys import Key
 from kvstore.client.limits import WATCH_BACKOFF_MAX_S
-from kvstore.client.recipes.tree import Tree, TreeEvent, read_tree
+from kvstore.client.recipes.tree import TreeCacheBase, read_tree
 from kvstore.client.requests import watch_request
 from kvstore.client.retry import backoff_s
-from kvstore.client.values import KeyValue
 
 __all__ = ("AsyncTreeCache",)
 
 logger = logging.getLogger("kvstore.client")
 
 
-class AsyncTreeCache(ContextManagerBase):
+class AsyncTreeCache(ContextManagerBase, TreeCacheBase):
     """A local cache of all keys with a prefix; see `Client.tree_cache`.
 
     Reads are served from memory. While the cluster is unreachable, they return the last known
@@ -34,10 +33,9 @@ class AsyncTreeCache(ContextManagerBase):
     """
 
     def __init__(self, client: ClientBase[AsyncConnection] | AsyncConnection, prefix: Key) -> None:
-        self._connection = connection_of(client)
-        self._tree = Tree(prefix)
-        self._listeners: list[Callable[[TreeEvent], None]] = []
-        self._changed = Signal()
+        super().__init__(prefix)
+        self._connection: AsyncConnection = connection_of(client)
+        self._changed: Signal = Signal()
         self._watch: AsyncWatch | None = None
         self._closed = False
         self._error: KvError | None = None
@@ -66,17 +64,6 @@ class AsyncTreeCache(ContextManagerBase):
         self._connection.closing.unsubscribe(self._stop)
         await self._connection.join(self._task)
 
-    def listen(self, listener: Callable[[TreeEvent], None]) -> None:
-        """Registers a listener for all later changes.
-
-        A listener that is registered before `start` also receives the initial contents.
-
-        Args:
-            listener: Called with each `TreeEvent`. It runs in the cache's task and must return
-                quickly.
-        """
-        self._listeners.append(listener)
-
     async def wait_for(
         self, condition: Callable[[AsyncTreeCache], object], timeout: float | None = None
     ) -> bool:
@@ -95,62 +82,14 @@ class AsyncTreeCache(ContextManagerBase):
             return bool(condition(self))
 
     @property
-    def prefix(self) -> bytes:
-        return self._tree.prefix
-
-    @property
-    def revision(self) -> int:
-        """The store revision up to which the cache is known to be current."""
-        return self._tree.revision
-
-    @property
     def problem(self) -> KvError | None:
         """The error that is preventing updates, or None if the cache is being updated."""
         watch = self._watch
         return self._error or (watch.current_error if watch is not None else None)
 
-    def get(self, key: Key) -> KeyValue | None:
-        """Looks up a key in the cache.
-
-        Args:
-            key: The full key, including the prefix.
-
-        Returns:
-            The cached key-value pair, or None if there is none.
-        """
-        return self._checked_tree.get(key)
-
-    def items(self) -> tuple[KeyValue, ...]:
-        """Returns all cached key-value pairs in key order."""
-        tree = self._checked_tree
-        with self._changed:
-            return tree.items()
-
-    def children(self, path: Key) -> tuple[bytes, ...]:
-        """Lists one level of the cache, treating keys as slash-separated paths.
-
-        Args:
-            path: The parent path.
-
-        Returns:
-            The sorted names of the direct children of `path`.
-        """
-        tree = self._checked_tree
-        with self._changed:
-            return tree.children(path)
-
-    def __len__(self) -> int:
-        return len(self._checked_tree)
-
     _on_enter, _on_exit = start, close
 
     # Internal methods.
-
-    @property
-    def _checked_tree(self) -> Tree:
-        """The cached tree. Raises ClientClosedError in a forked child."""
-        check_process(self._connection.pid)
-        return self._tree
 
     def _stop(self) -> None:
         with self._changed:
@@ -202,12 +141,3 @@ class AsyncTreeCache(ContextManagerBase):
                     self._notify(events)
             finally:
                 self._watch = None
-
-    def _notify(self, events: list[TreeEvent]) -> None:
-        for event in events:
-            for listener in list(self._listeners):
-                try:
-                    listener(event)
-                except Exception:
-                    logger.exception("listener of tree cache %r failed", self.prefix)
-        self._changed.fire()

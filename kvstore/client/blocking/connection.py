@@ -43,16 +43,8 @@ class Connection(Transport):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._singletons: dict[object, Any] = {}
-        self._login_lock = Lock()
 
-    def singleton(self, factory: Callable[[Connection], T]) -> T:
-        """Returns this connection's only instance of `factory`, creating it on first use."""
-        with self.lock:
-            if factory not in self._singletons:
-                self._singletons[factory] = factory(self)
-            instance: T = self._singletons[factory]
-            return instance
+        self._login_lock = Lock()
 
     def call(
         self, call: Unary[T], deadline: float = math.inf, metadata: Metadata | None = None

@@ -11,7 +11,7 @@ import logging
 import threading
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeAlias
+from typing import Generic, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvstore.client import operations
@@ -52,7 +52,7 @@ from kvstore.client.recipes.wait_queue import (
 from kvstore.client.retry import backoff_s
 from kvstore.client.txn import Compare, CreateRevision
 
-__all__ = ("Clock", "HolderRecipe", "PartyRecipe")
+__all__ = ("Clock", "HolderBase", "HolderRecipe", "PartyRecipe")
 
 logger = logging.getLogger("kvstore.client")
 
@@ -328,6 +328,64 @@ class HolderRecipe:
     def depart(self, claim: Claim) -> RecipeGenerator[None]:
         """Deletes the keys of `claim` from a lease that the caller supplied."""
         return resign(claim)
+
+
+H_co = TypeVar("H_co", bound=HolderRecipe, covariant=True)
+
+
+class HolderBase(Generic[H_co]):
+    """The methods of a lock or other holder that send no requests, shared by both clients."""
+
+    _recipe: H_co
+
+    @property
+    def key(self) -> bytes:
+        """The key that represents this holder. Raises `KvError` if nothing is held."""
+        return self._recipe.claim.key
+
+    @property
+    def fencing_token(self) -> int:
+        """The create revision of `key`, which is larger for every later holder."""
+        return self._recipe.claim.token
+
+    @property
+    def token(self) -> int:
+        """An alias of `fencing_token`."""
+        return self._recipe.claim.token
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease has expired or been revoked, so that another client may be the
+        holder."""
+        return self._recipe.lost
+
+    @property
+    def held(self) -> bool:
+        """Whether this object is the holder and its lease has not been lost."""
+        return self._recipe.held
+
+    def guard(self) -> list[Compare]:
+        """Returns conditions for `Txn.when` that are true only while this object is the holder.
+
+        Raises:
+            KvError: Nothing is held.
+        """
+        return self._recipe.guard()
+
+    def check(self) -> None:
+        """Checks locally that this object is still the holder.
+
+        No request is sent. Only a transaction that uses `guard()` gives a guarantee.
+
+        Raises:
+            LeaseLostError: The lease has expired or been revoked.
+            KvError: Nothing is held.
+        """
+        self._recipe.check()
+
+    def cancel(self) -> None:
+        """Interrupts a wait in another thread or task, which then raises `LockCanceledError`."""
+        self._recipe.cancel()
 
 
 # ---- party --------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from kvstore.client import operations
 from kvstore.client.errors import KvError, LeaseLostError, LockTimeoutError
 from kvstore.client.forks import reset_in_child
 from kvstore.client.keys import Key, to_bytes
-from kvstore.client.recipes.holder import Clock, HolderRecipe
+from kvstore.client.recipes.holder import Clock, HolderBase, HolderRecipe
 from kvstore.client.recipes.steps import (
     Bounded,
     HeldLease,
@@ -45,7 +45,7 @@ from kvstore.client.recipes.wait_queue import (
 from kvstore.client.txn import Compare, CreateRevision, Delete, Get, Put, Txn
 from kvstore.client.values import KeyValue, RangeResult, TxnResult
 
-__all__ = ("Division", "PartitionState", "PartitionerRecipe", "divide")
+__all__ = ("Division", "PartitionState", "PartitionerBase", "PartitionerRecipe", "divide")
 
 Division: TypeAlias = Callable[
     [Collection[bytes], Collection[bytes]], Mapping[bytes, frozenset[bytes]]
@@ -413,3 +413,44 @@ class PartitionerRecipe(HolderRecipe):
             yield Txn().then(*deletes).build().repeatable()
             for item in batch:
                 del self._releasing[item]
+
+
+class PartitionerBase(HolderBase[PartitionerRecipe]):
+    """The methods of a partitioner that send no requests, shared by both clients."""
+
+    @property
+    def state(self) -> PartitionState:
+        """The current state, which determines the method to call next."""
+        return self._recipe.state
+
+    @property
+    def owned(self) -> frozenset[bytes]:
+        """The items that this member owns; empty once the lease is lost."""
+        return self._recipe.owned
+
+    @property
+    def leaving(self) -> frozenset[bytes]:
+        """The owned items that have been reassigned and should be released."""
+        return self._recipe.leaving
+
+    def item_token(self, item: Key) -> int:
+        """Returns the fencing token of an owned item, which is larger for every later owner.
+
+        Args:
+            item: An item in `owned`.
+
+        Raises:
+            KvError: This member does not own the item.
+        """
+        return self._recipe.item_token(item)
+
+    def item_guard(self, item: Key) -> list[Compare]:
+        """Returns conditions for `Txn.when` that are true only while this member owns an item.
+
+        Args:
+            item: An item in `owned`.
+
+        Raises:
+            KvError: This member does not own the item.
+        """
+        return self._recipe.item_guard(item)

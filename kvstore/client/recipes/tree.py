@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import logging
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
 
 from kvstore.client import operations
+from kvstore.client.base import AnySignal, ConnectionBase, check_process
 from kvstore.client.keys import Key, span, to_bytes
 from kvstore.client.limits import SCAN_PAGE
 from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.recipes.wait_queue import unexpected_response
 from kvstore.client.values import Event, KeyValue, RangeResult
 
-__all__ = ("Tree", "TreeChange", "TreeEvent", "read_tree")
+__all__ = ("Tree", "TreeCacheBase", "TreeChange", "TreeEvent", "read_tree")
+
+logger = logging.getLogger("kvstore.client")
 
 
 class TreeChange(Enum):
@@ -110,6 +114,85 @@ class Tree:
                 events.append(TreeEvent(change, each.kv.mod_revision, key, each.kv, old))
         self.revision = max(self.revision, revision)
         return events
+
+
+class TreeCacheBase:
+    """The contents and listeners of a tree cache, shared by both clients."""
+
+    _connection: ConnectionBase
+    _changed: AnySignal
+
+    def __init__(self, prefix: Key) -> None:
+        self._tree = Tree(prefix)
+        self._listeners: list[Callable[[TreeEvent], None]] = []
+
+    def listen(self, listener: Callable[[TreeEvent], None]) -> None:
+        """Registers a listener for all later changes.
+
+        A listener that is registered before `start` also receives the initial contents.
+
+        Args:
+            listener: Called with each `TreeEvent`. It runs in the cache's thread or task and must
+                return quickly.
+        """
+        self._listeners.append(listener)
+
+    @property
+    def prefix(self) -> bytes:
+        return self._tree.prefix
+
+    @property
+    def revision(self) -> int:
+        """The store revision up to which the cache is known to be current."""
+        return self._tree.revision
+
+    def get(self, key: Key) -> KeyValue | None:
+        """Looks up a key in the cache.
+
+        Args:
+            key: The full key, including the prefix.
+
+        Returns:
+            The cached key-value pair, or None if there is none.
+        """
+        return self._checked_tree.get(key)
+
+    def items(self) -> tuple[KeyValue, ...]:
+        """Returns all cached key-value pairs in key order."""
+        tree = self._checked_tree
+        with self._changed:
+            return tree.items()
+
+    def children(self, path: Key) -> tuple[bytes, ...]:
+        """Lists one level of the cache, treating keys as slash-separated paths.
+
+        Args:
+            path: The parent path.
+
+        Returns:
+            The sorted names of the direct children of `path`.
+        """
+        tree = self._checked_tree
+        with self._changed:
+            return tree.children(path)
+
+    def __len__(self) -> int:
+        return len(self._checked_tree)
+
+    @property
+    def _checked_tree(self) -> Tree:
+        """The cached tree. Raises ClientClosedError in a forked child."""
+        check_process(self._connection.pid)
+        return self._tree
+
+    def _notify(self, events: list[TreeEvent]) -> None:
+        for event in events:
+            for listener in list(self._listeners):
+                try:
+                    listener(event)
+                except Exception:
+                    logger.exception("listener of tree cache %r failed", self.prefix)
+        self._changed.fire()
 
 
 def read_tree(prefix: bytes) -> RecipeGenerator[tuple[list[KeyValue], int]]:

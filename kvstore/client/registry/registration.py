@@ -11,6 +11,7 @@ import sys
 import threading
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from enum import StrEnum
 from math import ceil, inf
@@ -32,9 +33,17 @@ from kvstore.client.registry.limits import (
 )
 from kvstore.client.registry.results import RegisterResult
 from kvstore.client.registry.values import Check, Instance, Owner, Status
+from kvstore.errors import Code
 from kvstore.model.addresses import is_wildcard
 
-__all__ = ("RegistrationBase", "RegistrationState", "Schedule", "DueWork", "desired_instance")
+__all__ = (
+    "DueWork",
+    "RegistrationBase",
+    "RegistrationState",
+    "Schedule",
+    "desired_instance",
+    "recording_failure",
+)
 
 logger = logging.getLogger("kvstore.client")
 
@@ -230,6 +239,10 @@ class RegistrationBase:
                 backoff = exponential_s(self._failures, backoff, REGISTER_RETRY_MAX_S)
             self._due = now + backoff * (0.5 + self._random())
 
+    def _deregistration_failed(self, error: KvError) -> None:
+        self._last_error = error
+        logger.warning("failed to deregister %s: %s", self._desired.name, error)
+
     def _end(self) -> None:
         """Marks the registration as finished."""
         with self._transition:
@@ -248,6 +261,21 @@ class RegistrationBase:
 
     def _next_beat(self, sent_at: float) -> float:
         return sent_at + self._interval_s * (1 + HEARTBEAT_JITTER * (2 * self._random() - 1))
+
+
+@contextmanager
+def recording_failure(
+    registrations: Iterable[RegistrationBase], clock: Callable[[], float]
+) -> Iterator[None]:
+    """Catches any exception in the block and records it on the given registrations."""
+    try:
+        yield
+    except Exception as error:
+        if not isinstance(error, KvError):
+            logger.exception("unexpected error in heartbeat or registration")
+            error = KvError(f"heartbeat: {error!r}", code=Code.INTERNAL)
+        for registration in registrations:
+            registration._failed(error, clock())
 
 
 R = TypeVar("R", bound=RegistrationBase)

@@ -12,21 +12,25 @@ import threading
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from kvstore.client.threads import is_patched
 
 __all__ = ("SigtermHandler",)
 
+R = TypeVar("R")
+
 _RESEND_S = 0.2
 
 
-class SigtermHandler:
+class SigtermHandler(Generic[R]):
     """The SIGTERM handler of one client."""
 
     _deregister: Callable[[], None]
 
     def __init__(self) -> None:
+        self.registrations: set[R] = set()
+        """The registrations that a SIGTERM deregisters."""
         self._previous: Any = None
         self._installed = False
         self._deregistering = False
@@ -47,10 +51,13 @@ class SigtermHandler:
         self._installed = True
         self._pid = os.getpid()
 
-    def remove(self) -> None:
-        """Restores the previous handler, if this is the main thread and ours is still installed."""
+    def discard(self, *registrations: R) -> None:
+        """Removes registrations. After the last one, restores the previous handler, if this is the
+        main thread and ours is still installed."""
+        self.registrations.difference_update(registrations)
         if (
-            self._installed
+            not self.registrations
+            and self._installed
             and not self._deregistering
             and threading.current_thread() is threading.main_thread()
             and self._is_current()

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import logging
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any, Protocol
 
 import grpc
 
 from kvstore.client.aio.connection import AsyncConnection, AsyncStreamLoop
 from kvstore.client.aio.platform import CLOSED_CHANNEL
-from kvstore.client.call import Unary
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
-from kvstore.client.registry import operations
-from kvstore.client.registry.limits import ACK_TIMEOUT_S
+from kvstore.client.registry.acks import AckSender
 from kvstore.client.registry.results import Update
 from kvstore.client.registry.stream import Position
 from kvstore.errors import Code
@@ -56,7 +51,7 @@ class AsyncReader(AsyncStreamLoop):
         self._cursor = cursor
         self._sink = sink
         self._established = False
-        self._acks = _Acks(connection, cursor)
+        self._acks = AckSender(connection, cursor)
 
     def start(self) -> None:
         """Starts the background task."""
@@ -101,81 +96,3 @@ class AsyncReader(AsyncStreamLoop):
             logger.exception("registry watch of %s failed", self._cursor.service)
             return KvError(f"registry watch: {error!r}", code=Code.INTERNAL)
         return UnavailableError("the server closed the registry watch", endpoint=endpoint.text)
-
-
-class _Acks:
-    """Sends acknowledgments without blocking. While one is in flight, only the latest is queued."""
-
-    def __init__(self, connection: AsyncConnection, cursor: Position) -> None:
-        self._connection = connection
-        self._cursor = cursor
-        self._lock = threading.Lock()
-        self._in_flight = False
-        self._next: Update | None = None
-
-    def applied(self, update: Update) -> None:
-        """Queues the acknowledgment of `update`."""
-        if not self._cursor.subscriber:
-            return
-        with self._lock:
-            self._next = update
-            if self._in_flight:
-                return
-            self._in_flight = True
-        self._send()
-
-    def _send(self) -> None:
-        with self._lock:
-            update, self._next = self._next, None
-            if update is None:
-                self._in_flight = False
-                return
-        cursor, connection = self._cursor, self._connection
-        call = operations.ack(
-            cursor.subscriber,
-            cursor.service,
-            update.revision,
-            namespace=cursor.namespace,
-            timeout=ACK_TIMEOUT_S,
-            # Use the member that sent the update, because each tracks only its own subscribers.
-            endpoint=update.endpoint,
-        )
-        endpoint = connection.endpoint(update.endpoint)
-        sent_metadata = connection.login.metadata or ()
-
-        def on_response(response: Any) -> None:
-            if isinstance(response, grpc.RpcError):
-                response = connection.failure(response, endpoint)
-            if isinstance(response, KvError):
-                # The stream will fail too, and its replacement resends what was not acknowledged.
-                logger.debug("acknowledgment failed: %s", response)
-                if connection.login.handle_stale_token(response, sent_metadata):
-                    self._retry(call)
-                    return
-            self._send()
-
-        with self._starting_call():
-            connection.send_nowait(call, endpoint, ACK_TIMEOUT_S, sent_metadata, on_response)
-
-    def _retry(self, call: Unary[Any]) -> None:
-        """Resends an acknowledgment with a new token. The stream outlives an expired token."""
-
-        async def work() -> None:
-            try:
-                await self._connection.call(call)
-            except KvError as error:
-                logger.debug("acknowledgment failed: %s", error)
-            self._send()
-
-        with self._starting_call():
-            self._connection.spawn(work, "kvstore-registry-ack")
-
-    @contextmanager
-    def _starting_call(self) -> Iterator[None]:
-        """Handles a failure to start a call, as when the client is closed or out of threads."""
-        try:
-            yield
-        except KvError as error:
-            logger.debug("cannot send acknowledgment: %s", error)
-            with self._lock:
-                self._in_flight = False

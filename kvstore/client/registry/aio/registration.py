@@ -4,10 +4,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import nullcontext
 
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import AutoStarted
@@ -27,15 +26,13 @@ from kvstore.client.registry.registration import (
     RegistrationBase,
     RegistrationState,
     Schedule,
+    recording_failure,
 )
 from kvstore.client.registry.results import DeregisterResult, RegisterResult
 from kvstore.client.registry.sigterm import SigtermHandler
 from kvstore.client.registry.values import Instance, Status
-from kvstore.errors import Code
 
 __all__ = ("AsyncHeartbeater", "AsyncRegistration")
-
-logger = logging.getLogger("kvstore.client")
 
 
 class AsyncRegistration(AutoStarted, RegistrationBase):
@@ -157,8 +154,7 @@ class AsyncRegistration(AutoStarted, RegistrationBase):
         try:
             await self.deregister()
         except KvError as error:
-            self._last_error = error
-            logger.warning("failed to deregister %s: %s", self._desired.name, error)
+            self._deregistration_failed(error)
 
     async def _on_enter(self) -> None:
         if self._desired.address == "0.0.0.0":
@@ -196,8 +192,7 @@ class AsyncRegistration(AutoStarted, RegistrationBase):
                 wait=self._drain_s, reason="SIGTERM", timeout=self._drain_s + DEREGISTER_TIMEOUT_S
             )
         except KvError as error:
-            self._last_error = error
-            logger.warning("failed to deregister %s: %s", self._desired.name, error)
+            self._deregistration_failed(error)
             acknowledged = False
         else:
             acknowledged = result.acknowledged is not None and result.acknowledged.everyone
@@ -223,8 +218,7 @@ class AsyncHeartbeater:
         self._registering: set[Task] = set()
         """The tasks that work through `_lost`."""
         self._closed = False
-        self._sigterm = SigtermHandler()
-        self._sigterm_registrations: set[AsyncRegistration] = set()
+        self._sigterm: SigtermHandler[AsyncRegistration] = SigtermHandler()
         connection.closing.subscribe(self.close)
 
     async def register(
@@ -243,13 +237,13 @@ class AsyncHeartbeater:
             self._sigterm.install(
                 self._connection.signal_safe_starter(self._deregister_all, "kvstore-leave")
             )
-            self._sigterm_registrations.add(registration)
+            self._sigterm.registrations.add(registration)
         try:
             await registration._register(timeout)
         except KvError as error:
             if required or isinstance(error, (InvalidRequestError, ClientClosedError)):
                 registration._end()
-                self._remove_from_sigterm(registration)
+                self._sigterm.discard(registration)
                 raise
             registration._failed(error, self._connection.clock())
         with self._changed:
@@ -269,7 +263,7 @@ class AsyncHeartbeater:
         with self._changed:
             self._schedule.drop(registration)
             self._changed.fire()
-        self._remove_from_sigterm(registration)
+        self._sigterm.discard(registration)
 
     def close(self) -> None:
         """Stops all heartbeats. Instances that are still registered then expire."""
@@ -279,13 +273,7 @@ class AsyncHeartbeater:
             self._changed.fire()
         for registration in registrations:
             registration._end()
-        self._sigterm_registrations.clear()
-        self._sigterm.remove()
-
-    def _remove_from_sigterm(self, registration: AsyncRegistration) -> None:
-        self._sigterm_registrations.discard(registration)
-        if not self._sigterm_registrations:
-            self._sigterm.remove()
+        self._sigterm.discard(*self._sigterm.registrations)
 
     async def _run(self) -> None:
         while True:
@@ -332,7 +320,7 @@ class AsyncHeartbeater:
                     self._registering.discard(current_task())
                     return
                 registration = self._lost.popleft()
-            with self._recording_failure(registration):
+            with recording_failure([registration], self._connection.clock):
                 await registration._register(REGISTER_TIMEOUT_S)
             with self._changed:
                 if self._schedule.tried(registration):
@@ -342,27 +330,15 @@ class AsyncHeartbeater:
         self, registrations: Sequence[AsyncRegistration], timeout_s: float
     ) -> None:
         sent_at = self._connection.clock()
-        with self._recording_failure(*registrations):
+        with recording_failure(registrations, self._connection.clock):
             leases = [each.instance.lease for each in registrations]
             result = await self._connection.call(operations.heartbeat(leases, timeout=timeout_s))
             for registration, ttl_s in zip(registrations, result.ttl_s, strict=True):
                 registration._on_heartbeat(ttl_s, sent_at)
 
-    @contextmanager
-    def _recording_failure(self, *registrations: AsyncRegistration) -> Iterator[None]:
-        """Catches any exception in the block and records it on the given registrations."""
-        try:
-            yield
-        except Exception as error:
-            if not isinstance(error, KvError):
-                logger.exception("unexpected error in heartbeat or registration")
-                error = KvError(f"heartbeat: {error!r}", code=Code.INTERNAL)
-            for registration in registrations:
-                registration._failed(error, self._connection.clock())
-
     async def _deregister_all(self) -> None:
         """Deregisters the instances after a SIGTERM, then forwards the signal."""
-        registrations = list(self._sigterm_registrations)
+        registrations = list(self._sigterm.registrations)
         # Allow time for a registration that is in flight to finish first.
         timeout_s = max((each._drain_s for each in registrations), default=0.0)
         timeout_s += REGISTER_TIMEOUT_S + DEREGISTER_TIMEOUT_S + LINGER_S

@@ -249,12 +249,9 @@ class _PolicySink:
 
     async def apply(self, update: Any) -> None:
         self._resolver._apply_policy(update)
-        self._wake()
+        self._resolver._changed.fire()
 
     def lost(self, error: KvError, refused: bool) -> bool:
         reconnect = self._resolver._on_policy_stream_error(error, refused)
-        self._wake()
-        return reconnect
-
-    def _wake(self) -> None:
         self._resolver._changed.fire()
+        return reconnect

@@ -3,10 +3,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import nullcontext
 
 from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection
@@ -33,15 +32,13 @@ from kvstore.client.registry.registration import (
     RegistrationBase,
     RegistrationState,
     Schedule,
+    recording_failure,
 )
 from kvstore.client.registry.results import DeregisterResult, RegisterResult
 from kvstore.client.registry.sigterm import SigtermHandler
 from kvstore.client.registry.values import Instance, Status
-from kvstore.errors import Code
 
 __all__ = ("Heartbeater", "Registration")
-
-logger = logging.getLogger("kvstore.client")
 
 
 class Registration(AutoStarted, RegistrationBase):
@@ -161,8 +158,7 @@ class Registration(AutoStarted, RegistrationBase):
         try:
             self.deregister()
         except KvError as error:
-            self._last_error = error
-            logger.warning("failed to deregister %s: %s", self._desired.name, error)
+            self._deregistration_failed(error)
 
     def _on_enter(self) -> None:
         if self._desired.address == "0.0.0.0":
@@ -200,8 +196,7 @@ class Registration(AutoStarted, RegistrationBase):
                 wait=self._drain_s, reason="SIGTERM", timeout=self._drain_s + DEREGISTER_TIMEOUT_S
             )
         except KvError as error:
-            self._last_error = error
-            logger.warning("failed to deregister %s: %s", self._desired.name, error)
+            self._deregistration_failed(error)
             acknowledged = False
         else:
             acknowledged = result.acknowledged is not None and result.acknowledged.everyone
@@ -227,8 +222,7 @@ class Heartbeater:
         self._registering: set[Thread] = set()
         """The threads that work through `_lost`."""
         self._closed = False
-        self._sigterm = SigtermHandler()
-        self._sigterm_registrations: set[Registration] = set()
+        self._sigterm: SigtermHandler[Registration] = SigtermHandler()
         connection.closing.subscribe(self.close)
 
     def register(
@@ -247,13 +241,13 @@ class Heartbeater:
             self._sigterm.install(
                 self._connection.signal_safe_starter(self._deregister_all, "kvstore-leave")
             )
-            self._sigterm_registrations.add(registration)
+            self._sigterm.registrations.add(registration)
         try:
             registration._register(timeout)
         except KvError as error:
             if required or isinstance(error, (InvalidRequestError, ClientClosedError)):
                 registration._end()
-                self._remove_from_sigterm(registration)
+                self._sigterm.discard(registration)
                 raise
             registration._failed(error, self._connection.clock())
         with self._changed:
@@ -273,7 +267,7 @@ class Heartbeater:
         with self._changed:
             self._schedule.drop(registration)
             self._changed.fire()
-        self._remove_from_sigterm(registration)
+        self._sigterm.discard(registration)
 
     def close(self) -> None:
         """Stops all heartbeats. Instances that are still registered then expire."""
@@ -283,13 +277,7 @@ class Heartbeater:
             self._changed.fire()
         for registration in registrations:
             registration._end()
-        self._sigterm_registrations.clear()
-        self._sigterm.remove()
-
-    def _remove_from_sigterm(self, registration: Registration) -> None:
-        self._sigterm_registrations.discard(registration)
-        if not self._sigterm_registrations:
-            self._sigterm.remove()
+        self._sigterm.discard(*self._sigterm.registrations)
 
     def _run(self) -> None:
         while True:
@@ -336,7 +324,7 @@ class Heartbeater:
                     self._registering.discard(current_thread())
                     return
                 registration = self._lost.popleft()
-            with self._recording_failure(registration):
+            with recording_failure([registration], self._connection.clock):
                 registration._register(REGISTER_TIMEOUT_S)
             with self._changed:
                 if self._schedule.tried(registration):
@@ -344,27 +332,15 @@ class Heartbeater:
 
     def _send_heartbeats(self, registrations: Sequence[Registration], timeout_s: float) -> None:
         sent_at = self._connection.clock()
-        with self._recording_failure(*registrations):
+        with recording_failure(registrations, self._connection.clock):
             leases = [each.instance.lease for each in registrations]
             result = self._connection.call(operations.heartbeat(leases, timeout=timeout_s))
             for registration, ttl_s in zip(registrations, result.ttl_s, strict=True):
                 registration._on_heartbeat(ttl_s, sent_at)
 
-    @contextmanager
-    def _recording_failure(self, *registrations: Registration) -> Iterator[None]:
-        """Catches any exception in the block and records it on the given registrations."""
-        try:
-            yield
-        except Exception as error:
-            if not isinstance(error, KvError):
-                logger.exception("unexpected error in heartbeat or registration")
-                error = KvError(f"heartbeat: {error!r}", code=Code.INTERNAL)
-            for registration in registrations:
-                registration._failed(error, self._connection.clock())
-
     def _deregister_all(self) -> None:
         """Deregisters the instances after a SIGTERM, then forwards the signal."""
-        registrations = list(self._sigterm_registrations)
+        registrations = list(self._sigterm.registrations)
         # Allow time for a registration that is in flight to finish first.
         timeout_s = max((each._drain_s for each in registrations), default=0.0)
         timeout_s += REGISTER_TIMEOUT_S + DEREGISTER_TIMEOUT_S + LINGER_S
