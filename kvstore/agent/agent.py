@@ -19,7 +19,6 @@ import signal
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from kvstore.agent.addon import HostAgent, IsolatedNetwork, ProxyGroup, ServiceProxy, addons
 from kvstore.agent.child_process import CHECK_NAME, ChildProcess, keep_running
@@ -29,6 +28,7 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.health import HealthAggregator, SharedChecks
 from kvstore.agent.instance_ids import IdLock
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
+from kvstore.agent.waits import wait_either, wait_event
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
@@ -206,7 +206,7 @@ class Agent:
         ]
         opening = asyncio.gather(*tasks)
         try:
-            await _wait_either(opening, self._stop)
+            await wait_either(opening, self._stop)
             if not self._stop.is_set():
                 await opening
         finally:
@@ -412,7 +412,7 @@ class Agent:
         draining = asyncio.gather(
             self._drain_host(), *(self._drain(each, reason) for each in self._services)
         )
-        await _wait_either(draining, self._skip_drain)
+        await wait_either(draining, self._skip_drain)
         if self._skip_drain.is_set():
             _LOG.warning("received a second signal; skipping the drain")
         await self._stop_processes()
@@ -422,7 +422,7 @@ class Agent:
         if self._host:
             await self._host.deregister()
             if any(each.running for each in self._processes):
-                await _wait_event(self._skip_drain, self._host.drain_s)
+                await wait_event(self._skip_drain, self._host.drain_s)
 
     async def _drain(self, service: _Service, reason: str) -> None:
         """Deregisters one service and returns when it has drained."""
@@ -443,14 +443,14 @@ class Agent:
             return
         if service.proxy:
             draining = service.proxy.drain(remaining_s, all_acknowledged=all_acknowledged)
-            await _wait_either(asyncio.ensure_future(draining), self._skip_drain)
+            await wait_either(asyncio.ensure_future(draining), self._skip_drain)
         elif not all_acknowledged:
             _LOG.info(
                 "draining %s for %.1f s because not all clients acknowledged",
                 service.config.service,
                 remaining_s,
             )
-            await _wait_event(self._skip_drain, remaining_s)
+            await wait_event(self._skip_drain, remaining_s)
 
     async def _stop_processes(self) -> None:
         """Forwards the shutdown signal to all running applications and waits for them to exit."""
@@ -490,17 +490,3 @@ class Agent:
 
 def _has_failed(task: asyncio.Task[None]) -> bool:
     return not task.cancelled() and task.exception() is not None
-
-
-async def _wait_either(work: asyncio.Future[Any], event: asyncio.Event) -> None:
-    """Waits until `work` is done or `event` is set."""
-    waiting = asyncio.ensure_future(event.wait())
-    await asyncio.wait((work, waiting), return_when=asyncio.FIRST_COMPLETED)
-    waiting.cancel()
-
-
-async def _wait_event(event: asyncio.Event, seconds: float) -> None:
-    """Waits for `event` for at most `seconds`."""
-    waiting = asyncio.ensure_future(event.wait())
-    await asyncio.wait((waiting,), timeout=max(0.0, seconds))
-    waiting.cancel()

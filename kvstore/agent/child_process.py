@@ -15,6 +15,7 @@ from typing import IO, Final
 
 from kvstore.agent import launch, limits
 from kvstore.agent.exits import StartError
+from kvstore.agent.waits import wait_either
 from kvstore.model.checks.thresholds import CheckStatus
 
 _LOG = logging.getLogger(__name__)
@@ -106,7 +107,7 @@ class ChildProcess:
             python = (sys.executable, "-I", "-S", str(launch.__file__))
             command = (*python, str(int(signal.SIGTERM)), str(os.getpid()), *command)
         # A background process group that reads the terminal would be stopped by SIGTTIN.
-        default_stdin = asyncio.subprocess.DEVNULL if _stdin_is_terminal() else None
+        default_stdin = asyncio.subprocess.DEVNULL if os.isatty(0) else None
         try:
             self._process = await asyncio.create_subprocess_exec(
                 *command,
@@ -151,11 +152,7 @@ class ChildProcess:
             return self.exit_code
         self.signal(number)
         exited = asyncio.ensure_future(self.wait())
-        kill_requested = asyncio.ensure_future(kill_now.wait())
-        await asyncio.wait(
-            (exited, kill_requested), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
-        )
-        kill_requested.cancel()
+        await wait_either(exited, kill_now, timeout_s)
         if not exited.done():
             _LOG.warning(
                 "%s has not exited %s; killing it",
@@ -167,13 +164,6 @@ class ChildProcess:
             self.signal(signal.SIGKILL)
         async with asyncio.timeout(limits.KILL_WAIT_S):
             return await exited
-
-
-def _stdin_is_terminal() -> bool:
-    try:
-        return os.isatty(0)
-    except OSError:
-        return False
 
 
 # ---- restarting ---------------------------------------------------------------------------------

@@ -35,14 +35,6 @@ class ConfigError(ValueError):
     """The agent's configuration is invalid. The message gives the problem and its location."""
 
 
-def _no_metadata() -> dict[str, str]:
-    return {}
-
-
-def _no_ports() -> dict[str, int]:
-    return {}
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EnvoyConfig:
     """Resource limits for an Envoy."""
@@ -79,7 +71,7 @@ class MeshConfig:
 
     calls: tuple[str, ...] = ()
     """Upstream services, such as `payment`, `payment.shop` or `payment:9090`."""
-    ports: Mapping[str, int] = field(default_factory=_no_ports)
+    ports: Mapping[str, int] = field(default_factory=dict)
     """Inbound sidecar ports by application port name. Missing ones are allocated automatically."""
     envoy: str = ""
     """Path to the Envoy binary. If empty, it is located automatically."""
@@ -164,7 +156,7 @@ class ServiceConfig:
     version: str = ""
     weight: int = 1
     tags: tuple[str, ...] = ()
-    metadata: Mapping[str, str] = field(default_factory=_no_metadata)
+    metadata: Mapping[str, str] = field(default_factory=dict)
     checks: tuple[Check, ...] = ()
     external_checks: tuple[str, ...] = ()
     """Names of the checks whose results the application reports to the cluster itself."""

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import json
 import logging
 import socket
 import sys
@@ -22,6 +21,7 @@ from collections.abc import Iterable
 from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig, suffixed_id
 from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.go_values import json_object
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.model.fields import InstanceName
@@ -104,8 +104,5 @@ async def _registrations(config: ServiceConfig, client: AsyncClient) -> tuple[in
 
 
 def _is_same_workload(value: bytes, config: ServiceConfig) -> bool:
-    try:
-        stored = json.loads(value)
-        return (stored["address"], stored.get("version", "")) == (config.address, config.version)
-    except (ValueError, LookupError, TypeError):
-        return False
+    stored = json_object(value)
+    return (stored.get("address"), stored.get("version", "")) == (config.address, config.version)

@@ -24,10 +24,19 @@ from typing import Any, Final
 from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.health import result_of
+from kvstore.agent.waits import wait_event
 from kvstore.client.errors import KvError, UnauthenticatedError
 from kvstore.client.registry.aio import AsyncRegistry
 from kvstore.client.registry.results import AckSummary, RegisterResult, StatusResult
-from kvstore.client.registry.values import CheckResult, Health, Instance, Owner, Selection, Status
+from kvstore.client.registry.values import (
+    CheckResult,
+    Health,
+    Instance,
+    InstanceName,
+    Owner,
+    Selection,
+    Status,
+)
 from kvstore.errors import Code
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.instances import ISSUERS
@@ -213,14 +222,12 @@ class Registration:
                     heartbeat_at = now + self._heartbeat_interval_s()
                 elif self._without_result:
                     await self._report_missing_result()
-                elif self._draining and not self._drained:
-                    await self._drain()
-                elif self._drained is not False and not self._draining:
-                    await self._resume()
+                elif self._drained is not bool(self._draining):
+                    await self._report_draining()
                 elif (result := self._next_unreported()) is not None:
                     await self._report(result)
                 else:
-                    await self._idle(heartbeat_at - now)
+                    await wait_event(self._wake, heartbeat_at - now)
                     continue
             except KvError as error:
                 self._failed(error, now)
@@ -228,11 +235,6 @@ class Registration:
             else:
                 self._note_success(clock())
                 backoff_s = limits.BACKOFF_MIN_S
-
-    async def _idle(self, seconds: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._wake.wait()
 
     async def _register(self) -> None:
         self._tried = True
@@ -270,7 +272,7 @@ class Registration:
         self._drained = desired.reported is Status.DRAINING
         _LOG.info(
             "registered %s%s as %s",
-            self._qualified_id(),
+            self._instance.name,
             " again" if self._was_registered else "",
             response.instance.status.value,
             extra={"lease": f"{self._lease:x}", "revision": response.instance.mod_revision},
@@ -291,7 +293,7 @@ class Registration:
     async def _heartbeat(self) -> None:
         response = await self._registry.heartbeat([self._lease], timeout=self._request_timeout_s())
         if not response.ttl_s[0]:
-            _LOG.warning("%s is not registered any more; registering again", self._qualified_id())
+            _LOG.warning("%s is not registered any more; registering again", self._instance.name)
             self._lease = 0
 
     async def _report_missing_result(self) -> None:
@@ -300,23 +302,17 @@ class Registration:
         await self._set_status(f"{name}: {_summary(result)}", check=result)
         self._without_result.pop()
 
-    async def _drain(self) -> None:
+    async def _report_draining(self) -> None:
+        """Reports that the instance has started or stopped draining."""
+        is_draining = bool(self._draining)
+        reason = self._draining or self._resumed
         self._drained = None
-        response = await self._set_status(self._draining, reported=Status.DRAINING)
+        response = await self._set_status(
+            reason, reported=Status.DRAINING if is_draining else self._instance.reported
+        )
         if response is not None:
-            self._drained = True
-            _LOG.info(
-                "%s is %s: %s", self._qualified_id(), response.instance.status.value, self._draining
-            )
-
-    async def _resume(self) -> None:
-        self._drained = None
-        response = await self._set_status(self._resumed, reported=self._instance.reported)
-        if response is not None:
-            self._drained = False
-            _LOG.info(
-                "%s is %s: %s", self._qualified_id(), response.instance.status.value, self._resumed
-            )
+            self._drained = is_draining
+            _LOG.info("%s is %s: %s", self._instance.name, response.instance.status.value, reason)
 
     async def _report(self, result: CheckResult) -> None:
         summary = _summary(result)
@@ -330,7 +326,7 @@ class Registration:
         _LOG.log(
             logging.DEBUG if is_logged else level,
             "%s is %s: check %s: %s",
-            self._qualified_id(),
+            self._instance.name,
             response.instance.status.value,
             result.name,
             summary,
@@ -362,7 +358,7 @@ class Registration:
         if final and not self._was_registered:
             self.rejected = True
             raise RegistrationRejectedError(
-                f"the cluster rejected {self._qualified_id()}: {error.message}"
+                f"the cluster rejected {self._instance.name}: {error.message}"
             ) from None
         if self._unavailable_since is None:
             self._unavailable_since = now
@@ -371,7 +367,7 @@ class Registration:
                 "rejects"
                 if final or error.code is Code.FAILED_PRECONDITION
                 else "is unavailable for",
-                self._qualified_id(),
+                self._instance.name,
                 error.message,
             )
 
@@ -379,7 +375,7 @@ class Registration:
         if self._unavailable_since is not None:
             _LOG.info(
                 "the cluster is available again for %s after %.1f s",
-                self._qualified_id(),
+                self._instance.name,
                 now - self._unavailable_since,
             )
             self._unavailable_since = None
@@ -402,10 +398,6 @@ class Registration:
     def _request_timeout_s(self) -> float:
         third = self._instance.ttl_s / limits.HEARTBEATS_PER_TTL
         return min(max(third, limits.CALL_MIN_S), limits.CALL_MAX_S)
-
-    def _qualified_id(self) -> str:
-        instance = self._instance
-        return f"{instance.namespace}/{instance.service}/{instance.id}"
 
     # ---- shutdown --------------------------------------------------------------------------
 
@@ -457,7 +449,7 @@ class Registration:
             _LOG.warning(
                 "cannot deregister %s (%s); it will expire after its TTL of %d s and its grace "
                 "period of %d s",
-                self._qualified_id(),
+                self._instance.name,
                 getattr(error, "message", "") or "timed out",
                 self._instance.ttl_s,
                 self._instance.grace_s or 0,
@@ -466,14 +458,14 @@ class Registration:
         self._lease = 0
         if response.superseded:
             _LOG.info(
-                "not deregistering %s: another process has registered this ID", self._qualified_id()
+                "not deregistering %s: another process has registered this ID", self._instance.name
             )
         else:
-            _LOG.info("deregistered %s: %s", self._qualified_id(), reason)
+            _LOG.info("deregistered %s: %s", self._instance.name, reason)
         acks = response.acknowledged
         if acks is None:
             return False
-        _log_acknowledgments(self._qualified_id(), acks)
+        _log_acknowledgments(self._instance.name, acks)
         return acks.everyone
 
     async def _stop_task(self) -> None:
@@ -496,7 +488,7 @@ def _result_key(result: CheckResult) -> _ResultKey:
     return result.status, _summary(result) if result.status is Status.STARTING else ""
 
 
-def _log_acknowledgments(instance_name: str, acks: AckSummary) -> None:
+def _log_acknowledgments(instance_name: InstanceName, acks: AckSummary) -> None:
     if acks.complete:
         unable = ", ".join(kind for kind, count in acks.cannot_acknowledge.items() if count)
         _LOG.info(

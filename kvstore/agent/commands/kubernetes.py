@@ -9,6 +9,7 @@ import click
 
 from kvstore.agent.commands.common import LOG_LEVEL, run_agent
 from kvstore.agent.exits import AgentExit
+from kvstore.base.go_values import parse_list
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
 from kvstore.cli.grpc_log import importing_grpc
@@ -130,4 +131,4 @@ def _settings(**options: Any) -> Settings:
 
 
 def _split_lists(values: tuple[str, ...]) -> frozenset[str]:
-    return frozenset(part.strip() for each in values for part in each.split(",") if part.strip())
+    return frozenset(parse_list(",".join(values)))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import signal
 from contextlib import suppress
 from typing import Final
 
@@ -16,6 +15,8 @@ from kvstore.agent.containers.engine import Engine, EngineError, Event
 from kvstore.agent.containers.labels import Host
 from kvstore.agent.containers.reconciler import ContainerReconciler
 from kvstore.agent.exits import AgentExit
+from kvstore.agent.waits import run_until_stopped
+from kvstore.base.backoff import exponential_s
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import Scheduler
@@ -46,19 +47,9 @@ class ContainersAgent:
 
     async def run(self) -> int:
         """Runs until SIGTERM or SIGINT."""
-        stop = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
-        working = asyncio.create_task(self._work())
-        stopping = asyncio.create_task(stop.wait())
         try:
-            await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
-            if not stop.is_set():
-                await working  # re-raises; the task only finishes on an error
+            await run_until_stopped(self._work())
         finally:
-            stopping.cancel()
-            working.cancel()
-            await asyncio.gather(working, return_exceptions=True)
             await self._shut_down()
         return AgentExit.STOPPED
 
@@ -84,28 +75,26 @@ class ContainersAgent:
 
     async def _watch_events(self) -> None:
         """Processes engine events, and resynchronizes after every reconnect."""
-        backoff_s = BACKOFF_MIN_S
-        unreachable = False
+        failures = 0
         while True:
             try:
                 async with self._engine.events() as events:
                     await self._resync()
                     _LOG.info("watching containers at %s", self._engine.path)
-                    unreachable, backoff_s = False, BACKOFF_MIN_S
+                    failures = 0
                     async for event in events:
                         self._handle_event(event)
                 raise EngineError("connection closed by the engine")
             except EngineError as error:
-                if not unreachable:
+                if not failures:
                     _LOG.warning(
                         "cannot reach the container engine at %s: %s; keeping current "
                         "registrations and retrying",
                         self._engine.path,
                         error,
                     )
-                unreachable = True
-            await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+                failures += 1
+            await asyncio.sleep(exponential_s(failures, BACKOFF_MIN_S, BACKOFF_MAX_S))
 
     async def _resync_periodically(self) -> None:
         while True:

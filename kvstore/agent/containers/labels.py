@@ -25,6 +25,7 @@ from kvstore.agent.config import (
     parse_ports,
 )
 from kvstore.agent.containers.container import PREFIX, Container
+from kvstore.base.go_values import parse_list
 from kvstore.model.checks.limits import (
     DEFAULT_HEALTHY_AFTER,
     DEFAULT_INTERVAL_S,
@@ -131,7 +132,7 @@ class _Labels:
             region=self._read("region", str, host.region),
             version=self._read("version", str, ""),
             weight=self._read("weight", _weight, 1),
-            tags=self._read("tags", _split_list, ()),
+            tags=self._read("tags", parse_list, ()),
             # Operators identify containers by name.
             metadata={"container": container.name, **self._metadata()},
             checks=self._checks(),
@@ -244,11 +245,7 @@ def _describe_networks(networks: Mapping[str, str]) -> str:
 
 
 def _ports(text: str) -> dict[str, int]:
-    return parse_ports(_split_list(text))
-
-
-def _split_list(text: str) -> tuple[str, ...]:
-    return tuple(tag for each in text.split(",") if (tag := each.strip()))
+    return parse_ports(parse_list(text))
 
 
 def _weight(text: str) -> int:

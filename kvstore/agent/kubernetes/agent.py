@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import signal
 import socket
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -24,6 +22,7 @@ from kvstore.agent.kubernetes.from_kubernetes import KubernetesSource, ServiceSe
 from kvstore.agent.kubernetes.objects import Name, ObjectCache
 from kvstore.agent.kubernetes.problems import ProblemLog
 from kvstore.agent.kubernetes.publisher import SERVICES, SLICES, Publisher
+from kvstore.agent.waits import run_until_stopped
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
@@ -71,11 +70,7 @@ class KubernetesAgent:
 
     async def run(self) -> int:
         """Runs until SIGTERM or SIGINT. Synchronized objects are not removed on exit."""
-        task = asyncio.create_task(self._run_forever())
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-        with suppress(asyncio.CancelledError):
-            await task
+        await run_until_stopped(self._run_forever())
         return AgentExit.STOPPED
 
     async def _run_forever(self) -> None:
@@ -164,14 +159,15 @@ class KubernetesAgent:
         settings = self._settings
         pods = ObjectCache(self._api, _PODS, settings.register, needed.set, only_metadata=True)
         selector = ServiceSelector(settings.register, settings.only_labeled)
-        source = KubernetesSource(services, slices, pods, settings.cluster, selector, needed)
+        source = KubernetesSource(
+            services, slices, pods, settings.cluster, selector, needed, self._prepare
+        )
         importer = Importer(
             self._client, self._origin, self._now_ms, SERVICES_PREFIX, trust_empty=True
         )
-        prepared = _PreparedSource(source, self._prepare)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(pods.run())
-            tasks.create_task(importer.sync(prepared, self._log_plan, _LOG.warning))
+            tasks.create_task(importer.sync(source, self._log_plan, _LOG.warning))
 
     async def _prepare(self, snapshot: SourceSnapshot) -> None:
         """Creates any namespaces that are missing from the registry."""
@@ -196,19 +192,3 @@ def _first(failed: BaseExceptionGroup[BaseException]) -> BaseException:
     """Returns the first exception in a possibly nested group."""
     error = failed.exceptions[0]
     return _first(error) if isinstance(error, BaseExceptionGroup) else error
-
-
-class _PreparedSource:
-    """A source that calls a hook on each snapshot before it is imported."""
-
-    def __init__(
-        self, source: KubernetesSource, prepare: Callable[[SourceSnapshot], Awaitable[None]]
-    ) -> None:
-        self._source = source
-        self._prepare = prepare
-        self.changed = source.changed
-
-    async def read(self) -> SourceSnapshot:
-        snapshot = await self._source.read()
-        await self._prepare(snapshot)
-        return snapshot

@@ -19,6 +19,7 @@ from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes.access import ApiAccess
 from kvstore.agent.kubernetes.exec_plugin import TEXT_CHARS, Credential
 from kvstore.base.aiohttp_resolver import tcp_connector
+from kvstore.base.go_values import json_object
 
 PAGE: Final = 500
 """Page size for lists."""
@@ -243,10 +244,7 @@ class Api:
         return SourceError(f"the API server {self.server} cannot be reached: {reason}")
 
     def _status_error(self, status: int, body: bytes) -> SourceError:
-        try:
-            message = json.loads(body)["message"]
-        except (ValueError, TypeError, KeyError, RecursionError):
-            message = body[:TEXT_CHARS].decode(errors="replace")
+        message = json_object(body).get("message", body[:TEXT_CHARS].decode(errors="replace"))
         if status == _GONE:
             return GoneError(f"{self.server}: resource version expired")
         # A terminating namespace also causes a 403, which no permission resolves.

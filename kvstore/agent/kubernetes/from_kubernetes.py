@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from kvstore.agent.importer.source import SourceSnapshot
@@ -196,27 +196,32 @@ class KubernetesSource:
         pods: ObjectCache,
         cluster: str,
         selector: ServiceSelector,
-        dirty: asyncio.Event | None = None,
+        dirty: asyncio.Event,
+        prepare: Callable[[SourceSnapshot], Awaitable[None]],
     ) -> None:
+        """`prepare` is called with each snapshot before it is imported."""
         self._services = services
         self._slices = slices
         self._pods = pods
         self._cluster = cluster
         self._selector = selector
-        self.dirty = dirty or asyncio.Event()
+        self._prepare = prepare
+        self.dirty = dirty
         """Set whenever one of the caches changes."""
 
     async def read(self) -> SourceSnapshot:
         """Returns the instances from the caches, waiting until all of them are current."""
         await wait_current(self._services, self._slices, self._pods)
         self.dirty.clear()
-        return instances_of(
+        snapshot = instances_of(
             self._services.objects(),
             self._slices.objects().values(),
             self._pods.objects(),
             self._cluster,
             self._selector,
         )
+        await self._prepare(snapshot)
+        return snapshot
 
     async def changed(self) -> None:
         """Waits for a change."""

@@ -20,6 +20,7 @@ from kvstore.agent.on_change.instance_data import as_json, variables
 from kvstore.agent.on_change.service_watch import ServiceWatch
 from kvstore.agent.on_change.settings import Settings
 from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile
+from kvstore.agent.waits import wait_either, wait_event
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.client.errors import DeadlineError
@@ -67,9 +68,8 @@ class OnChangeRunner:
         for each in self._watches:
             each.start()
         working = asyncio.create_task(self._work())
-        stopping = asyncio.create_task(self._stop.wait())
         try:
-            await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
+            await wait_either(working, self._stop)
             if working.done():
                 return working.result()
             working.cancel()  # cancel first, so that the stopped command is not retried
@@ -80,7 +80,6 @@ class OnChangeRunner:
                 )
             return code if self._settings.once else 0
         finally:
-            stopping.cancel()
             working.cancel()
             await asyncio.gather(working, return_exceptions=True)
             await asyncio.gather(*(each.stop() for each in self._watches))
@@ -147,10 +146,7 @@ class OnChangeRunner:
 
     async def _wait_change(self, timeout_s: float | None = None) -> bool:
         """Waits for a change. Returns False on timeout."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._changed.wait()
-        except TimeoutError:
+        if not await wait_event(self._changed, timeout_s):
             return False
         self._changed.clear()
         return True

@@ -15,7 +15,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from io import FileIO
 from pathlib import Path
-from typing import Any, Final
+from traceback import walk_tb
+from typing import Final
 
 from jinja2 import FileSystemLoader, StrictUndefined, TemplateError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
@@ -91,13 +92,10 @@ class TemplateFile:
 def _line_in(error: Exception, file: str) -> int:
     """Returns the template line at which an expression failed, which Jinja2 adds to the
     traceback."""
-    line = 0
-    step: Any = error.__traceback__
-    while step is not None:
-        if step.tb_frame.f_code.co_filename == file:
-            line = step.tb_lineno
-        step = step.tb_next
-    return line
+    lines = [
+        line for frame, line in walk_tb(error.__traceback__) if frame.f_code.co_filename == file
+    ]
+    return lines[-1] if lines else 0
 
 
 def replace_file(path: Path, content: bytes) -> bool:

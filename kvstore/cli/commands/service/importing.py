@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from kvstore.agent.waits import run_until_stopped
 from kvstore.base.extension import declared
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
@@ -144,13 +143,9 @@ async def _run(session: Session, kind: SourceKind | None, options: dict[str, Any
 
 async def _follow(importer: Importer, source: Source, reporter: ImportReporter) -> None:
     """Synchronizes until SIGINT or SIGTERM, then reports how many imported instances remain."""
-    task = asyncio.create_task(
+    await run_until_stopped(
         importer.sync(source, lambda plan: reporter.report(plan, totals=False), print_notes)
     )
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    with suppress(asyncio.CancelledError):
-        await task
     remaining = await importer.remaining()
     if remaining:
         print_notes(
