@@ -187,22 +187,9 @@ class Session:
         """Returns a printer that can omit keys in the simple format."""
         return Printer(self.output_format, hex=self.hex, values_only=values_only)
 
-    def simple_details(self, **details: Any) -> dict[str, Any]:
-        """Returns `details` for the simple format, and nothing for the other formats."""
-        return details if self.output_format == "simple" else {}
-
     def show_done(self, response: Any, message: str) -> None:
         """Prints `message` in the simple format, and the response in the other formats."""
-        self.printer.show("done", response, **self.simple_details(said=message))
-
-    def show_leader_transfer(self, before: int, after: int) -> None:
-        """Prints the result of a leadership transfer."""
-        from kvstore.pb import rpc_pb2 as pb
-
-        if self.output_format == "simple":
-            self.printer.show("move_leader", (before, after))
-        else:
-            self.printer.show("move_leader", pb.MoveLeaderResponse())
+        self.printer.show("done", response, said=message)
 
     @property
     def on_terminal(self) -> bool:

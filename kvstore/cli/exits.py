@@ -194,11 +194,11 @@ def _unwrapped(message: str) -> str:
 
 
 @contextmanager
-def termination_interrupts() -> Iterator[None]:
+def termination_interrupts(number: int = signal.SIGTERM) -> Iterator[None]:
     """Makes SIGTERM raise KeyboardInterrupt, so that cleanup also runs when a service manager stops
     the process."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    before = signal.signal(number, signal.default_int_handler)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(number, before)

@@ -40,14 +40,14 @@ def _pair(kv: Any, prefix: str = "") -> Iterator[str]:
 def _with_header(**names: str) -> Writer:
     """Returns a writer that prints the response header followed by the named fields."""
 
-    def write(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
+    def write(response: Any, _printer: Any) -> Iterator[str]:
         yield from _header(response)
         yield from _fields(response, **names)
 
     return write
 
 
-def _get(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
+def _get(response: Any, _printer: Any) -> Iterator[str]:
     yield from _header(response)
     for kv in response.kvs:
         yield from _pair(kv)
@@ -99,7 +99,7 @@ def _leases(response: Any, _printer: Any) -> Iterator[str]:
         yield from _fields(lease, ID="ID")
 
 
-def _members(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
+def _members(response: Any, _printer: Any) -> Iterator[str]:
     yield from _header(response)
     for member in response.members:
         yield from _fields(

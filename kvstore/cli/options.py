@@ -169,8 +169,7 @@ def _drop_overridden_credentials(ctx: click.Context) -> None:
 
 def _option(flag: str, help: str, **attributes: Any) -> GlobalOption:
     name = flag.lstrip("-").replace("-", "_").upper()
-    declarations = attributes.pop("short", ()), flag
-    names = (*declarations[0], declarations[1])
+    names = (*attributes.pop("short", ()), flag)
     # KVSTORE_* takes precedence. ETCDCTL_* is also read so that existing etcdctl settings work.
     variables = [f"KVSTORE_{name}", f"ETCDCTL_{name}"]
     return GlobalOption(*names, help=help, envvar=variables, **attributes)

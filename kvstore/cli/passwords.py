@@ -11,14 +11,13 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import nullcontext
 from pathlib import Path
 
 import click
 
 from kvstore.base.text_files import parse_credential
-from kvstore.cli.exits import bad_args
+from kvstore.cli.exits import bad_args, termination_interrupts
 
 _ARGUMENTS_FIELD = 48
 """Number of the /proc/self/stat field with the memory address of the command line."""
@@ -30,23 +29,12 @@ def prompt_password(prompt: str) -> str:
     if sys.stdin.isatty():
         import getpass
 
-        with _interruptible():
+        # Ctrl-C must raise KeyboardInterrupt, so that getpass can restore terminal echo.
+        is_main = threading.current_thread() is threading.main_thread()
+        with termination_interrupts(signal.SIGINT) if is_main else nullcontext():
             return getpass.getpass(prompt)
     click.echo(prompt, err=True)
     return parse_credential(os.fsencode(sys.stdin.readline()))
-
-
-@contextmanager
-def _interruptible() -> Iterator[None]:
-    """Makes Ctrl-C raise KeyboardInterrupt, so that getpass can restore terminal echo."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, before)
 
 
 def prompt_new_password(name: str) -> str:

@@ -60,7 +60,10 @@ class Printer:
         self.values_only = values_only
 
     def show(self, kind: str, response: Any, **details: Any) -> None:
-        """Prints a response. Raises CliError if the format does not support its kind."""
+        """Prints a response. Only the simple format uses `details`.
+
+        Raises CliError if the format does not support the kind.
+        """
         write: Callable[..., Lines] | None
         if self.output_format == "protobuf":
             self._show_protobuf(response)
@@ -84,7 +87,7 @@ class Printer:
             write = simple_format.WRITERS.get(kind)
         if write is None:
             raise CliError(f"{self.output_format} not supported as output format", BAD_FEATURE)
-        emit(write(response, self, **details))
+        emit(write(response, self, **(details if self.output_format == "simple" else {})))
 
     def _show_protobuf(self, response: Any) -> None:
         encode = getattr(response, "SerializeToString", None)

@@ -18,18 +18,12 @@ def ascii_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
     widths = [max(len(cell) for cell in column) for column in zip(titles, *rows, strict=True)]
     rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
     yield rule
-    yield "|" + "|".join(f" {_centered(t, w)} " for t, w in zip(titles, widths, strict=True)) + "|"
+    yield "|" + "|".join(f" {t:^{w}} " for t, w in zip(titles, widths, strict=True)) + "|"
     yield rule
     for row in rows:
         yield "|" + "|".join(f" {c:>{w}} " for c, w in zip(row, widths, strict=True)) + "|"
     if rows:
         yield rule
-
-
-def _centered(text: str, width: int) -> str:
-    """Centers `text`, putting any odd space on the right like Go's tablewriter."""
-    left = (width - len(text)) // 2
-    return " " * left + text + " " * (width - len(text) - left)
 
 
 def _flag(value: bool) -> str:
@@ -127,7 +121,7 @@ def _tokens(response: Any) -> Rows:
 
 
 def _table_writer(table: Table) -> Callable[..., Iterator[str]]:
-    def write(response: Any, _printer: Any, **_details: Any) -> Iterator[str]:
+    def write(response: Any, _printer: Any) -> Iterator[str]:
         return ascii_table(*table(response))
 
     return write

@@ -176,7 +176,7 @@ def _health(response: Any, _printer: _Style) -> Iterator[str]:
 
 
 def _joined(table: rows.Table) -> Callable[..., Lines]:
-    def write(response: Any, _printer: _Style, **_details: Any) -> Iterator[str]:
+    def write(response: Any, _printer: _Style) -> Iterator[str]:
         for row in table(response)[1]:
             yield ", ".join(row)
 
@@ -206,7 +206,7 @@ WRITERS: Mapping[str, Callable[..., Lines]] = MappingProxyType(
         "health": _health,
         "status": _joined(rows.status),
         "hash": _joined(rows.hashes),
-        "move_leader": _line("Leadership transferred from {0[0]:x} to {0[1]:x}"),
+        "move_leader": _line("Leadership transferred from {old:x} to {new:x}"),
         "done": _line("{said}"),
         "auth_status": _auth_status,
         "user": _user,

@@ -114,6 +114,7 @@ _SIMPLE_FORMAT_ARGS: dict[str, dict[str, Any]] = {
     "member_remove": {"member_id": 1},
     "member_update": {"member_id": 1},
     "member_promote": {"member_id": 1},
+    "move_leader": {"old": 1, "new": 2},
 }
 """Extra arguments that the `simple` output format needs."""
 
@@ -136,9 +137,7 @@ def _response_feed(kind: str) -> Feed:
 
 
 def _show(printer: Printer, kind: str, response: Any) -> None:
-    details = _SIMPLE_FORMAT_ARGS.get(kind, {}) if printer.output_format == "simple" else {}
-    if kind == "move_leader" and printer.output_format == "simple":
-        response = (1, response.header.member_id)
+    details = _SIMPLE_FORMAT_ARGS.get(kind, {})
     with contextlib.redirect_stdout(io.StringIO()), contextlib.suppress(CliError):
         printer.show(kind, response, **details)
 

@@ -176,6 +176,8 @@ def disarm(session: Session, /) -> None:
 @click.pass_obj
 def move_leader(session: Session, /, args: tuple[str, ...]) -> None:
     """Transfer leadership to another member. --endpoints must include the leader."""
+    from kvstore.pb import rpc_pb2 as pb
+
     target = parse_member(single_argument(args, "move-leader command needs 1 argument"))
     last_error: EtcdError | None = None
     for address in session.endpoints:
@@ -186,7 +188,9 @@ def move_leader(session: Session, /, args: tuple[str, ...]) -> None:
             continue
         if response.leader == response.header.member_id:
             session.call(client.operations.move_leader_at(address, target))
-            session.show_leader_transfer(response.leader, target)
+            session.printer.show(
+                "move_leader", pb.MoveLeaderResponse(), old=response.leader, new=target
+            )
             return
     if last_error is not None:
         raise last_error

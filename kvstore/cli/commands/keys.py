@@ -129,10 +129,7 @@ def get(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     key, arguments = get_arguments(args, options)
     response = session.call_once(client.operations.range(key, **arguments))
     printer = session.printer_with(values_only=options["print_value_only"])
-    if options["count_only"] and session.output_format == "simple":
-        printer.show("get", response, count_only=True)
-    else:
-        printer.show("get", response)
+    printer.show("get", response, count_only=options["count_only"])
 
 
 def get_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:

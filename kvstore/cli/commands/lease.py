@@ -40,7 +40,7 @@ def revoke(session: Session, /, args: tuple[str, ...]) -> None:
     lease_id = parse_lease(single_argument(args, "lease revoke command needs 1 argument"))
     with wrap_etcd_errors("failed to revoke lease"):
         response = session.call(client.operations.lease_revoke(lease_id))
-    session.printer.show("revoke", response, **session.simple_details(lease_id=lease_id))
+    session.printer.show("revoke", response, lease_id=lease_id)
 
 
 @lease.command(
@@ -58,7 +58,7 @@ def timetolive(session: Session, /, args: tuple[str, ...], keys: bool) -> None:
         single_argument(args, "lease timetolive command needs lease ID as argument")
     )
     response = session.call(client.operations.lease_time_to_live(lease_id, keys=keys))
-    session.printer.show("time_to_live", response, **session.simple_details(keys=keys))
+    session.printer.show("time_to_live", response, keys=keys)
 
 
 @lease.command("list", examples=("kvstore lease list",))

@@ -152,7 +152,7 @@ def remove(session: Session, /, args: tuple[str, ...]) -> None:
     """Permanently remove a member from the cluster."""
     member_id = _only_id(args)
     response = session.call(client.operations.member_remove(member_id))
-    session.printer.show("member_remove", response, **session.simple_details(member_id=member_id))
+    session.printer.show("member_remove", response, member_id=member_id)
 
 
 @member.command(
@@ -165,7 +165,7 @@ def update(session: Session, /, args: tuple[str, ...], peer_urls: str) -> None:
     """Update a member's peer URLs."""
     member_id = _only_id(args)
     response = session.call(client.operations.member_update(member_id, _urls(peer_urls)))
-    session.printer.show("member_update", response, **session.simple_details(member_id=member_id))
+    session.printer.show("member_update", response, member_id=member_id)
 
 
 @member.command(examples=("kvstore member promote 8211f1d0f64f3269",))
@@ -175,7 +175,7 @@ def promote(session: Session, /, args: tuple[str, ...]) -> None:
     """Promote a learner that has caught up to a voting member."""
     member_id = _only_id(args)
     response = session.call(client.operations.member_promote(member_id))
-    session.printer.show("member_promote", response, **session.simple_details(member_id=member_id))
+    session.printer.show("member_promote", response, member_id=member_id)
 
 
 def _only_id(args: tuple[str, ...]) -> int:

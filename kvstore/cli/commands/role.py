@@ -58,9 +58,7 @@ def delete(session: Session, /, args: tuple[str, ...]) -> None:
 def get(session: Session, /, args: tuple[str, ...]) -> None:
     """Show a role's permissions."""
     name = _name(args, "get")
-    session.printer.show(
-        "role", session.call(client.users.role_get(name)), **session.simple_details(name=name)
-    )
+    session.printer.show("role", session.call(client.users.role_get(name)), name=name)
 
 
 @role.command("list", examples=("kvstore role list",))
@@ -129,10 +127,13 @@ def revoke_permission(
         name, as_bytes(keys[0]), **_range(keys, prefix, from_key)
     )
     response = session.call(call)
-    details = session.simple_details(
-        name=name, key=as_bytes(keys[0]), range_end=call.request.range_end
+    session.printer.show(
+        "revoked_permission",
+        response,
+        name=name,
+        key=as_bytes(keys[0]),
+        range_end=call.request.range_end,
     )
-    session.printer.show("revoked_permission", response, **details)
 
 
 def _range(keys: list[str], prefix: bool, from_key: bool) -> dict[str, Any]:

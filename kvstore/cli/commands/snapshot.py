@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Final
 
 import click
 
+from kvstore.base.go_values import parse_list
 from kvstore.cli.backup_files import backup_source, revision_option, warn
 from kvstore.cli.context import Session, single_argument
 from kvstore.cli.exits import IO, CliError, bad_args
@@ -218,7 +219,7 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     if bool(options["bump_revision"]) != options["mark_compacted"]:
         raise bad_args("--bump-revision and --mark-compacted must be set together")
     name = options["name"]
-    urls = _list(options["initial_advertise_peer_urls"])
+    urls = parse_list(options["initial_advertise_peer_urls"])
     cluster = _cluster(options["initial_cluster"]) or {name: urls}
     for url in (url for each in cluster.values() for url in each):
         try:
@@ -297,13 +298,9 @@ def salvage(args: tuple[str, ...], data_dir: str, wal_dir: str, **_options: Any)
         raise CliError(f"the backup lacks {result.missing}; compare it with your latest backup")
 
 
-def _list(text: str) -> tuple[str, ...]:
-    return tuple(part.strip() for part in text.split(",") if part.strip())
-
-
 def _cluster(text: str) -> dict[str, tuple[str, ...]]:
     members: dict[str, tuple[str, ...]] = {}
-    for part in _list(text):
+    for part in parse_list(text):
         name, mark, url = part.partition("=")
         if not (name and mark and url):
             raise bad_args(f"--initial-cluster: {part!r} is not NAME=URL")

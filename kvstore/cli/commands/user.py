@@ -117,13 +117,13 @@ def get(session: Session, /, args: tuple[str, ...], detail: bool) -> None:
     name = _name(args, "get")
     response = session.call(client.users.user_get(name))
     if not detail:
-        session.printer.show("user", response, **session.simple_details(name=name))
+        session.printer.show("user", response, name=name)
         return
     emit((f"User: {name}",))
     for role in response.roles:
         role_response = session.call(client.users.role_get(role))
         emit(("",))
-        session.printer.show("role", role_response, **session.simple_details(name=role))
+        session.printer.show("role", role_response, name=role)
 
 
 @user.command("list", examples=("kvstore user list",))

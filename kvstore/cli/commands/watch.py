@@ -14,7 +14,7 @@ import click
 
 from kvstore import client
 from kvstore.cli.context import Session, as_bytes, text_input
-from kvstore.cli.exits import INTERRUPTED, INVALID_INPUT, CliError, bad_args, print_error
+from kvstore.cli.exits import ERROR, INTERRUPTED, INVALID_INPUT, CliError, bad_args, print_error
 from kvstore.cli.go_format import quoted
 from kvstore.cli.options import TextCommand
 from kvstore.errors import EtcdError
@@ -215,17 +215,14 @@ def _read_watches(session: Session, command: list[str]) -> None:
     """Starts a watch for each input line. EOF stops the watches on a terminal, but not on a
     pipe."""
     show = _WatchPrinter(session)
-    failed: list[CliError] = []
+    exit_codes: list[int] = []
     threads: list[threading.Thread] = []
 
     def run_watch(spec: _WatchSpec) -> None:
         try:
             show.run(spec)
-        except CliError as error:
-            failed.append(error)
-            print_error(error.message)
-        except EtcdError as error:
-            failed.append(CliError(error.message))
+        except (CliError, EtcdError) as error:
+            exit_codes.append(error.code if isinstance(error, CliError) else ERROR)
             print_error(error.message)
 
     for line in text_input():
@@ -249,8 +246,8 @@ def _read_watches(session: Session, command: list[str]) -> None:
     if not sys.stdin.isatty():
         for thread in threads:
             thread.join()
-    if failed:
-        raise SystemExit(failed[-1].code)
+    if exit_codes:
+        raise SystemExit(exit_codes[-1])
 
 
 def _from_line(words: list[str], command: list[str]) -> _WatchSpec:

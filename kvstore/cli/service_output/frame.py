@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -243,15 +244,9 @@ def _clipped(line: str, style: Style) -> str:
     """Truncates a line to the terminal width, not counting ANSI escape sequences."""
     if "\x1b" not in line:
         return truncate(line, style.width)
-    parts, width, at = [], 0, 0
-    while at < len(line):
-        if line[at] == "\x1b":
-            end = line.index("m", at) + 1
-            parts.append(line[at:end])
-            at = end
-            continue
-        width += width_of(line[at])
-        if width <= style.width:
-            parts.append(line[at])
-        at += 1
+    parts, width = [], 0
+    for escape, char in re.findall(r"(\x1b[^m]*m)|(.)", line, re.DOTALL):
+        width += width_of(char)
+        if escape or width <= style.width:
+            parts.append(escape or char)
     return "".join(parts)

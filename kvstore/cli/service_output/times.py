@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 from kvstore.base import go_values
 from kvstore.base.go_values import BadValueError
 from kvstore.cli.exits import bad_args
+from kvstore.client.registry.instances import rfc3339
 
 _HOUR_S, _DAY_S = 3_600, 86_400
 
@@ -22,10 +21,7 @@ def age(then_ms: int, now_ms: int) -> str:
 
 def format_time(unix_ms: int) -> str:
     """Formats a timestamp as 2026-03-01T12:00:00.000Z. Returns an empty string for 0 (unknown)."""
-    if not unix_ms:
-        return ""
-    seconds, ms = divmod(unix_ms, 1000)
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+    return rfc3339(unix_ms) if unix_ms else ""
 
 
 def clock(unix_ms: int) -> str:

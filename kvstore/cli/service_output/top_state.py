@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -45,26 +46,17 @@ _SEQUENCES: Final[Mapping[str, Key]] = MappingProxyType(
 )
 
 
+_KEY: Final = re.compile(r"\x1b[\[O][^A-Za-z~]*.?|.", re.DOTALL)
+"""An escape sequence, which a letter or ~ terminates, or a single character."""
+
+
 def parse_keys(text: str) -> Iterator[str]:
     """Splits terminal input into keys, skipping unknown escape sequences."""
-    while text:
-        for length in (3, 1):
-            key = _SEQUENCES.get(text[:length])
-            if key is not None and not (key is Key.ESCAPE and text[1:2] in ("[", "O")):
-                yield key
-                text = text[length:]
-                break
-        else:
-            if text[0] == "\x1b":  # unknown escape sequence, terminated by a letter or ~
-                end = next(
-                    (at for at, char in enumerate(text[2:], 3) if char.isalpha() or char == "~"),
-                    len(text),
-                )
-                text = text[end:]
-                continue
-            if text[0].isprintable():
-                yield text[0]
-            text = text[1:]
+    for key in _KEY.findall(text):
+        if key in _SEQUENCES:
+            yield _SEQUENCES[key]
+        elif key.isprintable():
+            yield key
 
 
 ORDERS: Final[Mapping[str, Callable[[ServiceRow], Any]]] = MappingProxyType(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,7 +12,7 @@ import click
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session, read_input
 from kvstore.cli.exits import bad_args, termination_interrupts
-from kvstore.cli.options import DURATION, CleanUpCommand
+from kvstore.cli.options import DURATION, CleanUpCommand, with_options
 from kvstore.cli.service_output import parse
 from kvstore.cli.service_output.arguments import namespace_option, service_argument
 from kvstore.cli.service_output.present import (
@@ -45,17 +45,6 @@ _OPTIONS: Final[Mapping[Kind, Mapping[str, Any]]] = {
 """Click option attributes by field kind. Other kinds are parsed as strings."""
 
 
-def _field_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds a flag for each settable field in `FIELDS`, in table order."""
-    for each in reversed(FIELDS):
-        if each.flag:
-            attributes = _OPTIONS.get(each.kind, {"default": ""})
-            command = click.option(f"--{each.flag}", each.name, help=each.help, **attributes)(
-                command
-            )
-    return command
-
-
 @service.command(
     cls=CleanUpCommand,
     examples=(
@@ -67,7 +56,13 @@ def _field_options(command: Callable[..., Any]) -> Callable[..., Any]:
     ),
 )
 @namespace_option()
-@_field_options
+@with_options(
+    click.option(
+        f"--{each.flag}", each.name, help=each.help, **_OPTIONS.get(each.kind, {"default": ""})
+    )
+    for each in FIELDS
+    if each.flag
+)
 @click.option(
     "--json",
     "source",
@@ -101,7 +96,7 @@ def register(
     if source is not None:
         content = read_input() if source == "-" else Path(source).read_bytes()
         base = parse.from_json(content, service, namespace)
-    instance = _split_address(_with_options(base, options))
+    instance = _split_address(_apply_flags(base, options))
     if not instance.ports:
         raise bad_args("no port specified; set one with --port, such as --port 8080")
     if not instance.ttl_s:
@@ -179,7 +174,7 @@ def _detect_local_address(endpoints: tuple[str, ...]) -> str:
         raise bad_args(f"cannot detect this host's address; set --address ({reason})") from None
 
 
-def _with_options(instance: Instance, options: dict[str, Any]) -> Instance:
+def _apply_flags(instance: Instance, options: dict[str, Any]) -> Instance:
     """Applies the flags to the instance. `options` is keyed by field name."""
     weight = options["weight"]
     if weight is not None and not 0 <= weight < 2**32:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import click
@@ -84,7 +85,6 @@ class _InteractiveView:
         with Terminal() as terminal:
             reader = threading.Thread(target=self._read, args=(terminal.wake,), daemon=True)
             reader.start()
-            drawn_at = 0.0
             while not (state.ended or self._ended):
                 with self._lock:
                     frame = draw(self._model, state, terminal.size, now_ms(), colors=colors)
@@ -98,21 +98,14 @@ class _InteractiveView:
                         rows = visible(self._model.rows(), state)
                     state = handle_key(state, key, rows)
                 if not keys:
-                    self._throttle(drawn_at)
+                    # Rate-limits redraws during a burst of updates.
+                    time.sleep(max(drawn_at + _REDRAW_S - time.monotonic(), 0.0))
             self._watch.cancel()
             reader.join()
         if self._failed is not None:
             raise self._failed
 
-    @staticmethod
-    def _throttle(drawn_at: float) -> None:
-        """Rate-limits redraws during a burst of updates."""
-        remaining = drawn_at + _REDRAW_S - time.monotonic()
-        if remaining > 0:
-            time.sleep(remaining)
-
-    def _read(self, wake: object) -> None:
-        assert callable(wake)
+    def _read(self, wake: Callable[[], None]) -> None:
         try:
             for update in self._watch:
                 with self._lock:
