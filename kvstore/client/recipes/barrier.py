@@ -26,6 +26,7 @@ from kvstore.client.recipes.wait_queue import (
     contenders,
     queue_key,
     queue_prefix,
+    range_results,
     resign,
     unexpected_response,
 )
@@ -192,11 +193,7 @@ class DoubleBarrierRecipe(HolderRecipe):
                 Get(self._ready), Get(key), Get(queue_prefix(self._inside), prefix=True)
             )
             result: TxnResult = yield txn.build()
-            match result.responses:
-                case (RangeResult() as ready, RangeResult() as own, RangeResult() as inside):
-                    pass
-                case _:
-                    raise unexpected_response()
+            ready, own, inside = range_results(result, 3)
             if own.first is None or own.first.create_revision != claim.token:
                 raise LeaseLostError(f"{self._label}: lease {lease_id:x} was lost while waiting")
             if ready.first is not None:

@@ -13,7 +13,7 @@ from kvstore.client import operations
 from kvstore.client.errors import PreconditionError
 from kvstore.client.keys import Key, to_bytes
 from kvstore.client.recipes.steps import RecipeGenerator
-from kvstore.client.recipes.wait_queue import unexpected_response
+from kvstore.client.recipes.wait_queue import range_results
 from kvstore.client.txn import Get, ModRevision, Put, Txn
 from kvstore.client.values import KeyValue, RangeResult, TxnResult
 
@@ -85,11 +85,7 @@ class CounterRecipe:
             if result.succeeded:
                 self.pre_value, self.post_value = before, after
                 return after
-            match result.responses:
-                case (RangeResult() as current,):
-                    pass
-                case _:
-                    raise unexpected_response()
+            (current,) = range_results(result, 1)
 
     def _parse(self, stored: KeyValue | None) -> Number:
         if stored is None:

@@ -26,6 +26,7 @@ from kvstore.client.recipes.wait_queue import (
     proclaim,
     queue_key,
     queue_prefix,
+    range_results,
     unexpected_response,
     wait_for_predecessors,
 )
@@ -212,11 +213,7 @@ class SemaphoreRecipe(ExclusiveRecipe):
         """
         txn = Txn().then(Get(self._limit), Get(queue_prefix(self._holders), prefix=True))
         result: TxnResult = yield txn.build()
-        match result.responses:
-            case (RangeResult() as limit, RangeResult() as holders):
-                pass
-            case _:
-                raise unexpected_response()
+        limit, holders = range_results(result, 2)
         if limit.first is None or limit.first.value != b"%d" % self.max_leases:
             raise self._limit_mismatch(limit)
         if any(kv.key == queue_key(self._holders, lease_id) for kv in holders):

@@ -29,6 +29,7 @@ from kvstore.client.recipes.wait_queue import (
     contenders,
     queue_key,
     queue_prefix,
+    range_results,
     unexpected_response,
 )
 from kvstore.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Put, Txn
@@ -112,11 +113,8 @@ class EntriesRecipe:
             if result.succeeded:
                 self._seen = result.header.revision
                 return
-            match result.responses:
-                case (RangeResult() as last,):
-                    self._seen = last.first.mod_revision if last.first else 0
-                case _:
-                    raise unexpected_response()
+            (last,) = range_results(result, 1)
+            self._seen = last.first.mod_revision if last.first else 0
 
     def first(self) -> Unary[RangeResult]:
         """Returns the request that reads the next entry."""
@@ -338,11 +336,7 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
                 Get(self._held, prefix=True, keys_only=True),
             )
             result: TxnResult = yield txn.build()
-            match result.responses:
-                case (RangeResult() as entries, RangeResult() as held):
-                    pass
-                case _:
-                    raise unexpected_response()
+            entries, held = range_results(result, 2)
             revision = revision or result.header.revision
             busy = {kv.key.removeprefix(self._held) for kv in held}
             for kv in entries:

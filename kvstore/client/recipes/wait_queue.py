@@ -38,14 +38,15 @@ __all__ = (
     "Contender",
     "claim",
     "contenders",
+    "create_claim",
     "enqueue",
     "leader",
-    "queue_prefix",
     "proclaim",
     "queue_key",
+    "queue_prefix",
+    "range_results",
     "resign",
     "unexpected_response",
-    "create_claim",
     "wait_for_predecessors",
 )
 
@@ -136,6 +137,14 @@ def unexpected_response() -> KvError:
         code=catalogue.Code.INTERNAL,
         outcome=Outcome.UNKNOWN,
     )
+
+
+def range_results(result: TxnResult, count: int) -> list[RangeResult]:
+    """Returns the results of a transaction branch that consists of `count` reads."""
+    ranges = [each for each in result.responses if isinstance(each, RangeResult)]
+    if len(ranges) != count or len(result.responses) != count:
+        raise unexpected_response()
+    return ranges
 
 
 def wait_for_predecessors(behind: bytes, place: Claim) -> RecipeGenerator[Claim]:
