@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import Generic, TypeVar
 
-from kvstore.client.aio.connection import AsyncConnection
+from kvstore.client.aio.connection import AsyncConnection, AsyncStreamLoop
 from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Signal
 from kvstore.client.base import check_process
@@ -28,6 +28,7 @@ class AsyncUpdates(AutoStarted, ABC, Generic[T]):
     """
 
     _timeout_message = "timed out waiting for the watch to be established"
+    _reader: AsyncStreamLoop
 
     def __init__(self, connection: AsyncConnection, timeout: float | None) -> None:
         self._connection = connection
@@ -80,17 +81,29 @@ class AsyncUpdates(AutoStarted, ABC, Generic[T]):
                 raise self._final_error
             return None
 
-    @abstractmethod
     async def cancel(self) -> None:
         """Cancels the watch and stops iteration. Calling this again has no effect."""
+        self._stop()
+        await self._reader.join()
 
     @abstractmethod
     def _start(self) -> None:
         """Starts the reader, unless it has already been started or canceled."""
 
-    @abstractmethod
     def _stop(self) -> None:
         """Cancels the watch without waiting for the reader task to exit."""
+        if self._connection.threads_gone:
+            self._canceled = True
+            return
+        with self._changed:
+            self._canceled = True
+            self._discard_unread()
+            self._changed.fire()
+        self._reader.stop()
+        self._connection.closing.unsubscribe(self._stop)
+
+    def _discard_unread(self) -> None:
+        self._ready.clear()
 
     async def _on_enter(self) -> None:
         """Waits until the server accepts the watch. On timeout, raises the last error."""

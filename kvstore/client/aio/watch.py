@@ -49,7 +49,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         super().__init__(connection, timeout)
         self._cursor = WatchCursor(create, require_leader=require_leader, seen=seen)
         self._pending_events: deque[Event] = deque()
-        self._stream = AsyncStreamLoop(connection)
+        self._reader = AsyncStreamLoop(connection)
 
     # Methods called by the consumer.
 
@@ -58,28 +58,12 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         while (event := await self._next_event()) is not None:
             yield event
 
-    async def cancel(self) -> None:
-        self._stop()
-        await self._stream.join()
-
-    def _stop(self) -> None:
-        if self._connection.threads_gone:
-            self._canceled = True
-            return
-        with self._changed:
-            self._canceled = True
-            self._ready.clear()
-            self._pending_events.clear()
-            self._changed.fire()
-        self._stream.stop()
-        self._connection.closing.unsubscribe(self._stop)
-
     async def request_progress(self) -> None:
         """Requests a progress notification, which arrives as a response without events.
 
         None arrives while the watch is catching up or reconnecting.
         """
-        call = self._stream.call
+        call = self._reader.call
         if call is not None and self._cursor.created:
             progress = pb.WatchRequest(progress_request=pb.WatchProgressRequest())
             # If the stream has just closed, the reader task reopens it.
@@ -94,7 +78,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
     @property
     def current_error(self) -> KvError | None:
         """The error that is currently interrupting the watch, or None if it is connected."""
-        return self._last_error if self._stream.failures else None
+        return self._last_error if self._reader.failures else None
 
     trouble = current_error  # alias for backward compatibility
 
@@ -107,10 +91,14 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         return self._cursor.next_revision
 
     def _start(self) -> None:
-        if not self._stream.started and not self._canceled:
+        if not self._reader.started and not self._canceled:
             self._connection.check_usable()
             self._connection.closing.subscribe(self._stop)
-            self._stream.spawn(self._run, "kvstore-watch")
+            self._reader.spawn(self._run, "kvstore-watch")
+
+    def _discard_unread(self) -> None:
+        super()._discard_unread()
+        self._pending_events.clear()
 
     async def _next_event(self) -> Event | None:
         with self._changed:
@@ -125,7 +113,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
 
     async def _run(self) -> None:
         try:
-            await self._stream.run(self._read_stream, self._may_resume)
+            await self._reader.run(self._read_stream, self._may_resume)
         except Exception as error:
             # Report any failure, so that the consumer does not wait forever.
             self._final_error = KvError(f"watch: {error!r}", code=Code.INTERNAL)
@@ -135,7 +123,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
     def _may_resume(self, error: KvError) -> bool:
         self._last_error = error
         login = self._connection.login
-        error = login.after_stream(error, self._stream.sent_metadata, established=self._established)
+        error = login.after_stream(error, self._reader.sent_metadata, established=self._established)
         final = self._cursor.stream_failed(error, len(self._connection.rotation.all))
         if final is None and self._connection.closed:
             final = WatchCanceled("the client was closed")
@@ -148,7 +136,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
         request = self._cursor.open_request()
         required = self._established or self._cursor.require_leader
         try:
-            call = await self._stream.open(
+            call = await self._reader.open(
                 endpoint, WATCH, kind="stream_stream", require_leader=required
             )
             await call.write(request)
@@ -169,7 +157,7 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
     async def _accept(self, response: WatchResponse | None) -> None:
         with self._changed:
             if self._cursor.created:
-                self._stream.failures = 0
+                self._reader.failures = 0
                 if not self._established:
                     self._established = True
                     self._changed.fire()

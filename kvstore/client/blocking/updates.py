@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Generic, TypeVar
 
 from kvstore.client.base import check_process
-from kvstore.client.blocking.connection import Connection
+from kvstore.client.blocking.connection import Connection, StreamLoop
 from kvstore.client.blocking.context_manager import AutoStarted
 from kvstore.client.blocking.platform import Signal
 from kvstore.client.errors import DeadlineError, KvError
@@ -24,6 +24,7 @@ class Updates(AutoStarted, ABC, Generic[T]):
     """An iterator over updates that a background thread reads. Canceled on exit from `with`."""
 
     _timeout_message = "timed out waiting for the watch to be established"
+    _reader: StreamLoop
 
     def __init__(self, connection: Connection, timeout: float | None) -> None:
         self._connection = connection
@@ -76,17 +77,29 @@ class Updates(AutoStarted, ABC, Generic[T]):
                 raise self._final_error
             return None
 
-    @abstractmethod
     def cancel(self) -> None:
         """Cancels the watch and stops iteration. Calling this again has no effect."""
+        self._stop()
+        self._reader.join()
 
     @abstractmethod
     def _start(self) -> None:
         """Starts the reader, unless it has already been started or canceled."""
 
-    @abstractmethod
     def _stop(self) -> None:
         """Cancels the watch without waiting for the reader thread to exit."""
+        if self._connection.threads_gone:
+            self._canceled = True
+            return
+        with self._changed:
+            self._canceled = True
+            self._discard_unread()
+            self._changed.fire()
+        self._reader.stop()
+        self._connection.closing.unsubscribe(self._stop)
+
+    def _discard_unread(self) -> None:
+        self._ready.clear()
 
     def _on_enter(self) -> None:
         """Waits until the server accepts the watch. On timeout, raises the last error."""

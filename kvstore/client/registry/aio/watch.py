@@ -24,21 +24,7 @@ class AsyncRegistryWatch(AsyncUpdates[Update]):
 
     def __init__(self, connection: AsyncConnection, cursor: Cursor, timeout: float | None) -> None:
         super().__init__(connection, timeout)
-        self._reader = AsyncReader(connection, cursor, self)
-
-    async def cancel(self) -> None:
-        self._stop()
-        await self._reader.join()
-
-    def _stop(self) -> None:
-        if self._connection.threads_gone:
-            return
-        with self._changed:
-            self._canceled = True
-            self._ready.clear()
-            self._changed.fire()
-        self._reader.stop()
-        self._connection.closing.unsubscribe(self._stop)
+        self._reader: AsyncReader = AsyncReader(connection, cursor, self)
 
     def _start(self) -> None:
         if not self._reader.started and not self._canceled:

@@ -23,21 +23,7 @@ class RegistryWatch(Updates[Update]):
 
     def __init__(self, connection: Connection, cursor: Cursor, timeout: float | None) -> None:
         super().__init__(connection, timeout)
-        self._reader = Reader(connection, cursor, self)
-
-    def cancel(self) -> None:
-        self._stop()
-        self._reader.join()
-
-    def _stop(self) -> None:
-        if self._connection.threads_gone:
-            return
-        with self._changed:
-            self._canceled = True
-            self._ready.clear()
-            self._changed.fire()
-        self._reader.stop()
-        self._connection.closing.unsubscribe(self._stop)
+        self._reader: Reader = Reader(connection, cursor, self)
 
     def _start(self) -> None:
         if not self._reader.started and not self._canceled:
