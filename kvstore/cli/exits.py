@@ -195,8 +195,8 @@ def _unwrapped(message: str) -> str:
 
 @contextmanager
 def termination_interrupts(number: int = signal.SIGTERM) -> Iterator[None]:
-    """Makes SIGTERM raise KeyboardInterrupt, so that cleanup also runs when a service manager stops
-    the process."""
+    """Makes a signal raise KeyboardInterrupt. With SIGTERM, cleanup then also runs when a service
+    manager stops the process."""
     before = signal.signal(number, signal.default_int_handler)
     try:
         yield

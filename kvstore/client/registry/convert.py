@@ -288,4 +288,4 @@ def settings(message: Any) -> Settings:
 
 def settings_to_pb(value: Settings) -> Any:
     fields = {name: getattr(value, name) for name in values.Settings.__dataclass_fields__}
-    return pb.Settings(**{name: setting for name, setting in fields.items() if setting is not None})
+    return pb.Settings(**fields)

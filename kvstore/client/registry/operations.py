@@ -485,11 +485,9 @@ def history(
         until_revision=until_revision,
         limit=limit,
         newest_first=newest_first,
+        time_ms=time_ms,
+        revision=revision,
     )
-    if time_ms is not None:
-        request.time_ms = time_ms
-    if revision is not None:
-        request.revision = revision
     return Unary.of(
         request,
         Effect.READ,
