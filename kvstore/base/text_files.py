@@ -34,45 +34,35 @@ def decode(content: bytes, errors: str = "strict") -> str:
     return content.decode("utf-8", errors)
 
 
-def read_lines(path: Path) -> list[str]:
-    """Returns the lines of a file with several credentials. Raises OSError or ValueError."""
-    with path.open("rb") as file:
-        return _lines(file.read(_FILE_BYTES_MAX + 1), str(path))
-
-
 def read_credential(path: Path) -> str:
-    """Returns the only line of a file, with all of its spaces. Raises OSError or ValueError."""
-    if not (credential := _only_line(read_lines(path), str(path))):
+    """Returns a file's text without its final line endings. Raises OSError or ValueError.
+
+    All other white space remains, because a password can contain spaces and line breaks.
+    """
+    if not (credential := read_text(path)):
         raise ValueError(f"{path} is empty")
     return credential
 
 
 def read_token(path: Path) -> str:
-    """Like `read_credential`, for a value that is sent as a header, where surrounding spaces have
-    no meaning."""
-    if not (token := read_credential(path).strip()).isascii():
-        raise ValueError(f"{path} contains a character that is not ASCII; copy the token again")
+    """Like `read_credential`, for a value that is sent as a header, where surrounding white space
+    has no meaning."""
+    if not re.fullmatch(r"[ -~]+", token := read_credential(path).strip()):
+        raise ValueError(f"{path} must contain one line of printable ASCII; copy the token again")
     return token
 
 
-def parse_credential(content: bytes) -> str:
-    """Like `read_credential`, for the content of standard input, which may be empty."""
-    return _only_line(_lines(content, "standard input"), "standard input")
+def read_text(path: Path) -> str:
+    """Like `read_credential`, but the file may be empty."""
+    with path.open("rb") as file:
+        return parse_credential(file.read(_FILE_BYTES_MAX + 1), str(path))
 
 
-def _lines(content: bytes, source: str) -> list[str]:
+def parse_credential(content: bytes, source: str = "standard input") -> str:
+    """Like `read_text`, for content that has already been read."""
     if len(content) > _FILE_BYTES_MAX:
         raise ValueError(f"{source} is larger than {_FILE_BYTES_MAX} bytes")
     try:
-        return re.split(r"\r\n?|\n", decode(content))
+        return re.sub(r"\r\n?", "\n", decode(content)).rstrip("\n")
     except UnicodeError:
         raise ValueError(f"{source} has an invalid encoding; save it as UTF-8") from None
-
-
-def _only_line(lines: list[str], source: str) -> str:
-    text = "\n".join(filter(str.strip, lines))
-    if re.search(r"[\0-\x08\n-\x1f]", text):
-        raise ValueError(
-            f"{source} must contain the credential as its only line, without control characters"
-        )
-    return text

@@ -40,7 +40,12 @@ async def reset(node: Node, path: Path, bcrypt_cost: int) -> None:
 def _read(path: Path) -> str:
     if not path.is_file():  # opening a pipe would block
         raise ValueError("it is not a regular file")
-    return read_credential(path)
+    password = read_credential(path).lstrip("\n")
+    if min(password) < " ":
+        raise ValueError(
+            "the file must contain the new password as its only line, without control characters"
+        )
+    return password
 
 
 async def _change(node: Node, hashed: str) -> None:

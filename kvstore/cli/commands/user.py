@@ -39,8 +39,9 @@ def _new_password(name: str, interactive: bool) -> str:
         return prompt_new_password(name)
     stream = sys.stdin.buffer
     # A pipe or terminal may stay open after the line.
-    password = parse_credential(stream.read() if stream.seekable() else stream.readline())
-    if not password:
+    text = parse_credential(stream.read() if stream.seekable() else stream.readline())
+    password, _, rest = text.partition("\n")
+    if not password.strip():
         raise bad_args("empty password")
     # etcdctl keeps the first word, so accepting the line would give a script another password.
     if password.split() != [password]:
@@ -48,6 +49,8 @@ def _new_password(name: str, interactive: bool) -> str:
             "cannot read the password as one word, because the line contains white space; remove "
             "it, or omit --interactive=false and enter the password twice, also on standard input"
         )
+    if rest:
+        click.echo("Warning: the password is only the first line of standard input", err=True)
     return password
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from kvstore.base.async_import import load
 from kvstore.base.extension import prefix_flags
 from kvstore.base.request_budget import SMALL_BYTES
-from kvstore.base.text_files import read_lines
+from kvstore.base.text_files import read_text
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import jaas_users
@@ -131,7 +131,7 @@ def _max_request_bytes(settings: Settings) -> int:
 def _sasl_passwords(settings: Settings) -> dict[str, str]:
     path = settings.text("zookeeper-jaas-file")
     try:
-        return jaas_users("\n".join(read_lines(Path(path)))) if path else {}
+        return jaas_users(read_text(Path(path))) if path else {}
     except (OSError, ValueError) as error:
         origin = settings.origin("zookeeper-jaas-file")
         raise UsageError(f"cannot use {origin} {path}: {error}") from None

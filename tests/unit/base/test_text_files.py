@@ -5,7 +5,7 @@ import base64
 import pytest
 
 from kvstore.agent.kubernetes.access import _bearer
-from kvstore.base.text_files import read_credential
+from kvstore.base.text_files import read_token
 from kvstore.client.logins import Login
 from kvstore.extensions.consul.federation.credentials import load_token
 from kvstore.extensions.mesh.cli.gateway.key import _read_key
@@ -15,7 +15,7 @@ from kvstore.server import root_password
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
-@pytest.mark.parametrize("end", ["", "\n", "\r\n", "\r", "\n \n"])
+@pytest.mark.parametrize("end", ["", "\n", "\r\n", "\r", "\r\n\r\n"])
 def test_files_as_editors_save_them(tmp_path, encoding, end):
     def saved(text):
         (tmp_path / "file").write_bytes((text + end).encode(encoding))
@@ -33,17 +33,32 @@ def test_files_as_editors_save_them(tmp_path, encoding, end):
     assert read_keys(str(saved(base64.b64encode(bytes(32)).decode())), "flag") == [bytes(32)]
 
 
+@pytest.mark.parametrize("password", ["wrapped\nbase64==", "\nfirst", "a\n\nb\n ", " ", "a\x1bb"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_a_password_file_can_hold_any_password(tmp_path, password, newline):
+    (tmp_path / "file").write_text(f"{password}\n", newline=newline)
+    assert Login("al", tmp_path / "file").call().request._message.password == password
+
+
+def test_a_new_root_password_is_one_line(tmp_path):
+    (tmp_path / "file").write_text("\ns3cret\n\n")
+    assert root_password._read(tmp_path / "file") == "s3cret"
+    (tmp_path / "file").write_text("s3cret\nother\n")
+    with pytest.raises(ValueError, match="as its only line"):
+        root_password._read(tmp_path / "file")
+
+
 @pytest.mark.parametrize(
     ("content", "problem"),
     [
         (b"\xef\xbb\xbf\r\n", "is empty"),
-        (b"s3cret\nother\n", "as its only line"),
-        (b"s3cret\0", "without control characters"),
+        (b"s3cret\nother\n", "one line of printable ASCII"),
+        (b"s3cret\0", "one line of printable ASCII"),
         (b"s3cret\xe9\n", "save it as UTF-8"),
     ],
 )
 def test_errors_name_the_file_but_not_its_content(tmp_path, content, problem):
     (tmp_path / "file").write_bytes(content)
     with pytest.raises(ValueError, match=f"file .*{problem}") as caught:
-        read_credential(tmp_path / "file")
+        read_token(tmp_path / "file")
     assert "s3cret" not in str(caught.value).replace(str(tmp_path), "")

@@ -101,7 +101,7 @@ def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
     assert "dora already has a key" in import_error("dora", "x" * 16)
     assert "16 to 1000 characters, not 15" in import_error("emil", "x" * 15 + "\n")
     assert "without spaces" in import_error("emil", "one line of some text")
-    assert "as its only line" in import_error("emil", "two lines\nof some text")
+    assert "without spaces" in import_error("emil", "two lines\nof some text")
     assert "without spaces" in import_error("emil", "ключ-ключ-ключ-ключ")
     # The user passes the key itself instead of a path.
     for typed in ("k" * 40, "k" * 400):

@@ -128,11 +128,19 @@ def sent(monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["add", "passwd"])
-@pytest.mark.parametrize("line", ["two words\n", "two\twords", "space \n", "two\nlines\n"])
-def test_part_of_the_input_never_becomes_the_password(sent, command, line):
+@pytest.mark.parametrize("line", ["two words\n", "two\twords", "space \n"])
+def test_part_of_a_line_never_becomes_the_password(sent, command, line):
     result = CliRunner().invoke(cli, ["user", command, "al", "--interactive=false"], input=line)
     assert (result.exit_code, sent) == (128, [])
-    assert ("its only line" if "lines" in line else "omit --interactive=false") in result.output
+    assert "omit --interactive=false" in result.output
+
+
+@pytest.mark.parametrize("rest", ["", "\n", "url: example.com\n"])
+def test_lines_after_the_new_password_are_ignored_with_a_warning(sent, rest):
+    words = ["user", "passwd", "al", "--interactive=false"]
+    result = CliRunner().invoke(cli, words, input=f"s3cret\n{rest}")
+    assert [request._message.password for _, request in sent] == ["s3cret"]
+    assert ("only the first line" in result.stderr) == bool(rest.strip())
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvstore.base.extras import missing_extra
-from kvstore.base.text_files import read_lines
+from kvstore.base.text_files import read_text
 from kvstore.cli.exits import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args
 from kvstore.cli.import_sources import SourceKind
 from kvstore.cli.options import with_options
@@ -136,7 +136,7 @@ def parse_source(text: str, options: Mapping[str, Any]) -> tuple[Ensemble, ZooKe
 
 def _read_digests(file: str) -> list[str]:
     try:
-        lines = read_lines(Path(file))
+        lines = read_text(Path(file)).split("\n")
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise bad_args(f"cannot read --source-digests {file}: {reason}") from None
