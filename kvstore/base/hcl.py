@@ -93,7 +93,9 @@ class _Parser:
             if is_repeated and grouped.pop(key) != [value]:
                 self._replaced.append(key)
             grouped.setdefault(key, []).append(value)
-            self._skip(",")
+            # After a missing comma in JSON, Consul ignores the rest of the object.
+            if not self._skip(",") and self._is_json and self.token[0] != end:
+                self._fail("',' or '}'")
         return {key: _joined(values) for key, values in grouped.items()}
 
     def _block(self) -> dict[str, Any]:

@@ -18,6 +18,8 @@ from kvstore.base.go_values import (
     parse_int,
     parse_list,
 )
+from kvstore.base.hcl import HclError, parse_hcl
+from kvstore.base.text_files import parse_credential
 from kvstore.cli.options import DURATION
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.extensions.consul.acl.rules import parse_rules
@@ -168,6 +170,11 @@ _YAML_WORDS = (
         b"0b" * 9,
     ),
 )
+_HCL_WORDS = (
+    *(b"{", b"}", b"[", b"]", b"=", b":", b",", b'"', b"\\", b"#", b"(", b"?", b"null", b"1"),
+    *(b"${", b"<<E\n", b"\nE\n", b"/*", b"*/", b"\\ud800", b"\\xff", b"\\777", b"1e999"),
+    *(b"9" * 5000, b"0x" + b"f" * 5000, b"[" * 3000, b"a {" * 1000, b" a" * 900, b"${" * 3000),
+)
 
 
 # ---- Single values ----
@@ -308,6 +315,24 @@ TARGETS = (
         ],
     ),
     Target(
+        "HCL",
+        stateless(lambda data: parse_hcl(data.decode(errors="replace"))),
+        (HclError,),
+        lambda: [
+            b'a "b" c { d = [1, -0x1f, 017, 1.5e3, true, [], { e = "f" },] } a { d = 2 } # g',
+            b'a = "${b("}")} \\n\\x41\\101\\u00e9" /* c */ d = <<-E\n  e\n  E\n',
+            b'{"a": [{"b": null}, "\\ud83d\\ude00", 1e3,], "a": {},}',
+        ],
+        _HCL_WORDS,
+    ),
+    Target(
+        "credential files",
+        stateless(parse_credential),
+        (ValueError,),
+        lambda: [b"s3cret\r\n", *("pä ss\n".encode(each) for each in ("utf-8-sig", "utf-16"))],
+        (b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff", b"\0\xd8", b"\r", b"\n"),
+    ),
+    Target(
         "Consul ACL rules",
         stateless(lambda data: parse_rules(_text(data))),
         (ValueError,),
@@ -315,7 +340,7 @@ TARGETS = (
             b'acl = "read" key_prefix "a/" { policy = "list" } key_prefix "" { policy = "deny" }',
             b'{"service": [{"a": [{"policy": "write", "intentions": "read"}]}], "mesh": "read"}',
         ],
-        (b"{", b"}", b"[", b"]", b"=", b",", b'"', b"\\ud800", b"null", b"1"),
+        _HCL_WORDS,
     ),
     Target(
         "Consul service definitions",
@@ -328,7 +353,7 @@ TARGETS = (
             b'service { name = "a" } check { id = "c" args = ["x"] interval = "1s" }',
             b'{"service": {"name": "a", "checks": [{"http": "http://a/", "interval": "1s"}]}}',
         ],
-        (b"{", b"}", b"[", b"]", b"=", b",", b'"', b"\\", b"${", b"<<E\n", b"/*", b"#", b"(", b"?"),
+        _HCL_WORDS,
         cost=4,
     ),
     Target("URLs", stateless(_feed_urls), (RejectedError,), lambda: list(_URLS), _VALUE_WORDS),

@@ -1,8 +1,12 @@
 """HCL 1 parsing. `tests/process/test_agent_consul_config.py` compares the results with Consul's."""
 
+import time
+from contextlib import suppress
+
 import pytest
 
 from kvstore.base.hcl import HclError, parse_hcl
+from tests.support.sizes import nightly
 
 
 @pytest.mark.parametrize(
@@ -28,7 +32,7 @@ from kvstore.base.hcl import HclError, parse_hcl
         ),
         ("a = [-1, 1e3, .5, 1., -1.5E-3]", {"a": [-1, 1000, 0.5, 1, -0.0015]}),
         ('a = "${b\n{c}"d"}"', {"a": '${b\n{c}"d"}'}),
-        (r'{"a": ["${", "\/\ud83d\ude00",] "b": null,},', {"a": ["${", "/😀"], "b": None}),
+        (r'{"a": ["${", "\/\ud83d\ude00",], "b": null,},', {"a": ["${", "/😀"], "b": None}),
         ('{"a": {"x": 1}, "a": {"y": 2}}', {"a": [{"x": 1}, {"y": 2}]}),
         ("a = <<-EOF\n  x\n    y\n  EOF\n", {"a": "x\n  y\n"}),
     ],
@@ -51,9 +55,35 @@ def test_valid_documents(text, expected):
         ('{"a": 1}\n{"b": 2}', "line 2: unexpected '{'; expected the end of the file"),
         ("a {" * 3000 + "}" * 3000, "nested too deeply"),
         ("a = " + "[" * 3000, "nested too deeply"),
+        ("a " * 3000 + "{}", "nested too deeply"),
+        ('{"a":' * 3000, "nested too deeply"),
+        ('{"a": {"b": {}\n"c": {}}}', "line 2: unexpected '\"'; expected ',' or '}'"),
     ],
-    ids=range(11),
+    ids=range(14),
 )
 def test_errors_name_the_cause(text, message):
     with pytest.raises(HclError, match=message):
         parse_hcl(text)
+
+
+@pytest.mark.parametrize("size", [30_000, nightly(1 << 20)])
+def test_time_is_linear(size):
+    """At these sizes, a pattern that rescans the rest of the text takes many times the limit."""
+
+    def cpu_s(start, unit):
+        text, started_s = start + unit * (size // len(unit)), time.thread_time()
+        with suppress(HclError):
+            parse_hcl(text)
+        return time.thread_time() - started_s
+
+    limit_s = 5 * cpu_s("a = [", "1,")
+    for start, units in {
+        "": ["/* ", "/**/", "<<E\n", "a=1 ", "a{}", "a=[]", 'a="${" ', "a=<<E\nE\n"],
+        'a = "': ["${", "${{}", "${a}", '${"', "\\\\"],
+        "a = ": ["0", "1.", "-"],
+        "a = <<": ["E"],
+        "a = <<-E\n": [" ", " Ex\n"],
+        '{"a": [': ['"', ","],
+    }.items():
+        for unit in units:
+            assert cpu_s(start, unit) < limit_s, (start, unit)
