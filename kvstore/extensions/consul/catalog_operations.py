@@ -28,6 +28,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.rows import node_checks, node_row, node_service, service_checks
+from kvstore.extensions.consul.view import precedence
 from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.instances import (
@@ -114,14 +115,12 @@ class PendingCatalog:
         self.instances: dict[InstanceName, Instance | None] = {}
         self._ids: dict[tuple[str, str], InstanceName] = {}
         self._checks: dict[tuple[str, str], InstanceName] = {}
-        self._on_node: dict[str, dict[InstanceName, None]] = {}
+        self._on_node: dict[str, dict[InstanceName, str]] = {}
+        """By node, its instances and the address that each has recorded for it."""
         self._read_nodes: dict[str, None] = {}
         self._read_instances: dict[InstanceName, None] = {}
-        # Two services on a node can share an ID. The one registered through the Consul API takes
-        # precedence.
-        for entry in sorted(
-            self.found.values(), key=lambda each: "node" in consul_data(each.valid_instance)
-        ):
+        # Services on a node can share an ID, which then refers to the one that is added last.
+        for entry in sorted(self.found.values(), key=precedence, reverse=True):
             self._put(entry.valid_instance)
 
     def run(self, operation: ObjectOperation) -> ResultBuilder | None:
@@ -168,9 +167,7 @@ class PendingCatalog:
         self._read_nodes[name] = None
         node = self.nodes[name]
         if node is None and (on_node := self._on_node.get(name)):
-            instance = self.instances[next(iter(on_node))]
-            assert instance is not None
-            node = ConsulNode(name, node_address_of(instance))
+            node = ConsulNode(name, min(on_node.values()))
         return node
 
     def _require_node(self, operation: ObjectOperation) -> ConsulNode:
@@ -209,7 +206,7 @@ class PendingCatalog:
         self.instances[instance.name] = instance
         self._ids[node, service_id_of(instance)] = instance.name
         self._checks.update(((node, each.id), instance.name) for each in definitions_of(instance))
-        self._on_node.setdefault(node, {})[instance.name] = None
+        self._on_node.setdefault(node, {})[instance.name] = node_address_of(instance)
 
     def _remove(self, instance: Instance) -> None:
         node = node_of(instance)

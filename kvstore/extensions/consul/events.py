@@ -93,7 +93,7 @@ class EventEndpoints:
 
     async def _read(self, req: ConsulRequest) -> RevisionedResult:
         name = req.text("name")
-        revision, (result,) = await read_ranges(self._node, [_oldest_first()])
+        revision, (result,) = await read_ranges(self._node, [_oldest_first()], stale=True)
         events = []
         permissions = self._authenticator.permissions()
         async for kv in time_sliced(result.kvs):

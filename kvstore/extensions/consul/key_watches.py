@@ -95,13 +95,16 @@ class KeyWatches:
         """Returns the response from `build` with its index, first blocking for a change if the
         client's index is current.
 
-        If nothing changed, the response has the client's index.
+        If nothing changed, the response has the client's index. `build` reads the local state,
+        because the leader is confirmed here.
         """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + req.wait_s if req.index else 0.0
+        min_revision = await self.min_revision(req)
         if not req.index:
             revision, built = await build()
-            return self.repeatable(revision, built, stale=False)
-        min_revision = await self.min_revision(req)
-        changed = await self.wait_for_change(req.index, ranges, req.wait_s)
+            return self.repeatable(revision, built, stale=req.has("stale"))
+        changed = await self.wait_for_change(req.index, ranges, deadline - loop.time())
         await req.authenticate(self._authenticator)
         revision, result = await self.shared_result(req, ranges, build, min_revision)
         if result.index is not None and result.index > req.index:
@@ -120,8 +123,11 @@ class KeyWatches:
         return result
 
     async def min_revision(self, req: ConsulRequest) -> int:
-        """Returns the lowest revision of a response that a newly arrived request may share."""
-        if req.index and not req.has("stale"):
+        """Confirms the leader if necessary, and returns the lowest revision of a valid response.
+
+        Once per request suffices. After the wait, a partitioned member would exceed `?wait`.
+        """
+        if not req.has("stale"):
             await self._node.linearize()
         return self._node.revision
 

@@ -51,6 +51,8 @@ class KvEndpoints:
         if not tree:
             req.require_name("key name")
         if not req.index:
+            if not req.has("stale"):
+                await self._store.linearize()
             revision, result = await self._read(req, key)
             return self._watches.repeatable(revision, result, stale=req.has("stale"))
         if not tree:
@@ -60,8 +62,6 @@ class KvEndpoints:
 
     async def _read(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
         store = self._store
-        if not req.has("stale"):
-            await store.linearize()
         if req.has("keys"):
             return await self._names(req, key)
         if req.has("recurse"):

@@ -231,7 +231,7 @@ class SessionEndpoints:
     async def _read(self, ranges: Ranges, node: str = "") -> _SessionList:
         """Returns the sessions visible to the client, optionally only those of one node."""
         requests = [RangeRequest(key=key, range_end=end) for key, end in ranges]
-        revision, (result,) = await read_ranges(self._node, requests)
+        revision, (result,) = await read_ranges(self._node, requests, stale=True)
         sessions = []
         permissions = self._context.authenticator.permissions()
         async for kv in time_sliced(result.kvs):

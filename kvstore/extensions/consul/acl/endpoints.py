@@ -82,10 +82,11 @@ class AclEndpoints:
         """Calls a handler on a current state, after the wait of a blocking query."""
         if not self._users.state.enabled:
             await self._users.try_catch_up()
-        elif req.index >= self._revision and req.request.method == "GET":
-            await self.change_index.wait(_TOPIC, req.index, req.wait_s)
-        if self._users.state.enabled and not req.has("stale"):
-            await self._context.node.linearize()
+        if self._users.state.enabled:
+            if not req.has("stale"):
+                await self._context.node.linearize()
+            if req.index >= self._revision and req.request.method == "GET":
+                await self.change_index.wait(_TOPIC, req.index, req.wait_s)
         await req.authenticate(self._context.authenticator)
         if not self._users.state.enabled:
             raise ApiError(

@@ -12,6 +12,7 @@ from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import HttpResponse
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
+from tests.unit.extensions.consul.test_acl import secured
 from tests.unit.store.node.nodes import put
 
 
@@ -278,5 +279,41 @@ async def test_services_with_one_id_are_all_listed(tmp_path: Path) -> None:
                     "host": "pay", "web:host": "web", "db:host": "own", "db:host:2": "db",
                 }  # fmt: skip
             assert (await api.get("agent/service/host"))["Service"] == "pay"
+            get = {"Service": {"Verb": "get", "Node": "127.0.0.1", "Service": {"ID": "host"}}}
+            (result,) = json_of(await api.request("PUT", "txn", [get]))["Results"]
+            assert result["Service"]["Service"] == "pay"
             assert sorted((await api.statuses()).values()) == ["critical", "passing", "passing"]
             await api.opened.restart("a")
+
+
+@on_loop
+async def test_a_transaction_reads_the_node_address_that_the_catalog_has(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        for name, address in (("a", "10.0.0.2"), ("b", "10.0.0.1"), ("c", "10.0.0.3")):
+            await store_instance(api, f"{name}/{name}", address, consul={"node": "n"})
+        get = {"Node": {"Verb": "get", "Node": {"Node": "n"}}}
+        (result,) = json_of(await api.request("PUT", "txn", [get]))["Results"]
+        listed = (await api.get("catalog/node/n"))["Node"]
+        assert result["Node"]["Address"] == listed["Address"] == "10.0.0.1"
+
+
+@on_loop
+async def test_queries_on_a_member_that_loses_its_quorum(tmp_path: Path) -> None:
+    paths = ("kv/k", "kv/?recurse", "session/list", "event/list", "acl/policies")
+    loop = asyncio.get_running_loop()
+    async with secured(tmp_path, "a", "b", "c") as root:
+        api = root("a")
+        await api.put("kv/k", b"v")
+        queries = [BlockingQuery(api, path, await api.index(path), "16s") for path in paths]
+        started_at = loop.time()
+        await asyncio.sleep(1)
+        for name in "bc":
+            await api.opened.world.nodes.by_name.pop(name).stop()
+        responses = await asyncio.gather(*(each._task for each in queries))
+        assert [each.status for each in responses] == [200] * len(paths)
+        assert 16 <= loop.time() - started_at < 17.1
+        for path in paths:
+            path += "&" if "?" in path else "?"
+            for query in ("", "index=1&wait=1s"):
+                assert (await api.request("GET", f"{path}{query}")).status == 500, path
+                assert (await api.request("GET", f"{path}{query}&stale")).status == 200, path
