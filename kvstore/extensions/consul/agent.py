@@ -260,8 +260,7 @@ class AgentReads:
         }
 
     def _agent(self, req: ConsulRequest) -> ConsulNode:
-        name = agent_of(req, self._context)
-        return self._view.node(name) or ConsulNode(name, name)
+        return self._view.node_or_default(agent_of(req, self._context))
 
     async def _cached(
         self, build: Callable[[ConsulRequest], Awaitable[Any]], req: ConsulRequest

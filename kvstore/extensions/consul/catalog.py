@@ -22,7 +22,7 @@ from kvstore.extensions.consul.model.services import instance_of, tags_of
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, agent_heartbeat
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult, SharedBody
+from kvstore.extensions.consul.response import ConsulResult, SharedBody, server_error
 from kvstore.extensions.consul.row_filter import RowFilter, filter_of
 from kvstore.extensions.consul.rows import node_row, node_service, service_row
 from kvstore.extensions.consul.service_rows import json_item
@@ -178,7 +178,7 @@ class CatalogEndpoints:
         name, address = body.get("Node", ""), body.get("Address", "")
         self._check_datacenter(body)
         if not name:
-            raise _server_error("Must provide node")
+            raise server_error("Must provide node")
         # The node is written before the service, so validate both addresses first.
         for each in (address, (body.get("Service") or {}).get("Address") or ""):
             if is_wildcard(each):
@@ -187,7 +187,7 @@ class CatalogEndpoints:
         requested = None
         if service is not None:
             if not service.get("Service"):
-                raise _server_error("service name (Service.Service) is required")
+                raise server_error("service name (Service.Service) is required")
             requested = instance_of(service, name, address)
         service_id = service["ID"] if service is not None else None
         checks = await self._checks(body, service_id)
@@ -213,7 +213,7 @@ class CatalogEndpoints:
         writes_node = self._authorize(body, node, requested, checks)
         if writes_node or node is None:
             if not address:
-                raise _server_error("Must provide address if SkipNodeUpdate is not set")
+                raise server_error("Must provide address if SkipNodeUpdate is not set")
             node = ConsulNode(
                 name,
                 address,
@@ -287,16 +287,16 @@ class CatalogEndpoints:
         for check in filter(None, (*body.get("Checks", ()), body.get("Check"))):
             check_id = check.get("CheckID") or check.get("Name", "")
             if not check_id:
-                raise _server_error("check requires a CheckID or a Name")
+                raise server_error("check requires a CheckID or a Name")
             if (check.get("Node") or node).lower() != node.lower():
-                raise _server_error(f'check node "{check["Node"]}" does not match node "{node}"')
+                raise server_error(f'check node "{check["Node"]}" does not match node "{node}"')
             owner = check.get("ServiceID", "")
             if owner not in ("", service_id) and await self._registrar.find(node, owner) is None:
                 raise _unknown_service(owner, check_id)
             try:
                 checks[check_id] = owner, parse_catalog_check(check)
             except ValidationError as error:
-                raise _server_error(str(error)) from None
+                raise server_error(str(error)) from None
         if body.get("AgentTTL", 0) > 0:
             checks[ALIVE] = "", agent_heartbeat(body["AgentTTL"])
         return list(checks.values())
@@ -313,7 +313,7 @@ class CatalogEndpoints:
         self._check_datacenter(body)
         node = body.get("Node", "")
         if not node:
-            raise _server_error("Must provide node")
+            raise server_error("Must provide node")
         found = True
         if body.get("AntiEntropy") and not body.get("CheckID"):
             await self._registrar.deregister_for_agent(node, body.get("ServiceID", ""))
@@ -325,14 +325,9 @@ class CatalogEndpoints:
             await self._registrar.deregister_node(node)
         if not found and not self._registrar.authorizer.allows("node", node):
             kind = "Service" if body.get("ServiceID") else "Check"
-            raise _server_error(f"Unknown {kind.lower()} ID '{body[kind + 'ID']}'")
+            raise server_error(f"Unknown {kind.lower()} ID '{body[kind + 'ID']}'")
         return _TRUE
 
 
 def _unknown_service(service_id: str, check_id: str) -> ApiError:
-    return _server_error(f"Unknown service ID '{service_id}' for check ID '{check_id}'")
-
-
-def _server_error(text: str) -> ApiError:
-    """Returns a 500 error, which is how Consul agents report requests that a server rejected."""
-    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)
+    return server_error(f"Unknown service ID '{service_id}' for check ID '{check_id}'")

@@ -13,11 +13,9 @@ from typing import Any, Final, NamedTuple
 from kvstore.extensions.consul.check_definitions import parse_catalog_check
 from kvstore.extensions.consul.check_states import (
     after_check_update,
-    after_node_check,
     definitions_of,
     with_check,
     with_checks,
-    with_maintenance,
     without_check,
 )
 from kvstore.extensions.consul.kv_operations import InvalidOperationError, PreconditionError
@@ -233,21 +231,15 @@ class PendingCatalog:
         new = after_register(new, before, self._now_ms)
         if before is not None:
             self._remove(before)
-        self._put(self._with_node_state(new, self.nodes[node_of(new)]))
-
-    def _with_node_state(self, instance: Instance, node: ConsulNode | None) -> Instance:
-        """Applies the node's checks and maintenance mode to an instance."""
-        if node is None:
-            return instance
-        instance = with_maintenance(instance, node.maintenance, self._now_ms, of_node=True)
-        return after_node_check(instance, *node.worst(), self._now_ms)
+        node = self.nodes[node_of(new)]
+        self._put(new if node is None else node.apply_to(new, self._now_ms))
 
     def _write_node(self, name: str, node: ConsulNode | None) -> None:
         """Stages a node record and updates the node's services to match."""
         self._permit(node_key(name), True)
         self.nodes[name] = node
         for each in self._services_of(name):
-            self._put(self._with_node_state(each, node or ConsulNode(name, name)))
+            self._put((node or ConsulNode(name, name)).apply_to(each, self._now_ms))
 
     def _services_of(self, name: str) -> list[Instance]:
         found = map(self.instances.get, tuple(self._on_node.get(name, ())))
@@ -446,31 +438,19 @@ class PendingCatalog:
 
     def removed_ttl_checks(self) -> list[tuple[str, str]]:
         """Returns the node and ID of each TTL check that the transaction removes."""
-        then = {
-            (node_of(each.valid_instance), check.id)
-            for each in self.found.values()
-            for check in definitions_of(each.valid_instance)
-            if check.ttl_s
-        }
-        then |= _ttl_checks(self._stored_nodes)
-        now = {
-            (node_of(each), check.id)
-            for each in self.instances.values()
-            if each is not None
-            for check in definitions_of(each)
-            if check.ttl_s
-        }
-        return sorted(then - now - _ttl_checks(self.nodes))
+        stored = (each.valid_instance for each in self.found.values())
+        before = _ttl_checks(self._stored_nodes.values(), stored)
+        return sorted(before - _ttl_checks(self.nodes.values(), self.instances.values()))
 
 
-def _ttl_checks(nodes: Mapping[str, ConsulNode | None]) -> set[tuple[str, str]]:
-    return {
-        (name, each.definition.id)
-        for name, node in nodes.items()
-        if node is not None
-        for each in node.checks
-        if each.definition.ttl_s
-    }
+def _ttl_checks(
+    nodes: Iterable[ConsulNode | None], instances: Iterable[Instance | None]
+) -> set[tuple[str, str]]:
+    checks = [(each.name, check.definition) for each in nodes if each for check in each.checks]
+    checks += [
+        (node_of(each), check) for each in instances if each for check in definitions_of(each)
+    ]
+    return {(node, check.id) for node, check in checks if check.ttl_s}
 
 
 _HANDLERS: Final[

@@ -8,7 +8,7 @@ agent on the service's host.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from hashlib import sha256
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -112,7 +112,10 @@ def parse_service_checks(
         default_id = f"service:{service_id}:{number}" if several else f"service:{service_id}"
         name = each.get("Name") or f"Service '{service}' check"
         found.append(_parse_check(each, each.get("CheckID") or default_id, name))
-    _distinct(each.definition.id for each in found)
+    ids = [each.definition.id for each in found]
+    for position, id_ in enumerate(ids):
+        if id_ in ids[:position]:
+            raise _invalid(f"duplicate check ID {id_!r:.100}")
     return found
 
 
@@ -221,11 +224,3 @@ def _check_kind(raw: Mapping[str, Any]) -> None:
         raise _invalid("TTL must be > 0 for TTL checks")
     if raw.get("FailuresBeforeWarning", 0) > raw.get("FailuresBeforeCritical", 0):
         raise _invalid("FailuresBeforeWarning can't be higher than FailuresBeforeCritical")
-
-
-def _distinct(ids: Iterable[str]) -> None:
-    seen_ids: set[str] = set()
-    for each in ids:
-        if each in seen_ids:
-            raise _invalid(f"duplicate check ID {each!r:.100}")
-        seen_ids.add(each)

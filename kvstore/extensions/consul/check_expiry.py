@@ -28,7 +28,7 @@ from kvstore.extensions.consul.check_states import (
     after_check_update,
     critical_since_ms,
     definitions_of,
-    heartbeat_check,
+    leased_checks,
 )
 from kvstore.extensions.consul.nodes import AGENT_FAILED, ALIVE, ConsulNode
 from kvstore.extensions.consul.registration import Registrar
@@ -125,15 +125,8 @@ class CheckReaper:
 
     def _expired_checks(self, instance: Instance) -> list[CheckDefinition]:
         """Returns the service's expired TTL checks, excluding its heartbeat check."""
-        definitions = definitions_of(instance)
-        heartbeat = heartbeat_check(instance, definitions)
-        return [
-            each
-            for each in definitions
-            if each.ttl_s
-            and each.id != heartbeat
-            and not self._keys.is_alive(node_of(instance), each.id)
-        ]
+        node = node_of(instance)
+        return [each for each in leased_checks(instance) if not self._keys.is_alive(node, each.id)]
 
     async def _fail(self, entry: CatalogEntry, expired: Iterable[CheckDefinition]) -> None:
         for check in expired:

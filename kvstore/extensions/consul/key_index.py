@@ -28,9 +28,8 @@ from kvstore.extensions.consul.model.keys import (
     stored_value,
 )
 from kvstore.extensions.consul.response import json_body
-from kvstore.extensions.consul.storage import read_values
+from kvstore.extensions.consul.storage import read_pages, read_values
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine.results import PUT, Change
 
@@ -181,9 +180,8 @@ class KeyIndex:
         changed = self._changed = set()
         try:
             for prefix in self._prefixes:
-                request = RangeRequest(key=prefix, range_end=prefix_end(prefix), serializable=True)
-                async for _, body, _ in self._node.range_chunks(request, limits.PAGE_BYTES):
-                    for kv in RangeResponse.FromString(body).kvs:
+                async for _, kvs in read_pages(self._node, prefix):
+                    for kv in kvs:
                         if kv.key not in changed:
                             self._set(kv.key, kv.SerializeToString())
                     if self._changed is not changed:

@@ -72,7 +72,7 @@ class KvEndpoints:
         return await self._one(req, key) if found is None else found
 
     async def _one(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
-        revision, entries, is_current = await self._store.key(key, stale=True)
+        revision, entries, is_current = await self._store.key(key)
         if not entries:
             return revision, MISSING
         (entry,) = entries
@@ -85,7 +85,7 @@ class KvEndpoints:
 
     async def _tree(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         with self._store.read_budget() as take:
-            revision, entries, _ = await self._store.tree(prefix, take, stale=True)
+            revision, entries, _ = await self._store.tree(prefix, take)
             if not entries:
                 return revision, MISSING
             if sum(len(each.value) + 100 for each in entries) <= limits.PAGE_BYTES:

@@ -240,10 +240,8 @@ class KeyStore:
             charge(sum(map(len, texts)))
             return revision, ConsulResult(body=await joined(texts, pretty=False))
 
-    async def key(self, key: bytes, *, stale: bool = False) -> ReadResult:
-        """Reads one key. The result is empty if it does not exist."""
-        if not stale:
-            await self.linearize()
+    async def key(self, key: bytes) -> ReadResult:
+        """Reads one key from the local state. The result is empty if it does not exist."""
         parts, node = _parts(self._prefix, key), self._node
         revision, values = await self.index.read(parts)
         self.permit(key)  # the read may have caught up with a change to users
@@ -257,10 +255,10 @@ class KeyStore:
 
         return ReadResult(revision, () if entry is None else (entry,), is_current)
 
-    async def tree(self, prefix: bytes, charge: ChargeBytes, *, stale: bool = False) -> ReadResult:
-        """Returns the entries with a prefix that the client may read, sorted by key."""
+    async def tree(self, prefix: bytes, charge: ChargeBytes) -> ReadResult:
+        """Returns the local entries with a prefix that the client may read, sorted by key."""
         job = partial(_small_tree, _parts(self._prefix, prefix))
-        revision, bodies = await self._node.read_async(job, linearizable=not stale)
+        revision, bodies = await self._node.read_async(job, linearizable=False)
         if bodies is None:
             _, found = await self._tree(prefix, charge, revision=revision)
         else:

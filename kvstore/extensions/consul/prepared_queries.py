@@ -39,7 +39,13 @@ from kvstore.extensions.consul.model.prepared_queries import (
     ttl_s_of,
 )
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import DENIED, ConsulResult, bytes_of, json_body
+from kvstore.extensions.consul.response import (
+    DENIED,
+    ConsulResult,
+    bytes_of,
+    json_body,
+    server_error,
+)
 from kvstore.extensions.consul.storage import read_ranges, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
@@ -204,7 +210,7 @@ class QueryEndpoints:
         revision, queries = await self._read(only_readable=build == self._explain)
         req.permissions = self._reader.permissions()  # the read has caught up
         if any(each["ID"] == name_or_id and each["Template"]["Type"] for each in queries):
-            raise _error("prepared query templates can only be resolved by name, not by ID")
+            raise server_error("prepared query templates can only be resolved by name, not by ID")
         query = find_query(queries, name_or_id)
         if query is None:
             raise _not_found()
@@ -320,12 +326,16 @@ def _validated_query(body: Mapping[str, Any]) -> Query:
     ttl = query["DNS"]["TTL"]
     if ttl and ttl_s_of(query) is None:
         text = f"Invalid prepared query: Bad DNS TTL '{ttl:.100}': expected a duration such as 10s"
-        raise _error(text)
+        raise server_error(text)
     failover = query["Service"]["Failover"]
     if failover["NearestN"] < 0:
-        raise _error(f"Invalid prepared query: Bad NearestN '{failover['NearestN']}', must be >= 0")
+        raise server_error(
+            f"Invalid prepared query: Bad NearestN '{failover['NearestN']}', must be >= 0"
+        )
     if failover["Targets"] and (failover["NearestN"] or failover["Datacenters"]):
-        raise _error("Invalid prepared query: set either Targets, or NearestN and Datacenters")
+        raise server_error(
+            "Invalid prepared query: set either Targets, or NearestN and Datacenters"
+        )
     return query
 
 
@@ -333,7 +343,7 @@ def _check_exists(id_: str, queries: list[Query]) -> Query:
     for each in queries:
         if each["ID"] == id_:
             return each
-    raise _error(f"Cannot modify non-existent prepared query: '{id_}'")
+    raise server_error(f"Cannot modify non-existent prepared query: '{id_}'")
 
 
 def _is_named(query: Query) -> bool:
@@ -361,8 +371,7 @@ def read_query(fields: Mapping[str, Any]) -> Query:
     except model.MalformedQueryError as error:
         raise ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {error}") from None
     except ValidationError as error:
-        text = f"Invalid prepared query: {error}"
-        raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text) from None
+        raise server_error(f"Invalid prepared query: {error}") from None
 
 
 def _check_id(id_: str) -> None:
@@ -375,9 +384,4 @@ def _not_found() -> ApiError:
 
 
 def _failed(reason: str) -> ApiError:
-    return _error(f"raft apply failed: {reason}")
-
-
-def _error(text: str) -> ApiError:
-    """Consul reports invalid queries with status 500."""
-    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)
+    return server_error(f"raft apply failed: {reason}")

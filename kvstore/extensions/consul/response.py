@@ -189,6 +189,11 @@ def error_response(api_error: ApiError) -> web.Response:
     )
 
 
+def server_error(text: str) -> ApiError:
+    """Returns a 500 error, which is how Consul agents report requests that a server rejected."""
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)
+
+
 def to_api_error(error: EtcdError) -> ApiError:
     """Translates a store error into a Consul API error."""
     if error in TOKEN_ERRORS:

@@ -30,7 +30,7 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.extensions.consul.nodes import ALIVE
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body
+from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body, server_error
 from kvstore.extensions.consul.session_checks import SessionChecks, failed_check
 from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values
 from kvstore.frontends.grpc.keys import put_op
@@ -135,7 +135,7 @@ class SessionEndpoints:
         if self._checks is not None:
             return await self._checks.admit(session)
         if failure := failed_check(session, {}):
-            raise _server_error(failure)
+            raise server_error(failure)
         return session
 
     async def destroy(self, req: ConsulRequest) -> ConsulResult:
@@ -264,7 +264,7 @@ def read_session(fields: Mapping[str, Any], agent: str) -> Session:
     """Parses a session definition, without assigning an ID. Like Consul, ignores unknown fields."""
     behavior = _text(fields, "Behavior") or RELEASE
     if behavior not in (RELEASE, DELETE):
-        raise _server_error(f"Invalid Behavior setting '{behavior}'")
+        raise server_error(f"Invalid Behavior setting '{behavior}'")
     node_checks, legacy_checks = _check_ids(fields, "NodeChecks"), _check_ids(fields, "Checks")
     # Both fields default to serfHealth, and an empty list in either one empties the other.
     if not legacy_checks:
@@ -318,9 +318,9 @@ def _ttl_s(ttl: str) -> int:
     try:
         seconds = parse_duration(ttl) if ttl else 0
     except BadValueError as error:
-        raise _server_error(f"Session TTL '{ttl:.100}' invalid: {error}") from None
+        raise server_error(f"Session TTL '{ttl:.100}' invalid: {error}") from None
     if seconds and not limits.SESSION_TTL_MIN_S <= seconds <= limits.SESSION_TTL_MAX_S:
-        raise _server_error(
+        raise server_error(
             f"Invalid Session TTL '{round(seconds * 1e9)}', must be between [10s=24h0m0s]"
         )
     return -int(-seconds // 1)
@@ -340,7 +340,3 @@ def _lock_delay_ns(value: Any) -> int:
             HTTPStatus.BAD_REQUEST, "Request decode failed: LockDelay must be a duration"
         )
     return max(0, int(value * 1e9 if value < _SECONDS_BELOW else value))
-
-
-def _server_error(text: str) -> ApiError:
-    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)

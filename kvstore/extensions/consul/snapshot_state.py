@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.check_definitions import CheckDefinition
@@ -16,11 +16,12 @@ from kvstore.extensions.consul.model.keys import (
     StoredValue,
     assemble_entry,
     key_text,
-    prefix_end,
+    stored_value,
 )
 from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.snapshot_archive import KEY, NODE, QUERY, SERVICE, Record
+from kvstore.extensions.consul.storage import read_pages
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import AGENT_MANAGED, Instance, consul_data, decode
 from kvstore.model.names import (
@@ -32,7 +33,6 @@ from kvstore.model.names import (
     node_of_key,
     split_key,
 )
-from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.node.node import Node
 
 PREFIXES: Final = {
@@ -80,14 +80,9 @@ class StateReader:
                     yield StoredRecord(record)
 
     async def _values(self, prefix: bytes) -> AsyncIterator[tuple[bytes, StoredValue]]:
-        request = RangeRequest(
-            key=prefix, range_end=prefix_end(prefix), revision=self._revision, serializable=True
-        )
-        async for _, body, _ in self._node.range_chunks(request, limits.PAGE_BYTES):
-            kv: Any
-            async for kv in time_sliced(RangeResponse.FromString(body).kvs):
-                value = StoredValue(kv.value, kv.create_revision, kv.mod_revision, kv.lease)
-                yield kv.key[len(prefix) :], value
+        async for _, kvs in read_pages(self._node, prefix, revision=self._revision):
+            async for kv in time_sliced(kvs):
+                yield kv.key[len(prefix) :], stored_value(kv)
 
 
 def is_consul_registration(instance: Instance | None) -> bool:

@@ -104,7 +104,7 @@ async def keep_note(context: ServerContext, current: KeyValue, txn: TxnRequest) 
 async def read_pages(
     node: Node,
     prefix: bytes,
-    charge: Callable[[int], None],
+    charge: Callable[[int], None] = lambda _size: None,
     *,
     revision: int = 0,
     keys_only: bool = False,

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from heapq import merge
 from http import HTTPStatus
 from itertools import starmap
+from operator import itemgetter
 from typing import Any, Final
 
 from kvstore.base.audit_notes import note_change, note_retry
@@ -104,7 +105,8 @@ class TxnEndpoint:
             return await self.run(req, may_retry=False)
         if failed:
             errors = [
-                {"OpIndex": at, "What": str(reason)} for at, reason in sorted(failed, key=_position)
+                {"OpIndex": at, "What": str(reason)}
+                for at, reason in sorted(failed, key=itemgetter(0))
             ]
             return ConsulResult({"Results": None, "Errors": errors}, status=HTTPStatus.CONFLICT)
         # Compiled, a generator expression would build all of them at once.
@@ -120,7 +122,7 @@ class TxnEndpoint:
             fields |= {"Index": revision, "LastContact": 0, "KnownLeader": True}
         if not (outcome.results or objects):
             return ConsulResult(fields)
-        results = merge(pairs, objects, key=_position)
+        results = merge(pairs, objects, key=itemgetter(0))
         return ConsulResult(body=await _body(fields, results, pretty=req.has("pretty")))
 
 
@@ -140,10 +142,6 @@ async def _body(
     if sum(map(len, items)) > limits.JOINED_INLINE_BYTES_MAX:  # such a join releases the GIL
         return await asyncio.to_thread((b"," + indent).join, items)
     return (b"," + indent).join(items)
-
-
-def _position(each: tuple[int, Any]) -> int:
-    return each[0]
 
 
 def _operation_list(body: Any) -> list[Any]:
