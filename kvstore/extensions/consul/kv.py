@@ -51,6 +51,8 @@ class KvEndpoints:
         if not tree:
             req.require_name("key name")
         if not req.index:
+            if not req.has("stale"):
+                await self._store.linearize()
             revision, result = await self._read(req, key)
             return self._watches.repeatable(revision, result, stale=req.has("stale"))
         if not tree:
@@ -60,8 +62,6 @@ class KvEndpoints:
 
     async def _read(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
         store = self._store
-        if not req.has("stale"):
-            await store.linearize()
         if req.has("keys"):
             return await self._names(req, key)
         if req.has("recurse"):
@@ -72,7 +72,7 @@ class KvEndpoints:
         return await self._one(req, key) if found is None else found
 
     async def _one(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
-        revision, entries, is_current = await self._store.key(key, stale=True)
+        revision, entries, is_current = await self._store.key(key)
         if not entries:
             return revision, MISSING
         (entry,) = entries
@@ -85,7 +85,7 @@ class KvEndpoints:
 
     async def _tree(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         with self._store.read_budget() as take:
-            revision, entries, _ = await self._store.tree(prefix, take, stale=True)
+            revision, entries, _ = await self._store.tree(prefix, take)
             if not entries:
                 return revision, MISSING
             if sum(len(each.value) + 100 for each in entries) <= limits.PAGE_BYTES:
