@@ -44,7 +44,8 @@ _QUICK_START_S: Final = 1.0
 
 
 class Routes(Protocol):
-    """An API on the member's own HTTP port. An extension's is created from a `ServerContext`."""
+    """An API on the member's own HTTP port. An extension's is created from a `ServerContext`,
+    and its handlers must pass requests to an `AuthenticatedApi`."""
 
     @property
     def handlers(self) -> Sequence[tuple[str, Handler]]:
@@ -288,14 +289,21 @@ class _EarlyConnection(asyncio.Protocol):
 async def serving_api(context: ComponentContext, name: str, module: str) -> AsyncIterator[None]:
     """Serves the application that `make_app` in `module` returns, on the sockets of --listen-NAME.
 
-    On exit, it responds to pending blocking queries.
+    Raises TypeError unless it comes from `AuthenticatedApi.application`. On exit, it responds to
+    pending blocking queries.
     """
     await load("kvstore.frontends.http.server")
-    await load("kvstore.frontends.http.context")
+    await load("kvstore.frontends.http.authenticated_api")
     await load(module)
+    from kvstore.frontends.http.authenticated_api import API, AuthenticatedApi
     from kvstore.frontends.http.server import HttpServer
 
     app = importlib.import_module(module).make_app(context.http_context())
+    if not isinstance(app.get(API), AuthenticatedApi):
+        raise TypeError(
+            f"cannot serve --listen-{name}: the application of {module} does not authenticate "
+            "requests; create it with AuthenticatedApi.application"
+        )
     server = HttpServer(app, name, context.middlewares, context.api.table.slow_requests)
     try:
         await server.prepare()

@@ -304,7 +304,7 @@ def check_http_api(a: Audited) -> None:
     a.expect({"kind": "login", "request": f"GET {BASE}/services"})
     bodies = {"register": {"id": "w1", "address": "10.0.0.1", "ports": {"http": 1}}}
     for route in ROUTES:
-        if route.is_write and route.name not in ("login", "logout", "heartbeat"):
+        if route.method != "GET" and route.name not in ("login", "logout", "heartbeat"):
             path = route.path.format(service="web", id="w1", key="k")
             body = bodies.get(route.name, {"value": SECRET})
             a.http(route.method, f"{a.main}{BASE}{path}", body, Authorization=basic)

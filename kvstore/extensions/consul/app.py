@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Final, Protocol
 from urllib.parse import unquote
@@ -47,13 +48,15 @@ from kvstore.extensions.consul.snapshot import SnapshotEndpoints
 from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.txn import TxnEndpoint
 from kvstore.extensions.consul.view import ConsulView
-from kvstore.frontends.http.api_base import ApiError, HttpApi
-from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.authenticated_api import (
+    Access,
+    AuthenticatedApi,
+    AuthenticatedRequest,
+    Route,
+)
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.cross_origin import OriginPolicy, host_check
-from kvstore.frontends.http.fast_path import exchange_of
-from kvstore.frontends.http.messages import new_application
 from kvstore.model.names import ValidationError
 from kvstore.registry.service import RegistryService
 
@@ -68,35 +71,32 @@ _ENTERPRISE: Final = {"ns": "Namespaces are", "partition": "Partitions are"}
 
 def make_app(context: ServerContext) -> web.Application:
     """Creates the aiohttp application for the Consul listeners."""
-    hosts = context.hosts
-    # A middleware costs 1 KB per blocked request, so install it only when hosts are restricted.
-    checks = [host_check(hosts)] if hosts and "*" not in hosts else []
-    app = new_application(middlewares=checks)
+    router = Router(context)
+    app = router.application()
     view = ConsulView(context.node, context.registry.catalog)
-    groups = [*service_groups(context, app, view), *key_groups(context, app, view)]
-    router = Router(context, groups)
-    app.router.add_route("*", "/{path:.*}", router.handle)
+    router.add_routes([*service_groups(context, app, view), *key_groups(context, app, view)])
     return app
 
 
-class Router(HttpApi):
+class Router(AuthenticatedApi):
     """Dispatches requests to handlers and builds the responses."""
 
-    def __init__(self, context: ServerContext, groups: Iterable[RouteGroup]) -> None:
-        self._authenticator: HttpAuthenticator = context.authenticator
+    def __init__(self, context: ServerContext) -> None:
+        super().__init__(context)
         self._require_user = context.authenticator.require_user
         self._registry: RegistryService = context.registry
-        self.users = context.node.users
         self._forwarder = DatacenterForwarder(context)
-        self._cross_origin = OriginPolicy(context)
         self._exact: dict[str, dict[str, Handler]] = {}
         self._prefixed: dict[str, dict[str, Handler]] = {}
+        self._prefixes: dict[str, list[str]] = {}
+        """The keys of `_prefixed` by their first segment, the longest first."""
+
+    def add_routes(self, groups: Iterable[RouteGroup]) -> None:
+        """Builds the route tables. Call it once."""
         for group in (*groups, self._forwarder):
             for (method, path), handler in group.routes.items():
                 table = self._prefixed if path.endswith("/") else self._exact
                 table.setdefault(path, {})[method] = handler
-        self._prefixes: dict[str, list[str]] = {}
-        """The keys of `_prefixed` by their first segment, the longest first."""
         for path in sorted(self._prefixed, key=len, reverse=True):
             self._prefixes.setdefault(path.partition("/")[0], []).append(path)
 
@@ -121,7 +121,7 @@ class Router(HttpApi):
             response.headers.update(DENY_BY_DEFAULT)
         return response
 
-    async def _respond(self, request: web.Request) -> web.StreamResponse:
+    def _route(self, request: web.Request) -> Route | web.Response:
         raw, _, query = request.raw_path.partition("?")
         if raw in ("/", "*"):  # load balancers check these by default
             return web.Response(text="Consul Agent")
@@ -131,32 +131,43 @@ class Router(HttpApi):
             return web.Response(
                 status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
             )
-        if (method := request.method) != "GET":
-            self._cross_origin.check(request)
         path = raw.removeprefix(_API_PREFIX) if raw.startswith(_API_PREFIX) else ""
+        try:
+            return self._route_endpoint(request, path, query)
+        except ApiError:
+            self._origins.check(request)  # a denied origin takes precedence
+            raise
+
+    def _route_endpoint(self, request: web.Request, path: str, query: str) -> Route | web.Response:
         remote = self._forwarder.target_of(request, path) if "dc" in request.query else None
         if remote is not None:
-            return await self._forwarder.forward(remote, ConsulRequest(request, ""))
+            forwarded = ConsulRequest(request, "")
+            # Only the other datacenter can verify the token.
+            return Route(lambda _: self._forwarder.forward(remote, forwarded), Access.OPEN)
         methods, name = self._find(path)
         if not methods:
             raise ApiError(
                 HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint"
             )
-        handler = methods.get(method)
+        handler = methods.get(request.method)
         if handler is None:
             allowed = {"Allow": ",".join(["OPTIONS", *methods])}
-            if method == "OPTIONS":
+            if request.method == "OPTIONS":
                 return web.Response(headers=allowed)
-            text = f"method {method} not allowed"
+            text = f"method {request.method} not allowed"
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
         req = ConsulRequest(request, name, self._require_user)
         if query:
             self._check(req)
         # As in Consul, the status is public.
-        if not path.startswith("status/"):
-            await req.authenticate(self._authenticator)
-        elif (exchange := exchange_of(request)) is not None:
-            exchange.is_authorized = lambda: True
+        access = Access.OPEN if path.startswith("status/") else Access.ACL
+        return Route(partial(self._serve, handler, req), access, req.token)
+
+    async def _serve(
+        self, handler: Handler, req: ConsulRequest, client: AuthenticatedRequest
+    ) -> web.StreamResponse:
+        request = req.request
+        req.permissions = client.permissions
         was_open = not self._authenticator.enabled
         result: ConsulResult | WrongDatacenterError
         try:
@@ -165,7 +176,7 @@ class Router(HttpApi):
             result = redirect.with_traceback(None)
         if not isinstance(result, ConsulResult):
             return await self._forwarder.forward_to_named(result, req)
-        may_repeat = method == "GET" and not req.index
+        may_repeat = request.method == "GET" and not req.index
         if was_open and may_repeat and self._authenticator.enabled:
             return await self._respond(request)  # its token was ignored, so lists would be empty
         offer_result(req, result, self._registry)

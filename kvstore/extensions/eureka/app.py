@@ -23,13 +23,14 @@ from kvstore.extensions.eureka.registry_view import ChangeTracker
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import RawBodyError, error_response, respond, to_api_error
 from kvstore.extensions.eureka.status_page import StatusPage
-from kvstore.frontends.http.api_base import ApiError, HttpApi, gzip_body
-from kvstore.frontends.http.authentication import LoginCache
+from kvstore.frontends.http.api_base import ApiError, gzip_body
+from kvstore.frontends.http.authenticated_api import (
+    AuthenticatedApi,
+    Route,
+)
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.cross_origin import OriginPolicy, host_check
 from kvstore.frontends.http.fast_path import offer
-from kvstore.frontends.http.messages import new_application
 from kvstore.model.foreign_names import id_of
 from kvstore.model.instances import ValidationError
 from kvstore.model.names import DEFAULT_NAMESPACE
@@ -50,7 +51,6 @@ def make_app(context: ServerContext) -> web.Application:
     catalog, clock = context.registry.catalog, context.node.clock
     tracker = ChangeTracker(catalog, clock)
     lists = ListCache(catalog, tracker, clock)
-    router = _Router(context, lists)
 
     async def lifespan(_app: web.Application) -> AsyncIterator[None]:
         initial_load = asyncio.create_task(lists.begin(), name="eureka lists")
@@ -59,21 +59,17 @@ def make_app(context: ServerContext) -> web.Application:
         await asyncio.wait((initial_load,))
         tracker.close()
 
-    app = new_application(middlewares=[host_check(context.hosts)])
-    app.router.add_route("*", "/{path:.*}", router.handle)
+    app = _Router(context, lists).application()
     app.cleanup_ctx.append(lifespan)
     return app
 
 
-class _Router(HttpApi):
+class _Router(AuthenticatedApi):
     """Dispatches requests to handlers."""
 
     def __init__(self, context: ServerContext, lists: ListCache) -> None:
+        super().__init__(context)
         self._clock = context.node.wall_ms
-        self._logins = LoginCache(context.authenticator, context.calls)
-        self._authenticator = context.authenticator
-        self.users = context.node.users
-        self._cross_origin = OriginPolicy(context)
         self._page = {"GET": StatusPage(context, lists).show}
         read = ReadEndpoints(context.registry.catalog, lists)
         write = WriteEndpoints(context)
@@ -115,7 +111,7 @@ class _Router(HttpApi):
                 return None
         return error_response(request, api_error, rfc3339(self._clock()))
 
-    async def _respond(self, request: web.Request) -> web.StreamResponse:
+    def _route(self, request: web.Request) -> Route | web.Response:
         methods, names = self._find(request.raw_path.partition("?")[0])
         if not methods:
             raise ApiError(HTTPStatus.NOT_FOUND)
@@ -125,9 +121,7 @@ class _Router(HttpApi):
         handler = methods.get("GET" if request.method == "HEAD" else request.method)
         if handler is None:
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, headers=allowed)
-        self._cross_origin.check(request)
-        permissions = await self._logins.authenticate(request)
-        return await handler(EurekaRequest(request, permissions, self._authenticator), *names)
+        return Route(lambda req: handler(EurekaRequest(*req), *names))
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], Sequence[str]]:
         """Returns the path's handlers by method, and the names in the path."""

@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
-
-from aiohttp import web
+from typing import Any, Final
 
 from kvstore.base.audit_notes import note_body
 from kvstore.extensions.eureka.formats import JSON, XML, OutputFormat, negotiate_format
@@ -16,13 +14,14 @@ from kvstore.extensions.eureka.model import STATUSES, MalformedRecordError, from
 from kvstore.extensions.eureka.response import parse_error
 from kvstore.extensions.eureka.xmltext import read_xml
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.authentication import HttpAuthenticator
-from kvstore.frontends.http.bodies import parse_body, read_body
+from kvstore.frontends.http.authenticated_api import (
+    AuthenticatedRequest,
+)
+from kvstore.frontends.http.bodies import parse_body
 from kvstore.frontends.http.headers import accepts_gzip, content_type, is_json, parse_unsigned
 from kvstore.model.foreign_names import id_of
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
-from kvstore.store.node.users import UserPermissions
 
 BODY_BYTES_MAX: Final = 256 * 1024
 """Maximum size of a request body: four times the largest instance that the registry accepts."""
@@ -47,12 +46,8 @@ def read_json(body: bytes) -> Mapping[str, Any]:
     return record
 
 
-class EurekaRequest(NamedTuple):
-    """A request with its client's permissions."""
-
-    request: web.Request
-    permissions: UserPermissions | None
-    authenticator: HttpAuthenticator
+class EurekaRequest(AuthenticatedRequest):
+    """A Eureka API request."""
 
     @property
     def variant(self) -> ListVariant:
@@ -96,7 +91,7 @@ class EurekaRequest(NamedTuple):
         """Parses the instance in the body. Raises `ApiError`, `BodyTooLargeError` or
         `ValidationError`."""
         output_format = self._body_format()
-        body = await read_body(self.request, BODY_BYTES_MAX, self.authenticator.require_user)
+        body = await self.body(BODY_BYTES_MAX)
         try:
             instance = from_eureka(
                 await parse_body(body, read_json if output_format is JSON else read_xml)

@@ -10,11 +10,11 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.errors import AUTH_FAILED, Code, EtcdError
+from kvstore.errors import Code, EtcdError
 from kvstore.extensions.eureka.formats import JSON, OutputFormat
 from kvstore.extensions.eureka.xmltext import text_xml
-from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
-from kvstore.frontends.http.authentication import TOKEN_ERRORS
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.authentication import needs_login
 
 _AUTH_CHALLENGE: Final = MappingProxyType(
     {"WWW-Authenticate": 'Basic realm="kvstore", charset="UTF-8"'}
@@ -23,7 +23,6 @@ _PLAIN: Final = "text/plain; charset=utf-8"
 NO_CONTENT: Final = HTTPStatus.NO_CONTENT
 _STATUSES: Final = {
     Code.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
-    Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
     Code.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
     Code.NOT_FOUND: HTTPStatus.NOT_FOUND,
     Code.INTERNAL: HTTPStatus.INTERNAL_SERVER_ERROR,
@@ -54,11 +53,9 @@ def to_api_error(error: EtcdError) -> ApiError:
 
     A 503 makes the client retry, on this member or another.
     """
-    if error in (AUTH_FAILED, *TOKEN_ERRORS):
+    if needs_login(error):
         return ApiError(HTTPStatus.UNAUTHORIZED, error.message, _AUTH_CHALLENGE)
-    status = _STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE)
-    headers = _AUTH_CHALLENGE if status is HTTPStatus.UNAUTHORIZED else NO_HEADERS
-    return ApiError(status, error.message, headers)
+    return ApiError(_STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE), error.message)
 
 
 def error_response(request: web.Request, api_error: ApiError, time: str) -> web.Response:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from http import HTTPStatus
 from typing import Final, cast
 from urllib.parse import unquote_to_bytes
@@ -27,8 +28,13 @@ from kvstore.extensions.ui.routes import EXTENSION_HANDLERS, ROUTES
 from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.extensions.ui.services import HistoryHandlers, ServiceHandlers
 from kvstore.extensions.ui.static_files import StaticFiles
-from kvstore.extensions.ui.write_access import WriteAccess
-from kvstore.frontends.http.api_base import HttpApi
+from kvstore.extensions.ui.write_access import WriteAccess, forbidden
+from kvstore.frontends.http.authenticated_api import (
+    Access,
+    AuthenticatedApi,
+    AuthenticatedRequest,
+    Route,
+)
 from kvstore.frontends.http.authentication import LoginCache
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.context import ServerContext
@@ -39,13 +45,11 @@ Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
 _SEE_OPENAPI: Final = f"GET {BASE}/openapi.json lists the available operations."
 
 
-class WebUi(HttpApi):
+class WebUi(AuthenticatedApi):
     """The web UI and HTTP API of one member."""
 
     def __init__(self, context: ServerContext) -> None:
-        self._authenticator = context.authenticator
-        self.users = context.node.users
-        self._logins = LoginCache(context.authenticator, context.calls)
+        super().__init__(context)
         self._write_access = WriteAccess(context)
         self._static_files = StaticFiles()
         self._calls = context.calls
@@ -100,10 +104,12 @@ class WebUi(HttpApi):
                 problem = to_api_error(EtcdError(Code.INTERNAL, "internal server error"))
         return problem.respond()
 
-    async def _respond(self, request: web.Request) -> web.StreamResponse:
+    def _route(self, request: web.Request) -> Route:
         path = request.rel_url.raw_path
         if not path.startswith("/api"):
-            return await self._static_files.handle(request)
+            if request.method not in ("GET", "HEAD"):
+                raise web.HTTPMethodNotAllowed(request.method, ("GET", "HEAD"))
+            return Route(lambda _: self._static_files.handle(request), Access.OPEN)
         methods, names = self._find(path)
         if not methods:
             raise UiApiError(HTTPStatus.NOT_FOUND, "not_found", "unknown path", _SEE_OPENAPI)
@@ -116,18 +122,22 @@ class WebUi(HttpApi):
                 _SEE_OPENAPI,
                 {"Allow": ", ".join(methods)},
             )
-        if route.is_write:
-            self._write_access.check_origin(request)
-        token = ""
-        if not route.is_open:
-            if route.is_write:
-                self._write_access.check_caller(request)
-            token = await self._logins.token(request, self._login.token(request))
+        access = Access.OPEN if route.is_open else Access.USER
+        return Route(partial(self._serve, route, names), access, self._login.token(request))
+
+    def _check_write(self, request: web.Request, access: Access) -> None:
+        """Denies cross-origin writes regardless of `--cors`, and applies `WriteAccess`."""
+        if denial := self._origins.denial(request, listed=False):
+            raise forbidden(*denial)
+        if access is not Access.OPEN:
+            self._write_access.check_caller(request)
+
+    async def _serve(
+        self, route: ApiRoute, names: Mapping[str, bytes], client: AuthenticatedRequest
+    ) -> web.StreamResponse:
         if route.needs_catalog and not self._catalog.ready:
             await self._wait_for_services()
-        caller = self._authenticator.caller(request, token)
-        api_request = ApiRequest(request, route, names, caller, token, self._authenticator)
-        return await self._handlers[route.name](api_request)
+        return await self._handlers[route.name](ApiRequest(client, route, names))
 
     async def _wait_for_services(self) -> None:
         try:

@@ -8,15 +8,15 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 from urllib.parse import parse_qsl
 
-from aiohttp import web
-
 from kvstore.base.audit_notes import note_body
 from kvstore.extensions.ui import limits, schemas
 from kvstore.extensions.ui.response import UiApiError
 from kvstore.extensions.ui.schemas import Schema
-from kvstore.frontends.grpc.in_process import CallerInfo
+from kvstore.frontends.http.authenticated_api import (
+    AuthenticatedRequest,
+)
 from kvstore.frontends.http.authentication import HttpAuthenticator
-from kvstore.frontends.http.bodies import parse_body, read_body
+from kvstore.frontends.http.bodies import parse_body
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.headers import content_type, is_json, parse_unsigned
 from kvstore.model.names import InstanceName, ServiceName, check_instance_id, check_label
@@ -69,11 +69,6 @@ class ApiRoute(NamedTuple):
     """Whether the operation is available without authentication."""
 
     @property
-    def is_write(self) -> bool:
-        """Whether the operation is a write."""
-        return self.method != "GET"
-
-    @property
     def needs_catalog(self) -> bool:
         """Whether the operation needs the service catalog to be loaded."""
         return self.path.split("/")[1] in ("overview", "services", "find", "events")
@@ -112,24 +107,17 @@ class ApiRequest:
     """An API request with validated query parameters."""
 
     def __init__(
-        self,
-        request: web.Request,
-        route: ApiRoute,
-        names: Mapping[str, bytes],
-        caller: CallerInfo,
-        token: str,
-        authenticator: HttpAuthenticator,
+        self, client: AuthenticatedRequest, route: ApiRoute, names: Mapping[str, bytes]
     ) -> None:
-        self.request = request
-        self.route = route
+        self.request = client.request
         self.keys = names
         """The raw path parameters."""
-        self.caller = caller
+        self.caller = client.authenticator.caller(client.request, client.token)
         """The client's identity for in-process gRPC calls."""
-        self.token = token
+        self.token = client.token
         """The client's authentication token."""
-        self._authenticator = authenticator
-        self._explicit = read_query(request.rel_url.raw_query_string, route)
+        self._client = client
+        self._explicit = read_query(client.request.rel_url.raw_query_string, route)
         self._params = {each.name: each.default for each in route.params} | self._explicit
 
     def name(self, name: str) -> str:
@@ -166,7 +154,7 @@ class ApiRequest:
 
     async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
         """Returns the body. Raises `BodyTooLargeError`."""
-        return await read_body(self.request, max_bytes, self._authenticator.require_user)
+        return await self._client.body(max_bytes)
 
     async def json(self) -> dict[str, Any]:
         """Returns the JSON object in the body, or an empty dict if there is no body."""

@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 from aiohttp import web
 
 from kvstore.errors import (
-    AUTH_FAILED,
     FUTURE_REVISION,
     NO_SPACE,
     TOO_MANY_REQUESTS,
@@ -20,7 +19,7 @@ from kvstore.errors import (
     EtcdError,
 )
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
-from kvstore.frontends.http.authentication import TOKEN_ERRORS
+from kvstore.frontends.http.authentication import needs_login
 from kvstore.frontends.http.time_slicing import time_sliced
 
 T = TypeVar("T")
@@ -62,7 +61,6 @@ _KINDS: Final[Mapping[Code, tuple[HTTPStatus, str, str]]] = {
         "forbidden",
         "Ask an administrator for a role with this permission, or log in as another user.",
     ),
-    Code.UNAUTHENTICATED: (HTTPStatus.UNAUTHORIZED, "login_needed", _LOG_IN),
     Code.RESOURCE_EXHAUSTED: (HTTPStatus.TOO_MANY_REQUESTS, "busy", _RETRY),
     Code.UNIMPLEMENTED: (
         HTTPStatus.NOT_IMPLEMENTED,
@@ -106,8 +104,11 @@ def to_api_error(error: EtcdError) -> UiApiError:
     status, code, do = _KINDS.get(
         error.code, (HTTPStatus.SERVICE_UNAVAILABLE, "unavailable", _RETRY)
     )
-    if error in (AUTH_FAILED, USER_EMPTY, *TOKEN_ERRORS):
-        status, code, do = _KINDS[Code.UNAUTHENTICATED]
+    headers = NO_HEADERS
+    if needs_login(error) or error == USER_EMPTY:
+        status, code, do = HTTPStatus.UNAUTHORIZED, "login_needed", _LOG_IN
+        # With `Basic`, browsers would show their own login dialog instead of the web UI's form.
+        headers = {"WWW-Authenticate": 'Bearer realm="kvstore"'}
     elif error == FUTURE_REVISION:
         status, code, do = (
             HTTPStatus.NOT_FOUND,
@@ -128,10 +129,6 @@ def to_api_error(error: EtcdError) -> UiApiError:
         message = message.removeprefix(prefix)
     if not error.outcome_known:
         do = f"The change may have been applied; check the current state. {do}"
-    headers = NO_HEADERS
-    if status is HTTPStatus.UNAUTHORIZED:
-        # With `Basic`, browsers would show their own login dialog instead of the web UI's form.
-        headers = {"WWW-Authenticate": 'Bearer realm="kvstore"'}
     return UiApiError(status, code, message, do, headers)
 
 

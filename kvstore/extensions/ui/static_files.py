@@ -73,8 +73,6 @@ class StaticFiles:
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Serves one static file."""
-        if request.method not in ("GET", "HEAD"):
-            raise web.HTTPMethodNotAllowed(request.method, ("GET", "HEAD"))
         if self._files is None:
             self._files = await asyncio.to_thread(_read, self._folder)
         if request.path == "/":

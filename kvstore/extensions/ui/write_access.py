@@ -2,9 +2,6 @@
 
 Operators often expose this port to their network for reading. A write therefore requires
 authentication to be enabled, a client on the same host, or `--http-writes`.
-
-Cross-origin writes are always denied (see `kvstore.frontends.http.cross_origin`), regardless of
-`--cors`.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from aiohttp import HttpVersion11, web
 
 from kvstore.extensions.ui.response import UiApiError
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.cross_origin import LOCAL_NAME, OriginPolicy, address_of, name_of
+from kvstore.frontends.http.cross_origin import LOCAL_NAME, address_of, name_of
 
 _FORWARDED: Final = re.compile(r"forwarded|via|x-(forwarded|envoy)-.*|x-real-ip|.*-client-ip", re.I)
 """Headers added by proxies. If one is present, the connection's address is the proxy's and not the
@@ -30,7 +27,6 @@ class WriteAccess:
     def __init__(self, context: ServerContext) -> None:
         self._authenticator = context.authenticator
         self._allow_remote = context.http_writes
-        self._origins = OriginPolicy(context)
 
     def may_change(self, request: web.Request) -> bool:
         """Returns whether this client may write at all."""
@@ -39,19 +35,15 @@ class WriteAccess:
     def check_caller(self, request: web.Request) -> None:
         """Raises `UiApiError` if this client may not write."""
         if not self.may_change(request):
-            raise _forbidden(
+            raise forbidden(
                 "writes from other hosts are denied while authentication is disabled",
                 "Enable authentication (kvstore auth enable), connect to 127.0.0.1 on the "
                 "member's host, or start the members with --http-writes.",
             )
 
-    def check_origin(self, request: web.Request) -> None:
-        """Raises `UiApiError` for a cross-origin write."""
-        if denial := self._origins.denial(request, listed=False):
-            raise _forbidden(*denial)
 
-
-def _forbidden(message: str, do: str) -> UiApiError:
+def forbidden(message: str, do: str) -> UiApiError:
+    """Returns the error for a denied write."""
     return UiApiError(HTTPStatus.FORBIDDEN, "forbidden", message, do)
 
 

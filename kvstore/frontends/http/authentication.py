@@ -18,7 +18,14 @@ from typing import Final
 from aiohttp import web
 
 from kvstore.base.bounded_cache import BoundedCache
-from kvstore.errors import AUTH_FAILED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, EtcdError, detach
+from kvstore.errors import (
+    AUTH_FAILED,
+    AUTH_OLD_REVISION,
+    INVALID_AUTH_TOKEN,
+    Code,
+    EtcdError,
+    detach,
+)
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
@@ -31,6 +38,11 @@ from kvstore.store.node.users import Principal, UserPermissions
 
 TOKEN_ERRORS: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
 """The errors after which a client needs a new token."""
+
+
+def needs_login(error: EtcdError) -> bool:
+    """Returns whether an error calls for status 401 and a challenge."""
+    return error.code is Code.UNAUTHENTICATED or error in (AUTH_FAILED, *TOKEN_ERRORS)
 
 
 class _Verified:
@@ -160,18 +172,11 @@ class LoginCache:
         self._secret = secrets.token_bytes(32)
         self._cache: BoundedCache[bytes, _CachedLogin] = BoundedCache(_CACHE_SIZE)
 
-    async def authenticate(self, request: web.Request) -> UserPermissions | None:
-        """Authenticates the request, sets the current task's principal and returns its permissions.
-
-        Raises INVALID_AUTH_TOKEN or AUTH_FAILED if valid credentials are required and missing.
-        """
-        await self.token(request)
-        return self._authenticator.permissions()
-
     async def token(self, request: web.Request, fallback_token: str = "") -> str:
-        """Authenticates like `authenticate` and returns the token used, or "" if none was needed.
+        """Sets the current task's principal, and returns the token used, or "" if none was needed.
 
         `fallback_token` is a token from another source, used if the Authorization header has none.
+        Raises INVALID_AUTH_TOKEN or AUTH_FAILED if valid credentials are required and missing.
         """
         kind, _, credentials = request.headers.get("Authorization", "").partition(" ")
         if kind.lower() == "basic" and self._authenticator.enabled:

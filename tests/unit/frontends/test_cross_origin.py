@@ -38,3 +38,19 @@ async def test_only_non_browser_clients_and_listed_origins_may_write(
     async with http_frontends(tmp_path / "b", make_app, **named) as opened:
         assert (await opened.request(method, path, json=body, headers=PAGE)).status < 300
         assert (await opened.request(method, path, json=body, headers=REBOUND)).status == 403
+
+
+@pytest.mark.parametrize(
+    ("make_app", "path", "status"),
+    [
+        (consul, "/v1/unknown", 403),
+        (consul, "/v1/kv/a?index=x", 403),
+        (consul, "/v1/status/leader", 403),
+        (consul, "/v1//kv/a", 307),
+        (eureka, "/eureka/unknown", 404),
+    ],
+)
+@on_loop
+async def test_order_of_the_origin_check_and_routing(tmp_path, make_app, path, status):
+    async with http_frontends(tmp_path, make_app) as opened:
+        assert (await opened.put(path, headers=PAGE, allow_redirects=False)).status == status

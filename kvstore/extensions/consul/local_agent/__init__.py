@@ -38,8 +38,7 @@ from kvstore.extensions.consul.local_agent.members import Members
 from kvstore.extensions.consul.local_agent.state import LocalState, state_of_consul
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.extensions.consul.nodes import ConsulNode, node_id
-from kvstore.frontends.http.cross_origin import host_check
-from kvstore.frontends.http.messages import new_application
+from kvstore.frontends.http.authenticated_api import application_of
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
@@ -155,10 +154,8 @@ class LocalAgent:
         )
         stack.push_async_callback(self._leave)
         hosts = _items(options["host_whitelist"])
-        app = new_application(middlewares=[host_check(hosts)] if hosts else [])
         api = LocalApi(self._state, self._sync, self._members, self.reload, hosts)
-        app.router.add_route("*", "/{path:.*}", api.handle)
-        server = HttpServer(app, "consul")
+        server = HttpServer(application_of(api, hosts), "consul")
         await server.prepare()
         stack.push_async_callback(server.stop)
         try:

@@ -1,0 +1,116 @@
+"""The base class of the extensions' HTTP APIs, which checks each request before its handler runs.
+
+An API only finds a request's `Route`. The Host name, the origin of a write and the credential are
+checked here, and a route requires a user unless it declares otherwise.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Collection
+from enum import Enum, auto
+from typing import Final, NamedTuple, final
+
+from aiohttp import web
+
+from kvstore.frontends.http.api_base import HttpApi
+from kvstore.frontends.http.authentication import HttpAuthenticator, LoginCache
+from kvstore.frontends.http.bodies import read_body
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.cross_origin import READ_METHODS, OriginPolicy, host_check
+from kvstore.frontends.http.fast_path import exchange_of
+from kvstore.frontends.http.messages import new_application
+from kvstore.store.node.users import UserPermissions
+
+API: Final = web.AppKey("api", HttpApi)
+"""The API of an application from `application_of`."""
+
+
+class Access(Enum):
+    """Which clients reach a route's handler while authentication is enabled."""
+
+    USER = auto()
+    """Users, identified by the Authorization header, `Route.token` or a client certificate."""
+    ACL = auto()
+    """Also holders of ACL tokens, and anonymous clients. The only token is `Route.token`."""
+    OPEN = auto()
+    """All clients. Credentials are ignored."""
+
+
+class AuthenticatedRequest(NamedTuple):
+    """A request that its route admits. The handler must still check `permissions`."""
+
+    request: web.Request
+    token: str
+    permissions: UserPermissions | None
+    """None if the client is unrestricted or the route is open."""
+    authenticator: HttpAuthenticator
+
+    async def body(self, max_bytes: int) -> bytes:
+        """Returns the body, which only a user may make large. Raises `BodyTooLargeError`."""
+        return await read_body(self.request, max_bytes, self.authenticator.require_user)
+
+
+class Route(NamedTuple):
+    """How to serve one request."""
+
+    handler: Callable[[AuthenticatedRequest], Awaitable[web.StreamResponse]]
+    access: Access = Access.USER
+    token: str = ""
+    """A token from a source that is specific to the API, such as a cookie."""
+
+
+class AuthenticatedApi(HttpApi):
+    """An HTTP API of a member. Subclasses implement `_route` and `_error_response`."""
+
+    def __init__(self, context: ServerContext) -> None:
+        self.users = context.node.users
+        self._authenticator = context.authenticator
+        self._logins = LoginCache(context.authenticator, context.calls)
+        self._origins = OriginPolicy(context)
+        self._hosts = context.hosts
+
+    def application(self) -> web.Application:
+        """Returns the application for a listener that serves only this API."""
+        return application_of(self, self._hosts)
+
+    @abstractmethod
+    def _route(self, request: web.Request) -> Route | web.Response:
+        """Returns the route, or a response without stored data, such as a redirect.
+
+        The client is not authenticated yet. Exceptions are passed to `_error_response`.
+        """
+
+    def _check_write(self, request: web.Request, _access: Access) -> None:
+        """Raises if the request's origin may not write."""
+        self._origins.check(request)
+
+    @final
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
+        route = self._route(request)
+        if not isinstance(route, Route):
+            return route
+        handler, access, token = route
+        if request.method not in READ_METHODS:
+            self._check_write(request, access)
+        authenticator = self._authenticator
+        if access is Access.ACL:
+            permissions = await authenticator.authenticate(request, token, acl=True)
+        elif access is Access.OPEN:
+            token, permissions = "", None
+            if (exchange := exchange_of(request)) is not None:
+                exchange.is_authorized = lambda: True
+        else:
+            token = await self._logins.token(request, token)
+            permissions = authenticator.permissions()
+        return await handler(AuthenticatedRequest(request, token, permissions, authenticator))
+
+
+def application_of(api: HttpApi, hosts: Collection[str]) -> web.Application:
+    """Returns an application that passes every request for one of the `hosts` to `api`."""
+    # A middleware costs 1 KB per blocked request, so install it only when hosts are restricted.
+    app = new_application(middlewares=[host_check(hosts)] if hosts and "*" not in hosts else [])
+    app[API] = api
+    app.router.add_route("*", "/{path:.*}", api.handle)
+    app.router.freeze()  # another route would bypass the API's checks
+    return app

@@ -1,0 +1,78 @@
+"""An extension's HTTP listener is closed unless it declares otherwise."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+from aiohttp import web
+
+from kvstore.frontends.http.api_base import ApiError, HttpApi
+from kvstore.frontends.http.authenticated_api import Access, AuthenticatedApi, Route, application_of
+from kvstore.frontends.http.authentication import needs_login
+from kvstore.frontends.http.messages import new_application
+from kvstore.server.http import serving_api
+from tests.support.event_loops import in_real_time, on_loop
+from tests.support.frontends import http_frontends
+from tests.unit.extensions.eureka.test_logins import QUICK, basic, two_users
+from tests.unit.frontends.test_cross_origin import PAGE
+
+
+class Greetings(AuthenticatedApi):
+    """Makes no check of its own, and declares only that /open is open."""
+
+    def _route(self, request):
+        return Route(self._greet, Access.OPEN) if request.path == "/open" else Route(self._greet)
+
+    async def _greet(self, client):
+        return web.Response(body=b"hello " + await client.body(2**20))
+
+    def _error_response(self, _request, error):
+        if isinstance(error, ApiError):
+            return web.Response(status=error.status)
+        return web.Response(status=401 if needs_login(error) else 400)
+
+
+def greetings(context):
+    return Greetings(context).application()
+
+
+@on_loop
+async def test_a_route_without_a_declaration_is_closed(tmp_path):
+    async with http_frontends(tmp_path, greetings, logins=QUICK, hosts=("127.0.0.1",)) as member:
+        assert (await member.put("/", data="you")).text == "hello you"
+        for path in ("/", "/open"):
+            assert (await member.get(path, headers={"Host": "other.example"})).status == 421
+            assert (await member.put(path, headers=PAGE)).status == 403
+
+        await two_users(member)
+        for headers in ({}, basic("pay", "wrong"), {"Authorization": "Bearer wrong"}):
+            for method in ("GET", "PUT", "OPTIONS"):
+                assert (await member.request(method, "/", headers=headers)).status == 401
+            assert (await member.put("/open", data="you", headers=headers)).text == "hello you"
+        large = b"x" * 2**19
+        assert (await member.put("/open", data=large)).status == 400
+        assert (await member.put("/", data=large, headers=basic("pay", "pay"))).status == 200
+
+
+class Unchecked(HttpApi):
+    async def _respond(self, _request):
+        return web.Response()
+
+    def _error_response(self, _request, _error):
+        return None
+
+
+@pytest.mark.parametrize("make_app", [new_application, lambda: application_of(Unchecked(), ())])
+@in_real_time("modules are imported in a thread")
+async def test_a_listener_without_authentication_does_not_start(monkeypatch, make_app):
+    monkeypatch.setitem(sys.modules, "hello", SimpleNamespace(make_app=lambda _: make_app()))
+    context = SimpleNamespace(http_context=lambda: None)
+    with pytest.raises(TypeError, match=r"--listen-hello: .* does not authenticate requests"):
+        async with serving_api(context, "hello", "hello"):
+            pass
+
+
+def test_a_route_cannot_be_added_outside_the_api():
+    api = Unchecked()
+    with pytest.raises(RuntimeError, match="frozen"):
+        application_of(api, ()).router.add_get("/other", api.handle)
