@@ -1,6 +1,6 @@
 """Backups in a destination: a directory or an S3-compatible bucket.
 
-- `destination`: stores, verifies, lists, fetches and deletes backups; start here
+- `destination`: stores, verifies, lists, reads and deletes backups; start here
 - `manifest`: a backup's name, and the JSON file that marks it as complete
 - `selection`: picks a backup by name, the latest one, or those to delete
 - `encryption`: streaming authenticated encryption

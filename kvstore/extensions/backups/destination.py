@@ -1,4 +1,4 @@
-"""Stores, verifies, lists, fetches and deletes the backups in a destination.
+"""Stores, verifies, lists, reads and deletes the backups in a destination.
 
 A backup is two objects: the compressed and optionally encrypted snapshot, and a manifest. The
 manifest is written last, after the snapshot was read back, and is deleted first. An interrupted
@@ -100,15 +100,14 @@ def open_destination(
 class _Meter:
     """Measures the size and checksum of a stream, and calls `check` for each chunk."""
 
-    def __init__(self, check: Callable[[], None] | None = None) -> None:
+    def __init__(self, check: Callable[[], None] = lambda: None) -> None:
         self.size = 0
         self.hash = hashlib.sha256()
         self._check = check
 
     def measure(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         for chunk in chunks:
-            if self._check:
-                self._check()
+            self._check()
             self.size += len(chunk)
             self.hash.update(chunk)
             yield chunk
@@ -134,7 +133,7 @@ class Destination:
         interval_s: float = 0.0,
         first_time: float = 0.0,
         site: str = "",
-        check: Callable[[], None] | None = None,
+        check: Callable[[], None] = lambda: None,
     ) -> Manifest:
         """Stores an uncompressed snapshot in etcd's format, and verifies it by reading it back.
 
@@ -225,31 +224,11 @@ class Destination:
                     )
         return Manifest.decode(name, bytes(data))
 
-    def verify(self, manifest: Manifest, check: Callable[[], None] | None = None) -> None:
-        """Reads a whole backup without saving it. Raises CorruptBackupError."""
-        self._checksum(manifest, self._keys(), check)
-
     @contextmanager
     def open(self, manifest: Manifest) -> Iterator[BinaryIO]:
         """Streams the snapshot. If the backup is corrupt, a read fails before the end of file."""
         with closing(self._read(manifest, self._keys())) as chunks:
             yield as_file(chunks)
-
-    def fetch(self, manifest: Manifest, target: Path) -> None:
-        """Writes the verified, decrypted and uncompressed snapshot to a new file."""
-        try:
-            descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            try:
-                with os.fdopen(descriptor, "wb") as file:
-                    file.writelines(self._read(manifest, self._keys()))
-            except BaseException:
-                target.unlink(missing_ok=True)
-                raise
-        except OSError as error:
-            raise BackupError(
-                f"cannot write the snapshot of {manifest.snapshot_bytes:,} bytes to {target}: "
-                f"{error.strerror}; check the directory and its free space"
-            ) from None
 
     def delete(self, manifest: Manifest) -> None:
         """Deletes a backup, if it still exists."""
@@ -271,7 +250,7 @@ class Destination:
                 self._objects.delete(file)
 
     def _checksum(
-        self, manifest: Manifest, keys: Keyring | None, check: Callable[[], None] | None
+        self, manifest: Manifest, keys: Keyring | None, check: Callable[[], None]
     ) -> bytes:
         snapshot = _Meter(check)
         for _ in snapshot.measure(self._read(manifest, keys)):

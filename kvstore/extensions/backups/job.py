@@ -11,18 +11,14 @@ import contextlib
 import hashlib
 import json
 import logging
-import os
 import secrets
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Any, Final, cast
 
-import kvstore
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.schedule import GoodBackup
 from kvstore.pb import rpc_pb2
@@ -31,6 +27,7 @@ from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES
 from kvstore.store.node.node import Node
 from kvstore.store.node.results import ReadResult
 from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchItem
+from kvstore.store.storage.subprocesses import start_module
 
 _LOG = logging.getLogger(__name__)
 
@@ -210,13 +207,12 @@ async def _send_request(
 @contextlib.contextmanager
 def _started(channel: socket.socket) -> Iterator[None]:
     """Starts the job process with `channel` as its standard input, and ends it on exit."""
-    root = str(Path(kvstore.__file__).parents[1])
-    env = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
-    env["PYTHONPATH"] = os.pathsep.join(filter(None, (root, env.get("PYTHONPATH"))))
-    command = [sys.executable, "-P", "-m", "kvstore.extensions.backups.job_process"]
     try:
-        process = subprocess.Popen(
-            command, stdin=channel.fileno(), stdout=subprocess.DEVNULL, env=env
+        process = start_module(
+            "kvstore.extensions.backups.job_process",
+            stdin=channel.fileno(),
+            stdout=subprocess.DEVNULL,
+            stderr=None,
         )
     except OSError as error:
         raise JobError(f"cannot start the backup process: {error.strerror}") from None

@@ -19,14 +19,19 @@ _NICE: Final = 5
 _POLL_S: Final = 0.05
 
 
-def start_module(name: str, *arguments: str) -> subprocess.Popen[bytes]:
-    """Starts a module with pipes for its standard streams. Raises OSError."""
+def start_module(
+    name: str,
+    *arguments: str,
+    stdin: int = subprocess.PIPE,
+    stdout: int = subprocess.PIPE,
+    stderr: int | None = subprocess.PIPE,
+) -> subprocess.Popen[bytes]:
+    """Starts a module, by default with pipes for its standard streams. Raises OSError."""
     root = Path(kvstore.__file__).parents[1]
     env = {key: value for key, value in os.environ.items() if not key.startswith("KVSTORE_")}
     env["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), os.environ.get("PYTHONPATH", ""))))
-    pipe = subprocess.PIPE
     command = [sys.executable, "-P", "-m", name, *arguments]
-    return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=env)
+    return subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, env=env)
 
 
 def run_module(

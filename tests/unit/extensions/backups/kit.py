@@ -35,3 +35,9 @@ def write_snapshot(path: Path, puts: int = 1, value_bytes: int = 8, compact: int
 def write_keys(path: Path, *keys: int) -> str:
     path.write_bytes(b"".join(base64.b64encode(bytes([key]) * 32) + b"\n" for key in keys))
     return str(path)
+
+
+def read_backup(destination, manifest) -> bytes:
+    """Returns the snapshot in a backup, as a restore reads it."""
+    with destination.open(manifest) as file:
+        return file.read()

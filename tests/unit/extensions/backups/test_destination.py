@@ -22,7 +22,7 @@ from kvstore.extensions.backups.manifest import Manifest, new_name
 from kvstore.extensions.backups.objects import BackupError, CorruptBackupError
 from kvstore.extensions.backups.selection import latest_of, of_one_cluster
 from tests.support.time_limits import within_s
-from tests.unit.extensions.backups.kit import NOON, write_keys, write_snapshot
+from tests.unit.extensions.backups.kit import NOON, read_backup, write_keys, write_snapshot
 
 SEGMENT = (64 << 10) + 16
 HEADER = 48
@@ -47,8 +47,7 @@ def test_a_backup_round_trips(tmp_path: Path, directory: Path, puts: int, compac
     assert (stored.revision, stored.compacted_revision) == (puts + 1, compact)
     assert destination.backups() == [stored]
     assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
-    destination.fetch(stored, tmp_path / "copy")
-    assert (tmp_path / "copy").read_bytes() == snapshot.read_bytes()
+    assert read_backup(destination, stored) == snapshot.read_bytes()
     destination.delete(stored)
     destination.delete(stored)
     assert os.listdir(directory) == []
@@ -90,8 +89,7 @@ def test_a_corrupt_backup_is_not_fetched(snapshot, directory, tmp_path, corrupt)
     file = directory / stored.file_name
     file.write_bytes(corrupt(file.read_bytes()))
     with pytest.raises(CorruptBackupError, match=f"{stored.name} in .* is corrupt"):
-        destination.fetch(stored, tmp_path / "copy")
-    assert not (tmp_path / "copy").exists()
+        read_backup(destination, stored)
 
 
 def test_only_complete_backups_are_listed(snapshot: Path, directory: Path) -> None:
@@ -164,11 +162,11 @@ def test_keys_are_rotated_without_reopening(snapshot, directory, tmp_path) -> No
     keys.write_bytes(b"\xef\xbb\xbf" + keys.read_bytes().replace(b"\n", b"\t# note\r\n"))
     new = destination.store(snapshot, cluster_id=1, time=NOON)
     assert old.key_id != new.key_id
-    destination.verify(old)
+    read_backup(destination, old)
     write_keys(keys, 2)
-    destination.verify(new)
+    read_backup(destination, new)
     with pytest.raises(BackupError, match=f"key {old.key_id} is not in the key file"):
-        destination.verify(old)
+        read_backup(destination, old)
 
 
 @pytest.mark.parametrize("size", [0, 1, 65535, 65536, 65537, 131072])

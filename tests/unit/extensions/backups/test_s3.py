@@ -18,7 +18,7 @@ from tests.support.s3 import AWS_ENVIRONMENT, S3Server, s3_server
 from tests.support.s3_proxy import Cut, s3_proxy
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until
-from tests.unit.extensions.backups.kit import NOON, write_keys, write_snapshot
+from tests.unit.extensions.backups.kit import NOON, read_backup, write_keys, write_snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -67,13 +67,12 @@ def test_an_encrypted_multipart_backup_round_trips(server, large, tmp_path) -> N
     stored = destination.store(large, cluster_id=1, time=NOON)
     assert destination.backups() == [stored]
     assert opened(server, "a b").backups() == opened(server, "").backups() == []
-    destination.fetch(stored, tmp_path / "copy")
-    assert (tmp_path / "copy").read_bytes() == large.read_bytes()
+    assert read_backup(destination, stored) == large.read_bytes()
     destination.delete(stored)
     destination.delete(stored)
     assert leftovers(server, "a b/ü+") == []
     with pytest.raises(MissingObjectError):
-        destination.verify(stored)
+        read_backup(destination, stored)
 
 
 def test_a_canceled_upload_leaves_nothing(server, large) -> None:
@@ -109,7 +108,7 @@ def test_the_commands_read_a_bucket(server, tmp_path) -> None:
     assert "Restored revision 5" in restored
     server.client.put_object(Bucket=server.bucket, Key=f"cli/{stored.file_name}", Body=b"other")
     with pytest.raises(CorruptBackupError):
-        destination.verify(stored)
+        read_backup(destination, stored)
 
 
 def test_wrong_settings_are_explained(server, monkeypatch) -> None:
@@ -132,8 +131,7 @@ def test_every_request_survives_a_cut_connection(server, large, tmp_path, cut, m
         destination = open_destination(f"s3://backups/{cut.name}", s3_endpoint=proxy.endpoint)
         stored = destination.store(large, cluster_id=1, time=NOON)
         assert destination.backups() == [stored]
-        destination.fetch(stored, tmp_path / "copy")
-        assert (tmp_path / "copy").read_bytes() == large.read_bytes()
+        assert read_backup(destination, stored) == large.read_bytes()
         destination.delete(stored)
         destination.remove_incomplete(cluster_id=1, before=NOON + 1)
     assert leftovers(server, cut.name) == []
@@ -144,7 +142,7 @@ def test_a_download_resumes_while_it_makes_progress(server, large) -> None:
     with s3_proxy(server) as proxy:
         destination = open_destination("s3://backups/resumed", s3_endpoint=proxy.endpoint)
         proxy.max_response_bytes = 900_000
-        destination.verify(stored)
+        read_backup(destination, stored)
         proxy.max_response_bytes = 0
         with pytest.raises(BackupError, match="cannot read") as caught:
             destination.backups()
