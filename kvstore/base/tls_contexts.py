@@ -28,6 +28,19 @@ def web_context(ca_file: str | None = None) -> ssl.SSLContext:
     return _without_strictness(ssl.create_default_context(cafile=ca_file))
 
 
+def member_context(
+    ca: str | None, cert: str | None, key: str | None, *, verify: bool
+) -> ssl.SSLContext:
+    """Returns a client context for a member's HTTPS port, from the CLI's TLS options."""
+    context = web_context(ca)
+    if not verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    if cert:
+        context.load_cert_chain(cert, key)
+    return context
+
+
 @contextmanager
 def key_file(pair: bytes) -> Iterator[str]:
     """Yields the path of a temporary file with `pair`, because `ssl` loads keys only from files.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import socket
-import ssl
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -14,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.name_lookups import connect
 from kvstore.base.prefix_sizes import PrefixSizes
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.tls_contexts import member_context
 from kvstore.cli.context import Session
 from kvstore.cli.exits import describe_error
 from kvstore.client import (
@@ -161,16 +160,12 @@ class Probe:
 
     def _is_auth_enabled(self) -> bool:
         try:
-            return bool(self._call(rpc_pb2.AuthStatusRequest()).enabled)
-        except NotSupportedError:
+            try:
+                return bool(self._call(rpc_pb2.AuthStatusRequest()).enabled)
+            except NotSupportedError:
+                if self._has_credentials:
+                    raise
             # etcd 3.4 lacks that RPC. This one is denied to anonymous clients if auth is enabled.
-            if self._has_credentials:
-                raise
-        except EtcdError as error:
-            if _is_denied(error):
-                return True
-            raise
-        try:
             self._call(rpc_pb2.AuthRoleListRequest())
         except EtcdError as error:
             if _is_denied(error):
@@ -338,7 +333,8 @@ def scrape(address: str, tls: Mapping[str, Any], timeout_s: float) -> Scrape:
             connection.sock = connect(connection.host, connection.port, timeout_s)
         expiry = None
         if endpoint.secure:
-            secured = _context(tls).wrap_socket(connection.sock, server_hostname=connection.host)
+            context = member_context(tls["ca"], tls["cert"], tls["key"], verify=tls["verify"])
+            secured = context.wrap_socket(connection.sock, server_hostname=connection.host)
             connection.sock = secured
             expiry = _expiry(secured.getpeercert(binary_form=True))
         sent = time.time()
@@ -353,16 +349,6 @@ def scrape(address: str, tls: Mapping[str, Any], timeout_s: float) -> Scrape:
             offset = parsedate_to_datetime(date).timestamp() + 0.5 - (sent + received) / 2
             clock = offset, 0.5 + (received - sent) / 2
         return Scrape(response.read(_BODY_BYTES_MAX).decode(errors="replace"), clock, expiry)
-
-
-def _context(tls: Mapping[str, Any]) -> ssl.SSLContext:
-    context = web_context(tls["ca"])
-    if not tls["verify"]:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    if tls["cert"]:
-        context.load_cert_chain(tls["cert"], tls["key"])
-    return context
 
 
 def _expiry(certificate: bytes | None) -> float | None:

@@ -28,7 +28,7 @@ from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.limits import CALL_MAX_S, CALL_MIN_S, HEARTBEATS_PER_TTL
 from kvstore.base.listeners import raise_file_limit
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.tls_contexts import member_context
 from kvstore.cli.context import Session
 from kvstore.extensions.consul.config_files.files import Definitions, read_definitions
 from kvstore.extensions.consul.config_files.services import host_definitions
@@ -251,12 +251,7 @@ def _warn(found: Definitions) -> None:
 def _load_tls(
     ca: str | None, cert: str | None, key: str | None, verify: bool, _versions: object
 ) -> ssl.SSLContext:
-    context = web_context(ca)
-    if cert:
-        context.load_cert_chain(cert, key)
-    if not verify:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return context
+    return member_context(ca, cert, key, verify=verify)
 
 
 def _items(text: str | None) -> list[str]:
