@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.agent.importer import limits
 from kvstore.agent.importer.source import SourceError, SourceSnapshot
 from kvstore.cli.import_sources import HttpSourceKind
-from kvstore.extensions.eureka.model import from_eureka, records_in
+from kvstore.extensions.eureka.model import from_eureka, hash_code, records_in
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
 
@@ -94,11 +94,9 @@ class EurekaSource:
                     self._missing.pop(_name(record), None)
                 else:
                     self._records[_name(record)] = record
-            present = [each for name, each in self._records.items() if name not in self._missing]
-            if (
-                _hash(present) != response.data["applications"].get("apps__hashcode")
-                or self._missing
-            ):
+            counts = Counter(str(each.get("status")) for each in self._records.values())
+            expected = response.data["applications"].get("apps__hashcode")
+            if self._missing or hash_code(counts) != expected:
                 await self._read_all()
         self._current = True
 
@@ -125,12 +123,6 @@ def _name(record: _Record) -> _Name:
     """Returns the application name and instance ID, which defaults to the host name."""
     id_ = record.get("instanceId") or record.get("hostName")
     return str(record.get("app")).upper(), str(id_)
-
-
-def _hash(records: Iterable[_Record]) -> str:
-    """Returns Eureka's reconciliation hash code: the instance counts by status."""
-    counts = Counter(str(record.get("status")) for record in records)
-    return "".join(f"{status}_{count}_" for status, count in sorted(counts.items()))
 
 
 def _instance(record: _Record) -> Instance:

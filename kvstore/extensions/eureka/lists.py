@@ -14,7 +14,7 @@ from time import perf_counter, thread_time
 from typing import Final, NamedTuple, TypeVar
 
 from kvstore.extensions.eureka.formats import OutputFormat
-from kvstore.extensions.eureka.model import service_of
+from kvstore.extensions.eureka.model import hash_code, service_of
 from kvstore.extensions.eureka.registry_view import (
     EMPTY,
     Application,
@@ -24,7 +24,7 @@ from kvstore.extensions.eureka.registry_view import (
     RegistrySnapshot,
 )
 from kvstore.frontends.http.api_base import gzip_body
-from kvstore.frontends.http.time_slicing import TimeSlice
+from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
@@ -181,12 +181,12 @@ class ListCache:
         else:
             readable = [each async for each in self._readable(permissions)]
             version, parts = "1", ((each.name, each.instances.values()) for each in readable)
-        statuses = _statuses(await self._count(permissions))
+        statuses = hash_code(await self._count(permissions))
         envelope = variant.output_format.applications(version, statuses)
         return await self._assemble(variant.output_format, parts, envelope)
 
     async def _readable(self, permissions: UserPermissions | None) -> AsyncIterator[Application]:
-        async for application in self._throttle.over(self._state.applications.values()):
+        async for application in time_sliced(self._state.applications.values(), self._throttle):
             if may_read(permissions, application.service):
                 yield application
 
@@ -208,7 +208,7 @@ class ListCache:
         if not state.is_complete:
             async for application in self._readable(permissions):
                 changed.setdefault(application.name, []).extend(application.instances.values())
-        async for change in self._throttle.over(state.changes):
+        async for change in time_sliced(state.changes, self._throttle):
             service = change.listed.entry.name.of
             if (change.removed or state.is_complete) and may_read(permissions, service):
                 changed.setdefault(change.listed.app, []).append(change)
@@ -255,11 +255,11 @@ class ListCache:
     async def _build_vip(self, vip: str, variant: ListVariant, *, secure: bool) -> Body:
         found: dict[str, list[ListedInstance]] = {}
         counts: Counter[str] = Counter()
-        async for listed in self._throttle.over(self._tracker.find((secure, vip.lower()))):
+        async for listed in time_sliced(self._tracker.find((secure, vip.lower())), self._throttle):
             if may_read(variant.permissions, listed.entry.name.of):
                 found.setdefault(listed.app, []).append(listed)
                 counts[listed.status] += 1
-        envelope = variant.output_format.applications("-1", _statuses(counts))
+        envelope = variant.output_format.applications("-1", hash_code(counts))
         return await self._assemble(variant.output_format, found.items(), envelope)
 
     async def _assemble(
@@ -292,12 +292,6 @@ class ListCache:
         return await self._throttle.in_thread(lambda: gzip_body(body))
 
 
-def _statuses(counts: Counter[str]) -> str:
-    """Formats the instance counts by status (`apps__hashcode`), which clients compare with their
-    own."""
-    return "".join(f"{status}_{count}_" for status, count in sorted(counts.items()) if count)
-
-
 # ---- throttling ----------------------------------------------------------------------------------
 
 
@@ -305,8 +299,8 @@ T = TypeVar("T")
 
 
 class Throttle(TimeSlice):
-    """Throttles list building. Call `await rest()`, then work inside `with pace:`, regularly
-    running `if pace.due: await pace.pause()`.
+    """Throttles list building. Call `await rest()`, then work inside a `with` block, and use it
+    as the time slice.
 
     Only CPU time is counted, so a busy host does not lengthen the delays.
     """
@@ -340,13 +334,6 @@ class Throttle(TimeSlice):
         self.__exit__()
         await super().yield_to_loop()
         self.__enter__()
-
-    async def over(self, items: Iterable[T]) -> AsyncIterator[T]:
-        """Iterates over `items`, yielding to the event loop whenever the time slice expires."""
-        for item in items:
-            yield item
-            if self.expired:
-                await self.yield_to_loop()
 
     async def in_thread(self, work: Callable[[], T]) -> T:
         """Runs `work` in a thread and counts its CPU time."""

@@ -180,6 +180,12 @@ def to_eureka(instance: Instance) -> dict[str, Any]:
     }
 
 
+def hash_code(counts: Mapping[str, int]) -> str:
+    """Formats the instance counts by status (`apps__hashcode`), which clients compare with their
+    own."""
+    return "".join(f"{status}_{count}_" for status, count in sorted(counts.items()) if count)
+
+
 def app_of(instance: Instance) -> str:
     """Returns the application name as registered, or otherwise the service name, in uppercase."""
     app = _raw_extra(instance).get("app")

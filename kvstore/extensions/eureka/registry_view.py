@@ -157,7 +157,6 @@ class ChangeTracker:
         self._pending: dict[InstanceName, CatalogEntry | None] = {}
         """Instances to process, with the last entry of those that were removed. A client that fails
         over from another member may hold an instance that this member never listed."""
-        self._listed: dict[InstanceName, ListedInstance] = {}
         self._index: dict[IndexKey, dict[InstanceName, ListedInstance]] = {}
         self._unscanned: list[ServiceName] = []
         """Services whose instances a rebuild has yet to add to `_pending`."""
@@ -251,7 +250,7 @@ class ChangeTracker:
     def _process(self, name: InstanceName, removed: CatalogEntry | None, now: float) -> None:
         """Updates the listed state of an instance from the catalog."""
         entry = self._catalog.entry(name)
-        before = self._listed.get(name)
+        before = self._index.get(name.of, {}).get(name)
         rule = self._rules.get(name.of)
         if before is None or before.entry is not entry:
             self._touched.add(name.of)
@@ -261,11 +260,9 @@ class ChangeTracker:
         after = None if entry is None or instance is None else ListedInstance(entry, instance, rule)
         self._reindex(name, before, after)
         if before is not None and (after is None or after.app != before.app):
-            del self._listed[name]
             self._application(before).remove(name)
             self._record(InstanceChange(before, now, removed=True))
         if after is not None:
-            self._listed[name] = after
             self._application(after).put(after)
             self._record(InstanceChange(after, now, removed=False))
         elif before is None and removed is not None and removed.instance is not None:

@@ -424,10 +424,7 @@ async def watch_keys(
 
     async def take(message: bytes) -> None:
         small = len(message) <= limits.EVENT_VALUE_BYTES_MAX
-        update = _read_cached(message) if small else _read(message)
-        if update is None:
-            raise _CompactedError
-        await send(update)
+        await send(_read_cached(message) if small else _read(message))
 
     while True:
         try:
@@ -459,13 +456,13 @@ async def _requests(prefix: bytes, after: int) -> AsyncIterator[bytes]:
         yield WatchRequest(progress_request=WatchProgressRequest()).SerializeToString()
 
 
-def _read(message: bytes) -> KeyUpdate | None:
-    """Converts a watch response to an event. Returns None after a compaction, and raises if the
-    watch was denied."""
+def _read(message: bytes) -> KeyUpdate:
+    """Converts a watch response to an event. Raises `_CompactedError`, or EtcdError if the watch
+    was denied."""
     response = WatchResponse.FromString(message)
     if response.canceled:
         if response.compact_revision:
-            return None
+            raise _CompactedError
         raise EtcdError(Code.PERMISSION_DENIED, response.cancel_reason)
     revision = response.header.revision
     if response.created or not response.events:

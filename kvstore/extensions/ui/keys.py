@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote
@@ -242,7 +241,7 @@ def _write_cursor(key: bytes | None) -> str:
 def _cursor(text: str) -> bytes:
     try:
         return base64.b64decode(text, b"-_", validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError:
         reject(f"invalid after {text!r:.60}: expected the `next` value of an earlier response")
 
 

@@ -88,17 +88,13 @@ class ServiceList:
         self._removed: deque[tuple[int, ServiceName]] = deque()
         self._removed_after = 0
         """`_removed` covers the services removed after this revision."""
-        self._revision = 0
+        self.revision = 0
+        """The revision that the rows reflect."""
         self._lock = asyncio.Lock()
         self._subscription: Subscription | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
         self.changed = asyncio.Event()
         """Set when rows may have changed."""
-
-    @property
-    def revision(self) -> int:
-        """The revision that the rows reflect."""
-        return self._revision
 
     async def rows(
         self, get_permissions: Callable[[], UserPermissions | None] = lambda: None
@@ -128,13 +124,13 @@ class ServiceList:
     async def changes_since(self, after: int) -> RowChanges:
         """Returns the changes after a revision."""
         await self._sync()
-        if after < self._removed_after or after > self._revision:
-            return RowChanges(self._revision, (), (), reset=True)
+        if after < self._removed_after or after > self.revision:
+            return RowChanges(self.revision, (), (), reset=True)
         rows = list(takewhile(lambda row: row.since > after, reversed(self._rows.values())))
         removed = {
             name: None for at, name in self._removed if at > after and name not in self._rows
         }
-        return RowChanges(self._revision, rows, list(removed))
+        return RowChanges(self.revision, rows, list(removed))
 
     def close(self) -> None:
         """Drops the cache and unsubscribes from the catalog."""
@@ -194,7 +190,7 @@ class ServiceList:
         except BaseException:  # the client may disconnect during the refresh
             self._dirty = None
             raise
-        self._revision = revision
+        self.revision = revision
 
     async def _refresh_row(self, name: ServiceName) -> None:
         """Refreshes one service's row, which may then be newer than the others."""

@@ -67,14 +67,13 @@ class _Files(NamedTuple):
 class StaticFiles:
     """Serves index.html under /, and the other files under /ui/."""
 
-    def __init__(self, folder: Path = _FOLDER) -> None:
-        self._folder = folder
+    def __init__(self) -> None:
         self._files: _Files | None = None
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Serves one static file."""
         if self._files is None:
-            self._files = await asyncio.to_thread(_read, self._folder)
+            self._files = await asyncio.to_thread(_read, _FOLDER)
         if request.path == "/":
             return _respond(request, self._files.main, _REVALIDATE)
         content_hash, _, name = request.path.removeprefix("/ui").removeprefix("/").partition("/")

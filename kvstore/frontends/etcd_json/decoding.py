@@ -8,7 +8,6 @@ base64, duplicate fields) and is five times slower.
 from __future__ import annotations
 
 import base64
-import binascii
 import json
 import re
 from collections.abc import Callable
@@ -151,7 +150,7 @@ def _fields(descriptor: Descriptor) -> dict[str, _Field]:
     for each in descriptor.fields:
         kind, convert = _conversion(each)
         group = f"oneof {each.containing_oneof.name}" if each.containing_oneof else ""
-        field = _Field(each.name, kind, convert, is_repeated(each), group)
+        field = _Field(each.name, kind, convert, each.is_repeated, group)
         fields[each.name] = fields[each.json_name] = field
     return fields
 
@@ -191,10 +190,7 @@ def _bytes(value: Any) -> bytes:
         if "+" in value or "/" in value:
             raise ValueError
         value = value.replace("-", "+").replace("_", "/")
-    try:
-        return base64.b64decode(value, validate=True)
-    except binascii.Error:
-        raise ValueError from None
+    return base64.b64decode(value, validate=True)
 
 
 def _integer(lowest: int, highest: int, value: Any) -> int:
@@ -231,16 +227,6 @@ _SCALARS: dict[int, tuple[str, Callable[[Any], Any]]] = {
     FieldDescriptor.TYPE_UINT64: ("uint64", partial(_integer, 0, 2**64 - 1)),
 }
 """etcd's messages use no other scalar types."""
-
-
-# ---- compatibility with different protobuf versions ----------------------------------------------
-
-
-def is_repeated(field: Any) -> bool:
-    """Returns whether a field is repeated. Newer protobuf versions replace `label` with
-    `is_repeated`."""
-    repeated = getattr(field, "is_repeated", None)
-    return bool(field.label == field.LABEL_REPEATED if repeated is None else repeated)
 
 
 def enum_numbers(field: Any) -> dict[str, int]:

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvstore.base.protobuf_wire import read_varint
-from kvstore.frontends.etcd_json.decoding import enum_numbers, is_repeated
+from kvstore.frontends.etcd_json.decoding import enum_numbers
 from kvstore.frontends.etcd_json.limits import CHUNK_BYTES
 
 
@@ -82,7 +82,7 @@ def _field(field: FieldDescriptor) -> _Field:
         convert = _SCALARS[field.type]
     key = f'"{field.name}":'
     return _Field(
-        field.number, field.name, key, convert, is_repeated(field), bool(field.has_presence), inner
+        field.number, field.name, key, convert, field.is_repeated, bool(field.has_presence), inner
     )
 
 

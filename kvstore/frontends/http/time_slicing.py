@@ -35,9 +35,9 @@ class TimeSlice:
         self.restart()
 
 
-async def time_sliced(items: Iterable[T]) -> AsyncIterator[T]:
+async def time_sliced(items: Iterable[T], time_slice: TimeSlice | None = None) -> AsyncIterator[T]:
     """Iterates over `items`, yielding to the event loop whenever the time slice expires."""
-    time_slice = TimeSlice()
+    time_slice = time_slice or TimeSlice()
     for item in items:
         yield item
         if time_slice.expired:
