@@ -81,7 +81,7 @@ class Credentials:
     async def open(self) -> None:
         """Loads all files. Raises BadFileError if any is invalid."""
         self._stamps = self._stat_files()
-        self.snapshot, _ = await asyncio.to_thread(self._read, True)
+        self.snapshot, _ = await asyncio.to_thread(self._read)
         self.log_expiry()
 
     async def current(self) -> TlsSnapshot:
@@ -140,7 +140,7 @@ class Credentials:
         self._stamps = stamps
         self._tried_at = time.monotonic()
         try:
-            self.snapshot, self.load_error = await asyncio.to_thread(self._read, False)
+            self.snapshot, self.load_error = await asyncio.to_thread(self._read)
             self._fatal_error = ""
         except BadFileError as error:
             self.load_error = self._fatal_error = str(error)
@@ -156,7 +156,7 @@ class Credentials:
 
     # The following methods run in a worker thread.
 
-    def _read(self, first: bool) -> tuple[TlsSnapshot, str]:
+    def _read(self) -> tuple[TlsSnapshot, str]:
         """Loads the files. Returns the configuration and, if it retains the old certificate, why.
 
         Raises BadFileError for any invalid file at startup, and later only for the CA bundle and
@@ -178,7 +178,7 @@ class Credentials:
             revoked = pem_files.read_revoked(settings.revoked, flag, authorities)
         previous = self.snapshot
         try:
-            pair, client_pair = self._read_pairs(first)
+            pair, client_pair = self._read_pairs()
             return self._build_snapshot(pair, client_pair, ca_pem, authorities, revoked), ""
         except BadFileError as error:
             if previous is None:
@@ -188,7 +188,7 @@ class Credentials:
             previous.pair, previous.client_pair, ca_pem, authorities, revoked
         ), load_error
 
-    def _read_pairs(self, first: bool) -> tuple[LoadedKeyPair, LoadedKeyPair]:
+    def _read_pairs(self) -> tuple[LoadedKeyPair, LoadedKeyPair]:
         settings = self.settings
         prefix = settings.prefix
         if settings.self_signed is not None:
@@ -205,7 +205,7 @@ class Credentials:
                 f"{prefix}client-cert-file",
                 f"{prefix}client-key-file",
             )
-        if first:
+        if self.snapshot is None:  # at startup
             for key, flag in (
                 (settings.key, "key-file"),
                 (settings.calling_key, "client-key-file"),

@@ -31,6 +31,7 @@ from kvstore.security.certificates import (
     extension,
     make_authority,
     make_certificate,
+    pem,
     private_pem,
     revoke,
 )
@@ -206,7 +207,7 @@ class PkiDirectory:
             key_pair = make_certificate(
                 signer, spec.common_name, spec.purpose, hosts, key=existing.key
             )
-            write_atomic(path, _pem(key_pair.certificate), _PUBLIC)
+            write_atomic(path, pem([key_pair.certificate]).encode(), _PUBLIC)
         return CertificateAction(path, "renewed", key_pair.certificate)
 
     def _is_revoked(self, certificate: x509.Certificate, authority: str) -> bool:
@@ -243,7 +244,7 @@ class PkiDirectory:
 
     def _write(self, stem: str, key_pair: KeyPair) -> None:
         write_atomic(self.key(stem), private_pem(key_pair.key), _PRIVATE)
-        write_atomic(self.certificate(stem), _pem(key_pair.certificate), _PUBLIC)
+        write_atomic(self.certificate(stem), pem([key_pair.certificate]).encode(), _PUBLIC)
 
     def _read_certificate(self, stem: str) -> x509.Certificate:
         path = self.certificate(stem)
@@ -303,7 +304,3 @@ def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> boo
 def _expires_soon(certificate: x509.Certificate) -> bool:
     """Returns whether the certificate expires within the warning period."""
     return certificate.not_valid_after_utc < datetime.now(UTC) + timedelta(days=EXPIRY_WARNING_DAYS)
-
-
-def _pem(certificate: x509.Certificate) -> bytes:
-    return certificate.public_bytes(Encoding.PEM)

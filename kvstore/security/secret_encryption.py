@@ -14,7 +14,7 @@ import logging
 import secrets
 from collections.abc import Mapping
 from hashlib import sha256
-from typing import Final, NamedTuple
+from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -38,11 +38,6 @@ class DecryptionError(Exception):
     """A secret cannot be decrypted. The message reveals nothing about its contents."""
 
 
-class _Keys(NamedTuple):
-    active_key_id: str
-    by_id: Mapping[str, AESGCM]
-
-
 def key_id_of(ciphertext: bytes) -> str:
     """Returns the ID of the key that encrypted a value. Raises DecryptionError if it is not
     encrypted."""
@@ -56,7 +51,8 @@ class SecretCipher:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._keys = _Keys("", {})
+        self._keys: Mapping[str, AESGCM] = {}
+        """By ID, the active one first."""
         self._stamp: tuple[int, ...] = ()
         self._reload_lock = asyncio.Lock()
         """Held during a reload, so that concurrent callers also wait for the new keys."""
@@ -64,7 +60,7 @@ class SecretCipher:
     @property
     def active_key_id(self) -> str:
         """The ID of the key used for encryption."""
-        return self._keys.active_key_id
+        return next(iter(self._keys), "")
 
     async def open(self) -> None:
         """Loads the keys. Raises BadFileError."""
@@ -77,34 +73,32 @@ class SecretCipher:
     async def reload(self) -> None:
         """Reloads the key file if it has changed. Keeps the current keys if it is invalid."""
         async with self._reload_lock:
-            await self._reload()
-
-    async def _reload(self) -> None:
-        stamp = file_stamp(self._path)
-        if stamp == self._stamp:
-            return
-        self._stamp = stamp
-        try:
-            self._keys = await asyncio.to_thread(self._read)
-        except BadFileError as error:
-            _LOG.error("%s. Continuing to use the previous keys", error)
-        else:
-            _LOG.info(
-                "reloaded secret encryption keys; now encrypting with key %s", self.active_key_id
-            )
+            stamp = file_stamp(self._path)
+            if stamp == self._stamp:
+                return
+            self._stamp = stamp
+            try:
+                self._keys = await asyncio.to_thread(self._read)
+            except BadFileError as error:
+                _LOG.error("%s. Continuing to use the previous keys", error)
+            else:
+                _LOG.info(
+                    "reloaded secret encryption keys; now encrypting with key %s",
+                    self.active_key_id,
+                )
 
     def encrypt(self, name: bytes, plaintext: bytes) -> bytes:
         """Encrypts a value for storage under `name`."""
-        active_key_id = self._keys.active_key_id
+        active_key_id = self.active_key_id
         header = _MAGIC + bytes.fromhex(active_key_id) + secrets.token_bytes(_NONCE_BYTES)
-        return header + self._keys.by_id[active_key_id].encrypt(
+        return header + self._keys[active_key_id].encrypt(
             header[-_NONCE_BYTES:], plaintext, header + name
         )
 
     def decrypt(self, name: bytes, ciphertext: bytes) -> bytes:
         """Decrypts a value that was encrypted for `name`. Raises DecryptionError."""
         key_id = key_id_of(ciphertext)
-        key = self._keys.by_id.get(key_id)
+        key = self._keys.get(key_id)
         if key is None:
             raise DecryptionError(f"encryption key {key_id} is not in this member's --{FLAG}")
         header = ciphertext[:_HEADER_BYTES]
@@ -115,12 +109,11 @@ class SecretCipher:
                 "the value was modified or encrypted under another name"
             ) from None
 
-    def _read(self) -> _Keys:
-        keys = {
+    def _read(self) -> dict[str, AESGCM]:
+        return {
             sha256(b"kvstore secrets " + key).digest()[:_ID_BYTES].hex(): AESGCM(key)
             for key in read_keys(self._path, FLAG)
         }
-        return _Keys(next(iter(keys)), keys)
 
 
 def read_keys(path: str, flag: str) -> list[bytes]:

@@ -41,8 +41,6 @@ class SignedTokens:
         self._method = method
         self._ttl_s = ttl_s
         self._signing_key: Any = None
-        if not (jwt.algorithms.has_crypto or method.startswith("HS")):
-            raise BadKeyError(f"{method} requires the `cryptography` package; install it")
         algorithm = jwt.get_algorithm_by_name(method)
         if method.startswith("HS"):
             self._signing_key = self._verifying_key = _load_key(algorithm, priv_key)
