@@ -494,7 +494,7 @@ def _initial_cluster(
     if has_data and not settings.text("initial-cluster"):
         return {}
     # A member may have several URLs, but no URL may belong to two members.
-    members: dict[str, list[str]] = {}
+    members: dict[str, tuple[str, ...]] = {}
     owner: dict[str, str] = {}
     # Generated lists often have a trailing comma, which etcd accepts.
     for part in parse_list(settings.text("initial-cluster")) or ("",):
@@ -511,9 +511,9 @@ def _initial_cluster(
                 "needs a unique address"
             )
         owner[url] = member
-        members.setdefault(member, []).append(url)
+        members[member] = (*members.get(member, ()), url)
     if has_data:
-        return {member: tuple(urls) for member, urls in members.items()}
+        return members
     # A new member must be in its own list, with the URLs that it advertises.
     reject_if(
         name not in members,
@@ -525,7 +525,7 @@ def _initial_cluster(
         f"{origin} lists {name} with the URLs {', '.join(sorted(members[name]))}, but "
         f"{settings.origin('initial-advertise-peer-urls')} is {', '.join(sorted(advertised))}",
     )
-    return {member: tuple(urls) for member, urls in members.items()}
+    return members
 
 
 def _advertised(settings: Settings, flag: str, notes: list[str]) -> tuple[str, ...]:

@@ -57,20 +57,20 @@ needed for something else, the server skips it and logs a warning.
 """
 
 
+_SUPPORT = {
+    FlagSupport.IMPLEMENTED: "implemented",
+    FlagSupport.IGNORED: "no effect",
+    FlagSupport.UNSUPPORTED: "not supported",
+}
+
+
 def _default(flag: Flag) -> str:
     return f"`{flag.default}`" if flag.default else ""
 
 
 def _effect(flag: Flag) -> str:
-    match flag.kind:
-        case FlagSupport.IMPLEMENTED:
-            return "implemented" + ("; kvstore extension" if flag.is_extension else "")
-        case FlagSupport.IGNORED:
-            return f"no effect: {flag.reason}" + (
-                "; kvstore extension" if flag.is_extension else ""
-            )
-        case FlagSupport.UNSUPPORTED:
-            return f"not supported: {flag.reason}"
+    reason = "" if flag.kind is FlagSupport.IMPLEMENTED else f": {flag.reason}"
+    return _SUPPORT[flag.kind] + reason + ("; kvstore extension" if flag.is_extension else "")
 
 
 def _row(*cells: str) -> str:
@@ -89,12 +89,8 @@ def markdown() -> str:
         lines.append("")
     lines += ["## Feature gates", "", _row("gate", "default", "support"), _row(*["---"] * 3)]
     for gate in GATES.values():
-        effect = {
-            FlagSupport.IMPLEMENTED: "implemented: ",
-            FlagSupport.IGNORED: "no effect: ",
-            FlagSupport.UNSUPPORTED: "not supported: ",
-        }[gate.support]
-        lines.append(_row(f"`{gate.name}`", str(gate.default).lower(), effect + gate.reason))
+        effect = f"{_SUPPORT[gate.support]}: {gate.reason}"
+        lines.append(_row(f"`{gate.name}`", str(gate.default).lower(), effect))
     lines += ["", "## Exit codes", "", _row("code", "meaning"), _row("---", "---")]
     lines += [_row(str(code.value), meaning) for code, meaning in EXIT_MEANINGS.items()]
     lines += [

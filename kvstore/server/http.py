@@ -70,7 +70,6 @@ class HttpServers:
         """`context` is called after aiohttp has been loaded."""
         self._config = config
         self._middlewares = middlewares
-        self._slow_requests = api.table.slow_requests
         self._context = context
         self._node = node
         self._metrics = metrics
@@ -80,7 +79,6 @@ class HttpServers:
         self._connect: Callable[[], asyncio.Protocol] | None = None
         self._waiting: list[_EarlyConnection] = []
         self._opening: asyncio.Task[None] | None = None
-        self._tls: TlsWrapper | None = None
 
     def open(
         self,
@@ -92,11 +90,10 @@ class HttpServers:
 
         `tls` applies to the sockets of https URLs.
         """
-        self._tls = tls
         for listener, _ in (*listeners, *metrics_listeners):
             listener.listen(BACKLOG)
         self._opening = asyncio.get_running_loop().create_task(
-            self._open(listeners, metrics_listeners)
+            self._open(listeners, metrics_listeners, tls)
         )
         self._opening.add_done_callback(_log_failure)
 
@@ -113,7 +110,10 @@ class HttpServers:
         return waiting
 
     async def _open(
-        self, listeners: Sequence[Listener], metrics_listeners: Sequence[Listener]
+        self,
+        listeners: Sequence[Listener],
+        metrics_listeners: Sequence[Listener],
+        tls: TlsWrapper | None,
     ) -> None:
         await load("kvstore.frontends.http.server")
         await load("kvstore.frontends.http.app")
@@ -128,9 +128,9 @@ class HttpServers:
         for waiting in self._waiting:
             waiting.hand_over(self._connect)
         self._waiting.clear()
-        await _serve(main_server, listeners, self._tls)
+        await _serve(main_server, listeners, tls)
         await metrics_server.prepare()
-        await _serve(metrics_server, metrics_listeners, self._tls)
+        await _serve(metrics_server, metrics_listeners, tls)
 
     def _make_json(self, context: ServerContext) -> EtcdJsonApi:
         from kvstore.frontends.etcd_json.api import EtcdJsonApi
@@ -190,7 +190,7 @@ class HttpServers:
                 ),
                 port,
                 self._middlewares if is_main else (),
-                self._slow_requests,
+                self._api.table.slow_requests,
             )
             for port, is_main in (("http", True), ("metrics", False))
         )

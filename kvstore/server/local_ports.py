@@ -6,13 +6,13 @@ The layout is saved in the cluster's directory, because members store each other
 from __future__ import annotations
 
 import json
-import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from kvstore.base.extension import installed
+from kvstore.base.sockets import bind_tcp
 
 DEFAULT_BASE_PORT = 2379
 MAX_NODES = 7
@@ -89,12 +89,10 @@ def registry_api_ports(index: int) -> dict[str, int]:
 
 def port_free(port: int) -> bool:
     """Returns whether the port is free on the loopback address."""
-    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
+    try:
+        bind_tcp("127.0.0.1", port).close()
+    except OSError:
+        return False
     return True
 
 

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _MAX_CONFIG_BYTES = 1024 * 1024
-_INT_BITS_MAX = 64
 
 _SECURITY_SECTIONS: Mapping[str, Mapping[str, str]] = {
     "client-transport-security": {

@@ -6,7 +6,7 @@ import asyncio
 import faulthandler
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
@@ -214,25 +214,19 @@ async def wait_for_data(node: Node) -> None:
     """Waits for `has_data` without a timeout, because an empty response is worse than none."""
     notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, _waits_for(node))
     try:
-        while not has_data(node):  # noqa: ASYNC110 - the node has no event for this
-            await asyncio.sleep(POLL_S)
+        await _poll(lambda: has_data(node))
     finally:
         notice.cancel()
 
 
 async def wait_for_leader(node: Node, timeout_s: float) -> None:
     """Waits for a leader, with a timeout, because serializable reads work without one."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout_s
-    while not node.leader_id:
-        if loop.time() >= deadline:
-            _LOG.warning(
-                "no leader after %g s: serving anyway; writes and linearizable reads will "
-                "fail until more members are up",
-                timeout_s,
-            )
-            return
-        await asyncio.sleep(POLL_S)
+    if not await _poll(lambda: node.leader_id, timeout_s):
+        _LOG.warning(
+            "no leader after %g s: serving anyway; writes and linearizable reads will fail until "
+            "more members are up",
+            timeout_s,
+        )
 
 
 async def wait_until_published(node: Node, timeout_s: float) -> None:
@@ -240,13 +234,19 @@ async def wait_until_published(node: Node, timeout_s: float) -> None:
 
     They may have changed since the last start. Publishing them needs a leader.
     """
+    if not await _poll(lambda: not node.leader_id or node.background_tasks.published, timeout_s):
+        _LOG.warning("client URLs not published after %g s: serving anyway", timeout_s)
+
+
+async def _poll(condition: Callable[[], object], timeout_s: float = float("inf")) -> bool:
+    """Waits for a condition for which the node has no event. Returns False after the timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
-    while node.leader_id and not node.background_tasks.published:
+    while not condition():
         if loop.time() >= deadline:
-            _LOG.warning("client URLs not published after %g s: serving anyway", timeout_s)
-            return
+            return False
         await asyncio.sleep(POLL_S)
+    return True
 
 
 async def wait_for_learner(node: Node) -> None:

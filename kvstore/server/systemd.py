@@ -23,41 +23,34 @@ class Supervisor:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
-        self._ready = False
         self._watchdog_s = _watchdog_s(environ) if self._address else 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def starting(self) -> None:
         """Keeps extending the startup timeout until `ready` is called."""
         if self._address:
-            self._next_beat(_START_BEAT_S)
+            self._repeat(f"EXTEND_TIMEOUT_USEC={int(3e6 * _START_BEAT_S)}", _START_BEAT_S)
 
     def ready(self, status: str) -> None:
         """Reports readiness, and starts pinging the service manager's watchdog."""
-        self._ready = True
         self._notify(f"READY=1\nSTATUS={status}")
-        self._cancel_timer()
+        if self._timer is not None:
+            self._timer.cancel()
         if self._watchdog_s:
-            self._beat()
+            self._beat("WATCHDOG=1", self._watchdog_s / 2)
 
     def stopping(self, status: str) -> None:
         """Reports that a graceful shutdown has started."""
         self._notify(f"STOPPING=1\nSTATUS={status}")
 
-    def _beat(self) -> None:
-        if self._ready:
-            self._notify("WATCHDOG=1")
-            self._next_beat(self._watchdog_s / 2)
-        else:
-            self._notify(f"EXTEND_TIMEOUT_USEC={int(3e6 * _START_BEAT_S)}")
-            self._next_beat(_START_BEAT_S)
+    def _beat(self, text: str, interval_s: float) -> None:
+        self._notify(text)
+        self._repeat(text, interval_s)
 
-    def _next_beat(self, delay_s: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._beat)
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+    def _repeat(self, text: str, interval_s: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(
+            interval_s, self._beat, text, interval_s
+        )
 
     def _notify(self, text: str) -> None:
         if not self._address:

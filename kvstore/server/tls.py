@@ -67,10 +67,7 @@ def tls_for_clients(
             "certificate from any CA that this host trusts authenticates its holder as the user "
             "in its common name"
         )
-    hosts = _hosts(urls, advertised)
-    return _side(
-        settings, "", _first(urls), SelfSignedSettings(data_dir / "fixtures/client", hosts, 0)
-    )
+    return _side(settings, "", urls, advertised, data_dir / "fixtures/client")
 
 
 def tls_for_members(
@@ -95,9 +92,7 @@ def tls_for_members(
         if not _has_certificate(settings, "peer-"):
             return None
     notes += _plaintext_url_warnings(settings, "initial-advertise-peer-urls", urls, advertised)
-    hosts = _hosts(urls, advertised)
-    self_signed_defaults = SelfSignedSettings(data_dir / "fixtures/peer", hosts, 0)
-    return _side(settings, "peer-", _first(urls), self_signed_defaults)
+    return _side(settings, "peer-", urls, advertised, data_dir / "fixtures/peer")
 
 
 def limits_without_tls(settings: Settings) -> Iterable[str]:
@@ -134,17 +129,18 @@ def _has_certificate(settings: Settings, prefix: str) -> bool:
     return bool(settings.text(f"{prefix}cert-file") or settings.flag(f"{prefix}auto-tls"))
 
 
-def _first(urls: Sequence[ListenUrl]) -> str:
-    return next((url.text for url in urls if url.tls), "")
-
-
 def _side(
-    settings: Settings, prefix: str, url: str, self_signed_defaults: SelfSignedSettings
+    settings: Settings,
+    prefix: str,
+    urls: Sequence[ListenUrl],
+    advertised: Sequence[str],
+    self_signed_dir: Path,
 ) -> TlsSettings:
     # A certificate is required, either from a file or self-signed.
     certificate, key = _pair(settings, f"{prefix}cert-file", f"{prefix}key-file")
     self_made = None
     if not certificate:
+        url = next((each.text for each in urls if each.tls), "")
         reject_if(
             not settings.flag(f"{prefix}auto-tls"),
             f"{url} requires a certificate; set --{prefix}cert-file and --{prefix}key-file, or "
@@ -155,9 +151,7 @@ def _side(
             not 1 <= years <= 100,
             f"{settings.origin('self-signed-cert-validity')} is {years}, but must be 1 to 100",
         )
-        self_made = SelfSignedSettings(
-            self_signed_defaults.directory, self_signed_defaults.hosts, years
-        )
+        self_made = SelfSignedSettings(self_signed_dir, _hosts(urls, advertised), years)
     # Peer authentication requires certificates from an explicitly configured CA.
     ca_file = settings.text(f"{prefix}trusted-ca-file")
     requires_certificates = settings.flag(f"{prefix}client-cert-auth")
