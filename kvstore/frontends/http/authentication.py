@@ -42,7 +42,7 @@ TOKEN_ERRORS: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
 
 def needs_login(error: EtcdError) -> bool:
     """Returns whether an error calls for status 401 and a challenge."""
-    return error.code is Code.UNAUTHENTICATED or error in (AUTH_FAILED, *TOKEN_ERRORS)
+    return error.code is Code.UNAUTHENTICATED or error == AUTH_FAILED or error in TOKEN_ERRORS
 
 
 class _Verified:
