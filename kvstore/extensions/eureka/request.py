@@ -14,9 +14,7 @@ from kvstore.extensions.eureka.model import STATUSES, MalformedRecordError, from
 from kvstore.extensions.eureka.response import parse_error
 from kvstore.extensions.eureka.xmltext import read_xml
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.authenticated_api import (
-    AuthenticatedRequest,
-)
+from kvstore.frontends.http.authenticated_api import AuthenticatedRequest
 from kvstore.frontends.http.bodies import parse_body
 from kvstore.frontends.http.headers import accepts_gzip, content_type, is_json, parse_unsigned
 from kvstore.model.foreign_names import id_of

@@ -12,9 +12,7 @@ from kvstore.base.audit_notes import note_body
 from kvstore.extensions.ui import limits, schemas
 from kvstore.extensions.ui.response import UiApiError
 from kvstore.extensions.ui.schemas import Schema
-from kvstore.frontends.http.authenticated_api import (
-    AuthenticatedRequest,
-)
+from kvstore.frontends.http.authenticated_api import AuthenticatedRequest
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.bodies import parse_body
 from kvstore.frontends.http.context import ServerContext
