@@ -44,7 +44,8 @@ _QUICK_START_S: Final = 1.0
 
 
 class Routes(Protocol):
-    """An API on the member's own HTTP port. An extension's is created from a `ServerContext`."""
+    """An API on the member's own HTTP port. An extension's is created from a `ServerContext`,
+    and its handlers must pass requests to an `AuthenticatedApi`."""
 
     @property
     def handlers(self) -> Sequence[tuple[str, Handler]]:
@@ -69,7 +70,6 @@ class HttpServers:
         """`context` is called after aiohttp has been loaded."""
         self._config = config
         self._middlewares = middlewares
-        self._slow_requests = api.table.slow_requests
         self._context = context
         self._node = node
         self._metrics = metrics
@@ -79,7 +79,6 @@ class HttpServers:
         self._connect: Callable[[], asyncio.Protocol] | None = None
         self._waiting: list[_EarlyConnection] = []
         self._opening: asyncio.Task[None] | None = None
-        self._tls: TlsWrapper | None = None
 
     def open(
         self,
@@ -91,11 +90,10 @@ class HttpServers:
 
         `tls` applies to the sockets of https URLs.
         """
-        self._tls = tls
         for listener, _ in (*listeners, *metrics_listeners):
             listener.listen(BACKLOG)
         self._opening = asyncio.get_running_loop().create_task(
-            self._open(listeners, metrics_listeners)
+            self._open(listeners, metrics_listeners, tls)
         )
         self._opening.add_done_callback(_log_failure)
 
@@ -112,7 +110,10 @@ class HttpServers:
         return waiting
 
     async def _open(
-        self, listeners: Sequence[Listener], metrics_listeners: Sequence[Listener]
+        self,
+        listeners: Sequence[Listener],
+        metrics_listeners: Sequence[Listener],
+        tls: TlsWrapper | None,
     ) -> None:
         await load("kvstore.frontends.http.server")
         await load("kvstore.frontends.http.app")
@@ -127,9 +128,9 @@ class HttpServers:
         for waiting in self._waiting:
             waiting.hand_over(self._connect)
         self._waiting.clear()
-        await _serve(main_server, listeners, self._tls)
+        await _serve(main_server, listeners, tls)
         await metrics_server.prepare()
-        await _serve(metrics_server, metrics_listeners, self._tls)
+        await _serve(metrics_server, metrics_listeners, tls)
 
     def _make_json(self, context: ServerContext) -> EtcdJsonApi:
         from kvstore.frontends.etcd_json.api import EtcdJsonApi
@@ -189,7 +190,7 @@ class HttpServers:
                 ),
                 port,
                 self._middlewares if is_main else (),
-                self._slow_requests,
+                self._api.table.slow_requests,
             )
             for port, is_main in (("http", True), ("metrics", False))
         )
@@ -288,14 +289,21 @@ class _EarlyConnection(asyncio.Protocol):
 async def serving_api(context: ComponentContext, name: str, module: str) -> AsyncIterator[None]:
     """Serves the application that `make_app` in `module` returns, on the sockets of --listen-NAME.
 
-    On exit, it responds to pending blocking queries.
+    Raises TypeError unless it comes from `AuthenticatedApi.application`. On exit, it responds to
+    pending blocking queries.
     """
     await load("kvstore.frontends.http.server")
-    await load("kvstore.frontends.http.context")
+    await load("kvstore.frontends.http.authenticated_api")
     await load(module)
+    from kvstore.frontends.http.authenticated_api import API, AuthenticatedApi
     from kvstore.frontends.http.server import HttpServer
 
     app = importlib.import_module(module).make_app(context.http_context())
+    if not isinstance(app.get(API), AuthenticatedApi):
+        raise TypeError(
+            f"cannot serve --listen-{name}: the application of {module} does not authenticate "
+            "requests; create it with AuthenticatedApi.application"
+        )
     server = HttpServer(app, name, context.middlewares, context.api.table.slow_requests)
     try:
         await server.prepare()

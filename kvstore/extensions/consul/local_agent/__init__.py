@@ -28,7 +28,7 @@ from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.limits import CALL_MAX_S, CALL_MIN_S, HEARTBEATS_PER_TTL
 from kvstore.base.listeners import raise_file_limit
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.tls_contexts import member_context
 from kvstore.cli.context import Session
 from kvstore.extensions.consul.config_files.files import Definitions, read_definitions
 from kvstore.extensions.consul.config_files.services import host_definitions
@@ -38,8 +38,7 @@ from kvstore.extensions.consul.local_agent.members import Members
 from kvstore.extensions.consul.local_agent.state import LocalState, state_of_consul
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.extensions.consul.nodes import ConsulNode, node_id
-from kvstore.frontends.http.cross_origin import host_check
-from kvstore.frontends.http.messages import new_application
+from kvstore.frontends.http.authenticated_api import application_of
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
@@ -155,10 +154,8 @@ class LocalAgent:
         )
         stack.push_async_callback(self._leave)
         hosts = _items(options["host_whitelist"])
-        app = new_application(middlewares=[host_check(hosts)] if hosts else [])
         api = LocalApi(self._state, self._sync, self._members, self.reload, hosts)
-        app.router.add_route("*", "/{path:.*}", api.handle)
-        server = HttpServer(app, "consul")
+        server = HttpServer(application_of(api, hosts), "consul")
         await server.prepare()
         stack.push_async_callback(server.stop)
         try:
@@ -254,12 +251,7 @@ def _warn(found: Definitions) -> None:
 def _load_tls(
     ca: str | None, cert: str | None, key: str | None, verify: bool, _versions: object
 ) -> ssl.SSLContext:
-    context = web_context(ca)
-    if cert:
-        context.load_cert_chain(cert, key)
-    if not verify:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return context
+    return member_context(ca, cert, key, verify=verify)
 
 
 def _items(text: str | None) -> list[str]:
