@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import binascii
 import secrets
 from collections.abc import Mapping
 from hashlib import blake2b
@@ -244,7 +243,7 @@ def _name_and_password(credentials: str) -> tuple[str, str]:
     """Decodes the user name and password of `Authorization: Basic`."""
     try:
         text = base64.b64decode(credentials.strip(), validate=True).decode()
-    except (binascii.Error, UnicodeDecodeError):
+    except ValueError:
         raise AUTH_FAILED from None
     name, _, password = text.partition(":")
     return name, password

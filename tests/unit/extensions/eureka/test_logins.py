@@ -42,6 +42,7 @@ async def test_each_user_has_a_list_of_its_own(tmp_path: Path) -> None:
             basic("pay", "wrong"),
             basic("none", "x"),
             {"Authorization": "Basic ?"},
+            {"Authorization": "Basic é"},
         )
         for headers in (*invalid_logins, {"Authorization": "Bearer wrong"}):
             for path in ("/", "/eureka/apps"):
