@@ -38,9 +38,9 @@ COMPILED = {
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
     "kvstore/store/statemachine/znodes": "commands paths payloads reads records transaction",
     "kvstore/store/watch": "events hub index",
-    "kvstore/store/node": "results applier busy_polling commit_notices early_responses lease_calls "
-    "lease_deadlines lease_stalls loop member peer_rpc proposals read_index "
-    "callbacks pending_renewals read_queue stages threads deferred_replication",
+    "kvstore/store/node": "results applier busy_polling commit_notices early_responses loop member "
+    "peer_rpc proposals read_index callbacks read_queue stages threads deferred_replication",
+    "kvstore/store/node/leases": "calls deadlines pending stalls",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "responder udp wire",

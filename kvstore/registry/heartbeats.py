@@ -173,9 +173,11 @@ class Heartbeats:
             done(self._ttls(leases, dict(zip(ours, renewed, strict=True))), None)
         elif len(ours) == 1:
             # Use the single keep-alive path, which a follower batches per event loop iteration.
-            self._node.lease_keep_alive(chunk[0], partial(_as_list, on_renewed), permitted)
+            self._node.lease_keep_alive(
+                chunk[0], partial(_as_list, on_renewed), permitted=permitted
+            )
         else:
-            self._node.renew_leases(chunk, on_renewed, permitted)
+            self._node.renew_leases(chunk, on_renewed, permitted=permitted)
 
     def _ttls(self, leases: list[int], renewed: dict[int, int]) -> list[int]:
         """Returns the heartbeat TTLs, which are shorter than the lease TTLs."""

@@ -37,6 +37,7 @@ from kvstore.pb.names import alarm_name
 from kvstore.server.config import build_config
 from kvstore.server.local_ports import LayoutError, choose_layout
 from kvstore.server.settings import UsageError, read_settings
+from kvstore.store.node.leases.calls import LeaseCalls
 from kvstore.store.node.peer_rpc import (
     MALFORMED_RESPONSE,
     RENEW,
@@ -46,6 +47,7 @@ from kvstore.store.node.peer_rpc import (
     integers_of,
     serve_call,
 )
+from kvstore.store.node.timing import Timing
 from kvstore.store.statemachine import command
 from kvstore.store.statemachine.alarms import load_alarms
 from kvstore.store.statemachine.command import CommandError, CommandKind, encode
@@ -196,8 +198,13 @@ def test_lease_renewal_fails_on_malformed_leader_response(ttls: object) -> None:
 
         own: Any = SimpleNamespace(member_id=1, rpc_handlers={RENEW: answers})
         transport: Any = None
-        calls = PeerRpcClient(transport, own, lambda: 1, 1.0)
-        calls.renew(7, lambda ttl, error: outcomes.append(error))
+        peer_rpc = PeerRpcClient(transport, own, lambda: 1, 1.0)
+        node: Any = SimpleNamespace(stopped=False, fenced=False)
+        core: Any = SimpleNamespace(
+            is_leader=False, timing=Timing(100, 10), machine=SimpleNamespace(features={})
+        )
+        calls = LeaseCalls(node, core, transport, peer_rpc, node)
+        calls.keep_alive(7, lambda ttl, error: outcomes.append(error))
         await until_async(lambda: outcomes)
 
     run_simulated(renew())

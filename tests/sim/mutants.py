@@ -27,7 +27,7 @@ from kvstore.store.node.data import log_repair
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.join_check import JoinChecker
-from kvstore.store.node.lease_stalls import StallHistory
+from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.node import Node
@@ -440,7 +440,7 @@ def _always_obeys_force() -> Patches:
 def _renewals_wait_unprotected() -> Patches:
     return [
         patch.object(StallHistory, "longest_since", lambda *_: 0.0),
-        patch("kvstore.store.node.lease_deadlines.Lessor.received", lambda *_: None),
+        patch("kvstore.store.node.leases.deadlines.Lessor.received", lambda *_: None),
     ]
 
 

@@ -322,8 +322,8 @@ def draw(seed: int, profile: str = "long") -> Params:
         enable_low_disk_space(params, space)
     if root.fork("lease checkpoints").chance(1, 3):
         params.lease_checkpoints = True
-        params.bounds["kvstore.store.node.lease_checkpoints.LEASE_CHECKPOINT_MIN_TTL_S"] = 1
-        params.bounds["kvstore.store.node.lease_checkpoints.LEASE_CHECKPOINT_SCAN_S"] = 0.0
+        params.bounds["kvstore.store.node.leases.checkpoints.LEASE_CHECKPOINT_MIN_TTL_S"] = 1
+        params.bounds["kvstore.store.node.leases.checkpoints.LEASE_CHECKPOINT_SCAN_S"] = 0.0
     if profile != "canary" and root.fork("registry here").chance(1, 4):
         _registry(params, root.fork("registry"))
     return params

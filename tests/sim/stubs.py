@@ -139,7 +139,7 @@ class StubProcess:
             proposals=_Sized(0),
             rounds=SimpleNamespace(_arrived=[]),
             jobs=SimpleNamespace(_running=[], paused=False),
-            lessor=SimpleNamespace(renew=lambda lease_id, now, done: done(0, None)),
+            lessor=SimpleNamespace(renew=lambda lease_ids, now, done: done([0], None)),
         )
         self.hub = SimpleNamespace(_streams=[])
         self.wal = SimpleNamespace(

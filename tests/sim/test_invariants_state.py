@@ -543,16 +543,21 @@ def expire(number: int, term: int, member_id: int = 1) -> bytes:
     return command(CommandKind.LEASE_EXPIRE, expiry_payload(term, [number], 0), member_id=member_id)
 
 
-def test_i38_leases_do_not_expire_early(world: StubWorld) -> None:
+@pytest.mark.parametrize("many", [False, True])
+def test_i38_leases_do_not_expire_early(world: StubWorld, many: bool) -> None:
     one = StubProcess(world)
-    one.core.lessor.extend = lambda lease_id, now: 10
+    one.core.lessor.try_renew = lambda lease_id, now: 10
+    one.core.lessor.renew = lambda lease_ids, now, done: done([0, 10], None)
     invariant = make(NoEarlyLeaseExpiry, world)
     invariant.started(one)
     apply(one, grant(7, 10), grant(8, 10), watchers=[invariant])
     for number in (7, 8):
         invariant.lease_event("granted", number, 10, one)
     world.now_ns = 6 * S
-    one.core.lessor.extend(8, 0.0)
+    if many:
+        one.core.lessor.renew([7, 8], 0.0, lambda ttls, error: None)
+    else:
+        one.core.lessor.try_renew(8, 0.0)
     invariant.lease_event("renewed", 8, 10, one)
     world.now_ns = int(9.5 * S)  # A clock at 110 % shows more than 10 s.
     apply(one, expire(7, 2), watchers=[invariant])
@@ -617,19 +622,16 @@ def test_i40_all_members_have_the_same_leases(world: StubWorld) -> None:
 def test_i54_revoked_leases_are_not_renewed(world: StubWorld, many: bool) -> None:
     one, two = StubProcess(world, 1), StubProcess(world, 2)
     waiting: list[Any] = []
-    two.core.renew_lease = two.core.renew_many = lambda _which, done: waiting.append(done)
+    two.core.renew = lambda _which, done: waiting.append(done)
     two.core.try_renew = lambda _lease_id: 0
     invariant = make(NoRenewalAfterRevocation, world)
     invariant.started(two)
 
     def renew() -> None:
-        if many:
-            two.core.renew_many([8, 7], lambda ttls, error: None)
-        else:
-            two.core.renew_lease(7, lambda ttl, error: None)
+        two.core.renew([8, 7] if many else [7], lambda ttls, error: None)
 
     def respond(ttl_s: int) -> None:
-        waiting.pop()([60, ttl_s] if many else ttl_s, None)
+        waiting.pop()([60, ttl_s] if many else [ttl_s], None)
         invariant.stepped(two)
 
     apply(one, grant(7), grant(8), watchers=[invariant])
@@ -649,7 +651,7 @@ def test_i54_revoked_leases_are_not_renewed(world: StubWorld, many: bool) -> Non
 def test_i59_slow_disks_delay_expiry_by_a_few_syncs(world: StubWorld) -> None:
     world.params.slow_sync_ns = S // 2
     one = StubProcess(world)
-    one.core.try_renew = one.core.renew_lease = one.core.renew_many = lambda *_: 10
+    one.core.try_renew = one.core.renew = lambda *_: 10
     invariant = make(BoundedExpiry, world)
     invariant.started(one)
     world.now_ns = S

@@ -264,7 +264,7 @@ def expire_many(sim, count):
     return left[-1]
 
 
-@patch("kvstore.store.node.lease_deadlines.LEASE_EXPIRIES_PER_S", 0.1)
+@patch("kvstore.store.node.leases.deadlines.LEASE_EXPIRIES_PER_S", 0.1)
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_a_renewal_does_not_wait_for_a_mass_expiry_on_its_stream(through) -> None:
     with directed(3) as sim:
@@ -279,7 +279,7 @@ def test_a_renewal_does_not_wait_for_a_mass_expiry_on_its_stream(through) -> Non
         assert expired not in sim.leader.machine.leases
 
 
-@patch("kvstore.store.node.lease_deadlines.LEASE_EXPIRIES_PER_S", 0.1)
+@patch("kvstore.store.node.leases.deadlines.LEASE_EXPIRIES_PER_S", 0.1)
 def test_a_renewal_does_not_wait_for_the_revocation_of_another_lease_in_its_batch() -> None:
     with directed(3) as sim:
         follower = next(each for each in sim.members if each is not sim.leader)

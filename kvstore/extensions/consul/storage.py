@@ -262,4 +262,6 @@ class Leases:
             return True
         permitted = node.users.state.enabled
         permit_key(node, key)
-        return bool(await awaited(lambda done: node.lease_keep_alive(lease, done, permitted)))
+        return bool(
+            await awaited(lambda done: node.lease_keep_alive(lease, done, permitted=permitted))
+        )

@@ -30,7 +30,7 @@ from typing import Final
 from kvstore.base import faults
 from kvstore.base.metrics import FastHistogram, exponential
 from kvstore.store.node.early_responses import ResultPredictor
-from kvstore.store.node.lease_deadlines import Lessor
+from kvstore.store.node.leases.deadlines import Lessor
 from kvstore.store.node.limits import (
     APPLY_BATCH_BYTES,
     APPLY_BATCH_ENTRIES,

@@ -30,7 +30,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -47,9 +47,9 @@ from kvstore.errors import (
 )
 from kvstore.store.node.applier import Applier, LogMemory
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.lease_checkpoints import LeaseCheckpointer
-from kvstore.store.node.lease_deadlines import Lessor
-from kvstore.store.node.lease_stalls import StallHistory
+from kvstore.store.node.leases.checkpoints import LeaseCheckpointer
+from kvstore.store.node.leases.deadlines import Lessor
+from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
 from kvstore.store.node.proposals import Pending, Proposals, RequestIds
 from kvstore.store.node.read_index import ReadRounds
@@ -162,7 +162,6 @@ class MemberCore:
         self._max_request_bytes = max_request_bytes
         self._inbox: deque[Sequence[Message]] = deque()
         self._log_writer = encode_log
-        self._renewals: list[tuple[int, Done[int]]] = []
         self._confirming: dict[_Ready, None] = {}
         self._unwritten = False
         self._hold_writes = False
@@ -189,7 +188,7 @@ class MemberCore:
     def has_work(self) -> bool:
         """Whether `turn` has work to do."""
         return (
-            bool(self._inbox or self._renewals)
+            bool(self._inbox)
             or self.raft.has_ready()
             or (self.proposals.queued > 0 and self._may_propose())
         )
@@ -305,57 +304,24 @@ class MemberCore:
             del self._confirming[ready]
             ready(error)
 
-    def renew_lease(self, lease_id: int, done: Done[int]) -> bool:
-        """Renews a lease, immediately or batched in the next turn. Leader only.
-
-        Returns whether a turn is needed.
-        """
-        ttl_s = self.try_renew(lease_id)
-        if ttl_s:
-            done(ttl_s, None)
-            return False
-        self.lessor.received((lease_id,), self.clock())
-        self._renewals.append((lease_id, done))
-        return True
-
     def try_renew(self, lease_id: int) -> int:
         """Renews a lease if this leader can do so without waiting. Returns the TTL, or 0 if not."""
         now = self.clock()
-        return self.lessor.extend(lease_id, now) if self._may_renew(now) else 0
+        return self.lessor.try_renew(lease_id, now) if self._may_renew(now) else 0
 
-    def renew_leases(self, renewals: Sequence[tuple[int, Done[int]]]) -> None:
-        """Renews leases once a quorum has confirmed the leader. Leader only."""
-
-        def ready(error: EtcdError | None) -> None:
-            now = self.clock()
-            for lease_id, done in renewals:
-                if error is not None:
-                    done(None, error)
-                else:
-                    self.lessor.renew(lease_id, now, done)
-
-        up_to_date = self._must_be_up_to_date(id_ for id_, _ in renewals)
-        self.confirm_leadership(ready, applied=up_to_date)
-
-    def _gather_renewals(self) -> None:
-        renewals, self._renewals = self._renewals, []
-        if renewals:
-            self.renew_leases(renewals)
-
-    def renew_many(
-        self, lease_ids: Sequence[int], done: Done[list[int]], wait: bool = True
-    ) -> bool:
-        """Renews many leases, and passes their TTLs to `done` (see `Lessor.renew_many`)."""
+    def renew(self, lease_ids: Sequence[int], done: Done[list[int]], *, wait: bool = True) -> bool:
+        """Calls `Lessor.renew` once a quorum has confirmed the leader, or at once if one recently
+        has. Returns whether a turn is needed. Leader only."""
         now = self.clock()
         if self._may_renew(now) and not self._must_be_up_to_date(lease_ids):
-            self.lessor.renew_many(lease_ids, now, done, wait)
+            self.lessor.renew(lease_ids, now, done, wait=wait)
             return False
 
         def ready(error: EtcdError | None) -> None:
             if error is not None:
                 done(None, error)
             else:
-                self.lessor.renew_many(lease_ids, self.clock(), done, wait)
+                self.lessor.renew(lease_ids, self.clock(), done, wait=wait)
 
         self.lessor.received(lease_ids, now)
         self.confirm_leadership(ready, applied=self._must_be_up_to_date(lease_ids))
@@ -378,7 +344,7 @@ class MemberCore:
         caught_up = applier.applied_index >= self.raft.commit_index
         return caught_up and applier.machine.applied_term == self.term
 
-    def _must_be_up_to_date(self, lease_ids: Iterable[int]) -> bool:
+    def _must_be_up_to_date(self, lease_ids: Sequence[int]) -> bool:
         """Returns whether these renewals must wait for all committed entries to be applied.
 
         An unknown lease may have just been granted. A known lease may be revoked by an unapplied
@@ -483,7 +449,6 @@ class MemberCore:
         self.reject_leaderless_writes()
         for pending in self.proposals.close():
             pending.done(None, STOPPED)
-        self._gather_renewals()
         self.rounds.close(STOPPED)
         self.jobs.abandon(STOPPED)
         self.applier.abandon()
@@ -506,8 +471,6 @@ class MemberCore:
         while self._inbox:
             for message in self._inbox.popleft():
                 raft.step(message)
-        if self._renewals:
-            self._gather_renewals()
         now = self.clock()
         for _ in range(_READY_ROUNDS):
             self._sync_with_raft()

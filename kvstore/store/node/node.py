@@ -28,7 +28,8 @@ from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
 from kvstore.store.node.interfaces import Overlay, StateReader
-from kvstore.store.node.lease_calls import LeaseCalls
+from kvstore.store.node.leases.calls import LeaseCalls, Renewal
+from kvstore.store.node.leases.pending import PendingRenewals
 from kvstore.store.node.lifecycle import MemberRuntime, launch
 from kvstore.store.node.limits import (
     FIRST_STREAM_CHUNK_KEYS,
@@ -39,7 +40,6 @@ from kvstore.store.node.limits import (
 from kvstore.store.node.maintenance import BackgroundTasks
 from kvstore.store.node.member_changes import MemberChanges
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient
-from kvstore.store.node.pending_renewals import PendingRenewals
 from kvstore.store.node.read_queue import Caller, Read, Reading
 from kvstore.store.node.results import (
     BatchResult,
@@ -324,7 +324,7 @@ class Node:
         return self.runtime.core.clock()
 
     def longest_stall_s(self, since: float, now: float) -> float:
-        """Returns this leader's longest stall between two `clock` times (see `lease_stalls`)."""
+        """Returns this leader's longest stall between two `clock` times (see `leases.stalls`)."""
         return self.runtime.core.stalls.longest_since(since, now)
 
     def wall_ms(self) -> int:
@@ -584,9 +584,9 @@ class Node:
         """Returns all lease IDs. On the leader, they are ordered by remaining time."""
         return self._leases.ids()
 
-    def lease_keep_alive(self, lease_id: int, done: Done[int], permitted: bool = False) -> None:
-        """Renews a lease (see `lease_calls`). `done` receives the TTL, or 0 if it is not found."""
-        self._leases.keep_alive(lease_id, done, permitted)
+    def lease_keep_alive(self, lease_id: int, done: Done[int], *, permitted: bool = False) -> None:
+        """Renews a lease (see `Renewal`). `done` receives the TTL, or 0 if it is not found."""
+        self._leases.keep_alive(lease_id, done, permitted=permitted)
 
     def try_renew(self, lease_id: int) -> int:
         """Renews a lease if that needs no waiting. Returns the TTL, or 0 if it was not renewed."""
@@ -596,11 +596,12 @@ class Node:
         self,
         lease_ids: Sequence[int],
         done: Done[list[int]],
+        *,
         permitted: bool = False,
         wait: bool = True,
     ) -> None:
-        """Renews up to MAX_RENEWALS_PER_CALL leases (see `LeaseCalls.renew`)."""
-        self._leases.renew(lease_ids, done, permitted, wait)
+        """Renews up to MAX_RENEWALS_PER_CALL leases (see `Renewal`)."""
+        self._leases.renew(Renewal(lease_ids, permitted, wait=wait), done)
 
     def mark_expiring(self, lease_ids: Sequence[int]) -> None:
         """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
@@ -683,7 +684,7 @@ class Node:
 # Retries linearizable reads that a leader change interrupts.
 #
 # Only etcd's clients do that themselves. Writes and renewals need no retry here: `proposals`
-# proposes lost entries again, and `lease_calls` forwards renewals to the new leader.
+# proposes lost entries again, and `leases.calls` forwards renewals to the new leader.
 
 
 class ElectionRetry:

@@ -3,17 +3,13 @@
 Only the leader tracks lease deadlines and learner progress, so followers forward such requests to
 it. A request is a method name and a msgpack payload. A response is [True, value], or [False, code,
 message] for an EtcdError.
-
-Keep-alives that arrive in the same loop iteration are forwarded in one RPC. Those that the leader
-defers are forwarded again on their own, so that the others do not wait for them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgpack
@@ -32,10 +28,8 @@ from kvstore.errors import (
     detach,
 )
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.lease_deadlines import DEFERRED
 from kvstore.store.node.limits import (
     LEASE_FORWARD_RETRY_S,
-    MAX_LEASE_BATCH,
     MAX_WAITING_READS,
     PEER_CALL_TIMEOUT_S,
 )
@@ -47,7 +41,7 @@ RENEW = "lease_renew"
 RENEW_PERMITTED = "lease_renew_permitted"
 """Like RENEW, for a client whose permissions the forwarding member has already checked."""
 EXTEND = "_extend"
-"""The suffix of both methods' variants for extensions (see `pending_renewals`)."""
+"""The suffix of both methods' variants for extensions (see `leases.calls.Renewal`)."""
 NO_WAIT = "_no_wait"
 """The suffix of these methods' variants that return DEFERRED instead of waiting for a log entry."""
 TIMES = "lease_times"
@@ -135,8 +129,6 @@ class PeerRpcClient:
         self._own = own
         self._leader = leader
         self._timeout_s = timeout_s
-        self._renewals: dict[str, dict[int, list[Done[int]]]] = {}
-        """The renewals to forward in the next loop iteration, by method and lease ID."""
         self._sending: dict[asyncio.Task[None], None] = {}
         """The RPCs in flight, in start order, which is also the order in which `close` cancels
         them."""
@@ -199,80 +191,25 @@ class PeerRpcClient:
         finally:
             attempt.cancel()
 
-    def renew(self, lease_id: int, done: Done[int], method: str = RENEW) -> None:
-        """Forwards a lease renewal to the leader. `done` receives the TTL, or 0 if not found."""
-        waiting = self._renewals.get(method)
-        if waiting is None:
-            waiting = self._renewals[method] = {}
-            asyncio.get_running_loop().call_soon(self._flush, method)
-        elif len(waiting) >= MAX_WAITING_READS:
-            done(None, TOO_MANY_REQUESTS)
-            return
-        waiting.setdefault(lease_id, []).append(done)
-
-    def _flush(self, method: str) -> None:
-        """Sends the queued renewals in batches."""
-        waiting = self._renewals.pop(method, {})
-        while waiting:
-            lease_ids = list(waiting)[:MAX_LEASE_BATCH]
-            batch = {lease_id: waiting.pop(lease_id) for lease_id in lease_ids}
-            self._forward_batch(batch, method, wait=len(batch) == 1)
-
-    def _forward_batch(self, batch: dict[int, list[Done[int]]], method: str, wait: bool) -> None:
-        self.renew_many(list(batch), partial(self._forwarded, batch, method), method, wait)
-
-    def _forwarded(
-        self,
-        batch: dict[int, list[Done[int]]],
-        method: str,
-        ttls: list[int] | None,
-        error: EtcdError | None,
-    ) -> None:
-        deferred: dict[int, list[Done[int]]] = {}
-        for position, (lease_id, callbacks) in enumerate(batch.items()):
-            ttl_s = None if ttls is None else ttls[position]
-            if ttl_s == DEFERRED:
-                deferred[lease_id] = callbacks
-                continue
-            for done in callbacks:
-                done(ttl_s, error)
-        if deferred:
-            self._forward_batch(deferred, method, wait=True)
-
-    def renew_many(
-        self,
-        lease_ids: Sequence[int],
-        done: Done[list[int]],
-        method: str = RENEW,
-        wait: bool = True,
-    ) -> None:
-        """Forwards several renewals in one RPC. `done` receives the list of their TTLs."""
+    def submit_to_leader(self, method: str, request: Any, done: Done[Any]) -> None:
+        """Like `call_leader`, but passes the response or the error to `done`."""
         if len(self._sending) >= MAX_WAITING_READS:
             done(None, TOO_MANY_REQUESTS)
             return
-        renewal = self._renew(list(lease_ids), done, method, wait)
-        task = asyncio.get_running_loop().create_task(renewal)
+        task = asyncio.get_running_loop().create_task(self._send(method, request, done))
         self._sending[task] = None
-        task.add_done_callback(lambda done: self._sending.pop(done, None))
+        task.add_done_callback(self._sending.pop)
 
-    async def _renew(
-        self, lease_ids: list[int], done: Done[list[int]], method: str, wait: bool
-    ) -> None:
+    async def _send(self, method: str, request: Any, done: Done[Any]) -> None:
         try:
-            ttls = await self.call_leader(method if wait else method + NO_WAIT, lease_ids)
-            if type(ttls) is not list or len(ttls) != len(lease_ids):
-                raise MALFORMED_RESPONSE
+            response = await self.call_leader(method, request)
         except EtcdError as error:
             detach(error)
-            if error.code is Code.UNIMPLEMENTED and not wait:
-                self.renew_many(lease_ids, done, method)  # An older leader always waits.
-            else:
-                done(None, error)
+            done(None, error)
         else:
-            done(ttls, None)
+            done(response, None)
 
     def close(self) -> None:
-        """Cancels the RPCs in flight and drops the queued renewals."""
-        self._renewals.clear()
+        """Cancels the RPCs of `submit_to_leader` that are in flight."""
         for task in list(self._sending):
             task.cancel()

@@ -17,6 +17,8 @@ from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.internals import command_in
 
 if TYPE_CHECKING:
+    from kvstore.errors import EtcdError
+    from kvstore.store.node.callbacks import Done
     from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World
@@ -51,15 +53,29 @@ class NoEarlyLeaseExpiry(Invariant):
 
     def started(self, p: Process) -> None:
         lessor = p.core.lessor
-        extend = lessor.extend
+        try_renew, renew = lessor.try_renew, lessor.renew
 
-        def observed(lease_id: int, now: float) -> int:
-            ttl_s = extend(lease_id, now)
+        def at_once(lease_id: int, now: float) -> int:
+            ttl_s = try_renew(lease_id, now)
             if ttl_s:
                 self._renewed[lease_id] = self.world.now_ns
             return ttl_s
 
-        lessor.extend = observed  # type: ignore[method-assign]
+        def batch(
+            lease_ids: Sequence[int], now: float, done: Done[list[int]], **wait: bool
+        ) -> None:
+            began_ns = self.world.now_ns
+
+            def responded(ttls: list[int] | None, error: EtcdError | None) -> None:
+                for lease_id, ttl_s in zip(lease_ids, ttls or (), strict=False):
+                    if ttl_s > 0:
+                        self._renewed[lease_id] = max(began_ns, self._renewed.get(lease_id, 0))
+                done(ttls, error)
+
+            renew(lease_ids, now, responded, **wait)
+
+        lessor.try_renew = at_once  # type: ignore[method-assign]
+        lessor.renew = batch  # type: ignore[method-assign]
 
     def lease_event(self, kind: str, lease_id: int, ttl_s: float, p: Process) -> None:
         since = (self._granted if kind == "granted" else self._renewed).get(lease_id)

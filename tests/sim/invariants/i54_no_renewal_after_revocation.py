@@ -41,7 +41,7 @@ class NoRenewalAfterRevocation(Invariant):
 
     def started(self, p: Process) -> None:
         core = p.core
-        renew_lease, renew_many = core.renew_lease, core.renew_many
+        renew = core.renew
         original_renew = core.try_renew
 
         def renew_locally(lease_id: int) -> int:
@@ -49,27 +49,17 @@ class NoRenewalAfterRevocation(Invariant):
             self._check(p, self.world.now_ns, (lease_id,), (ttl_s,))
             return ttl_s
 
-        def one(lease_id: int, done: Done[int]) -> bool:
-            received_ns = self.world.now_ns
-
-            def responded(ttl_s: int | None, error: EtcdError | None) -> None:
-                self._check(p, received_ns, (lease_id,), (ttl_s or 0,))
-                done(ttl_s, error)
-
-            return renew_lease(lease_id, responded)
-
-        def many(lease_ids: Sequence[int], done: Done[list[int]], *wait: bool) -> bool:
+        def observed(lease_ids: Sequence[int], done: Done[list[int]], **wait: bool) -> bool:
             received_ns = self.world.now_ns
 
             def responded(ttls_s: list[int] | None, error: EtcdError | None) -> None:
                 self._check(p, received_ns, lease_ids, ttls_s or ())
                 done(ttls_s, error)
 
-            return renew_many(lease_ids, responded, *wait)
+            return renew(lease_ids, responded, **wait)
 
         core.try_renew = renew_locally  # type: ignore[method-assign]
-        core.renew_lease = one  # type: ignore[method-assign]
-        core.renew_many = many  # type: ignore[method-assign]
+        core.renew = observed  # type: ignore[method-assign]
 
     def _check(
         self, p: Process, received_ns: int, lease_ids: Sequence[int], ttls_s: Sequence[int]

@@ -55,7 +55,7 @@ class TimelyRenewalsProtect(Invariant):
 
     def started(self, p: Process) -> None:
         core = p.core
-        renew_lease, renew_many = core.renew_lease, core.renew_many
+        renew = core.renew
         original_renew = core.try_renew
 
         def renew_locally(lease_id: int) -> int:
@@ -64,15 +64,11 @@ class TimelyRenewalsProtect(Invariant):
                 self._renewed[core.term, lease_id] = self.world.now_ns
             return ttl_s
 
-        def one(lease_id: int, done: Callable[..., None]) -> bool:
-            return renew_lease(lease_id, self.arrived(core.term, (lease_id,), done))
-
-        def many(lease_ids: Sequence[int], done: Callable[..., None], *wait: bool) -> bool:
-            return renew_many(lease_ids, self.arrived(core.term, lease_ids, done), *wait)
+        def observed(lease_ids: Sequence[int], done: Callable[..., None], **wait: bool) -> bool:
+            return renew(lease_ids, self.arrived(core.term, lease_ids, done), **wait)
 
         core.try_renew = renew_locally  # type: ignore[method-assign]
-        core.renew_lease = one  # type: ignore[method-assign]
-        core.renew_many = many  # type: ignore[method-assign]
+        core.renew = observed  # type: ignore[method-assign]
 
     def arrived(
         self, term: int, lease_ids: Sequence[int], done: Callable[..., None]

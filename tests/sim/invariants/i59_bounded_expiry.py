@@ -58,21 +58,17 @@ class BoundedExpiry(Invariant):
         if not self._sync_ns:
             return
         core = p.core
-        try_renew, renew_lease, renew_many = core.try_renew, core.renew_lease, core.renew_many
+        try_renew, renew = core.try_renew, core.renew
 
         def locally(lease_id: int) -> int:
             self._renewed((lease_id,))
             return try_renew(lease_id)
 
-        def one(lease_id: int, done: Callable[..., None]) -> bool:
-            return renew_lease(lease_id, self._timed((lease_id,), done))
-
-        def many(lease_ids: Sequence[int], done: Callable[..., None], *wait: bool) -> bool:
-            return renew_many(lease_ids, self._timed(lease_ids, done), *wait)
+        def observed(lease_ids: Sequence[int], done: Callable[..., None], **wait: bool) -> bool:
+            return renew(lease_ids, self._timed(lease_ids, done), **wait)
 
         core.try_renew = locally  # type: ignore[method-assign]
-        core.renew_lease = one  # type: ignore[method-assign]
-        core.renew_many = many  # type: ignore[method-assign]
+        core.renew = observed  # type: ignore[method-assign]
 
     def _renewed(self, lease_ids: Iterable[int]) -> None:
         self._renewed_ns.update(dict.fromkeys(lease_ids, self.world.now_ns))

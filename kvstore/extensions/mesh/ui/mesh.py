@@ -184,7 +184,7 @@ class _Traffic:
         try:
             async with asyncio.timeout(limits.VIEWER_WRITE_TIMEOUT_S):
                 if self._lease and await awaited(
-                    lambda done: node.lease_keep_alive(self._lease, done, True)
+                    lambda done: node.lease_keep_alive(self._lease, done, permitted=True)
                 ):
                     return
                 lease = node.new_lease_id()

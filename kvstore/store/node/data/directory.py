@@ -20,7 +20,7 @@ from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
 from kvstore.store.node.host import Host, Lock
-from kvstore.store.node.lease_deadlines import minimum_ttl_s
+from kvstore.store.node.leases.deadlines import minimum_ttl_s
 from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.membership import conf_state

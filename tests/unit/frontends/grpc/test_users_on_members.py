@@ -261,7 +261,9 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
             with pytest.raises(EtcdError) as raised:
                 await awaited(lambda done, node=node: node.renew_leases([lease], done))
             assert raised.value == USER_EMPTY
-            found = await awaited(lambda done, node=node: node.lease_keep_alive(lease, done, True))
+            found = await awaited(
+                lambda done, node=node: node.lease_keep_alive(lease, done, permitted=True)
+            )
             assert found == 600, "already authorized by the receiving member"
             assert node.try_renew(lease) == 0
         appliers[1]._paused = False

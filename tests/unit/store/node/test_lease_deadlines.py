@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
-from kvstore.store.node.lease_deadlines import DEFERRED, Lessor, minimum_ttl_s
+from kvstore.store.node.callbacks import converted
+from kvstore.store.node.leases.deadlines import DEFERRED, Lessor, minimum_ttl_s
 from kvstore.store.node.limits import (
     LEASE_EXPIRY_RETRY_S,
     LEASE_HOLD_CHECK_S,
@@ -30,7 +31,7 @@ def lessor_with(leases: dict[int, int], now: float = 0.0) -> tuple[Lessor, dict[
 
 def renewed(lessor: Lessor, lease_id: int, now: float) -> Any:
     results = Results()
-    lessor.renew(lease_id, now, results)
+    lessor.renew([lease_id], now, converted(lambda ttls: ttls[0], results))
     return results.all
 
 
@@ -81,7 +82,7 @@ def test_losing_leadership_fails_pending_renewals() -> None:
     lessor, _ = lessor_with({1: 2})
     lessor.due(3.5)
     results = Results()
-    lessor.renew(1, 3.6, results)
+    lessor.renew([1], 3.6, results)
     lessor.demote()
     assert results.all == [(None, NOT_PRIMARY_LESSOR)]
 
@@ -125,12 +126,12 @@ def test_renewal_callback_reports_only_successful_renewals() -> None:
     assert renewed(lessor, 1, 1.0) == [(5, None)]
     assert renewed(lessor, 404, 1.0) == [(0, None)]
     results = Results()
-    lessor.renew_many([2, 404, 1], 2.0, results)
+    lessor.renew([2, 404, 1], 2.0, results)
     assert results.all == [([5, 0, 5], None)]
     assert notifications == [([1], 1.0), ([2, 1], 2.0)]
     assert lessor.remaining_s(2, 2.0) == 5.0
     del leases[2]
-    lessor.renew_many([2], 3.0, results)
+    lessor.renew([2], 3.0, results)
     assert results.all[1:] == [([0], None)]
     assert len(notifications) == 2
 
@@ -139,7 +140,7 @@ def test_batch_renewal_waits_for_in_flight_expiries() -> None:
     lessor, leases = lessor_with({1: 2, 2: 60})
     assert lessor.due(3.5) == [1]
     results = Results()
-    lessor.renew_many([2, 1], 3.6, results)
+    lessor.renew([2, 1], 3.6, results)
     assert results.all == []
     del leases[1]
     lessor.revoked(1)
@@ -150,9 +151,9 @@ def test_batch_renewal_fails_when_leadership_is_lost() -> None:
     lessor, _ = lessor_with({1: 2, 2: 60})
     lessor.due(3.5)
     results = Results()
-    lessor.renew_many([2, 1], 3.6, results)
+    lessor.renew([2, 1], 3.6, results)
     lessor.demote()
-    lessor.renew_many([2], 3.7, results)
+    lessor.renew([2], 3.7, results)
     assert results.all == [(None, NOT_PRIMARY_LESSOR)] * 2
 
 
@@ -231,6 +232,6 @@ def test_a_batch_that_does_not_wait_defers_only_the_leases_that_need_an_entry() 
     lessor, _ = lessor_with({1: 1, 2: 10, 3: 10})
     lessor.restore([(3, 9)], 0.0)
     results = Results()
-    lessor.renew_many([1, 2, 3, 4], 5.0, results, wait=False)
+    lessor.renew([1, 2, 3, 4], 5.0, results, wait=False)
     assert results.all == [([DEFERRED, 10, DEFERRED, 0], None)]
     assert (lessor.due(5.0), lessor.renewed_checkpoints()) == ([1], [3])

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
+from kvstore.store.node.callbacks import converted
 from kvstore.store.node.limits import (
     HELD_BATCH_BYTES,
     HELD_BATCH_ENTRIES,
@@ -14,6 +15,7 @@ from kvstore.store.node.limits import (
     HELD_TICK_ENTRIES,
     HELD_TICKS,
 )
+from kvstore.store.node.member import MemberCore
 from kvstore.store.node.member_checks import conf_change
 from kvstore.store.node.timing import timeout_error
 from kvstore.store.statemachine import CommandKind, Member, StateMachine
@@ -402,10 +404,14 @@ def grant(cluster: Cluster, lease_id: int, ttl: int) -> None:
     assert outcome.error is None
 
 
+def renew_one(core: MemberCore, lease_id: int, outcome: Outcome) -> bool:
+    return core.renew([lease_id], converted(lambda ttls: ttls[0], outcome))
+
+
 def renew(cluster: Cluster, lease_id: int) -> Outcome:
     leader = next(p for p in cluster.peers.values() if p.alive and p.core.is_leader)
     outcome = Outcome()
-    leader.core.renew_leases([(lease_id, outcome)])
+    renew_one(leader.core, lease_id, outcome)
     cluster.settle()
     return outcome
 
@@ -461,12 +467,12 @@ def test_recently_confirmed_leader_renews_immediately_and_the_ttl_is_honored() -
     assert renew(cluster, 7).value == 5
     cluster.isolate(old.id)
     immediate, unknown, late = Outcome(), Outcome(), Outcome()
-    assert not old.core.renew_lease(7, immediate), "no loop iteration should be needed"
+    assert not renew_one(old.core, 7, immediate), "no loop iteration should be needed"
     assert immediate.value == 5
     promised_until = cluster.now + 5
-    assert old.core.renew_lease(404, unknown), "the lease may have just been granted"
+    assert renew_one(old.core, 404, unknown), "the lease may have just been granted"
     cluster.tick(2)
-    assert old.core.renew_lease(7, late), "another member may be the leader by now"
+    assert renew_one(old.core, 7, late), "another member may be the leader by now"
     cluster.settle()
     assert unknown.pending
     assert late.pending
@@ -493,15 +499,14 @@ def test_leader_transferring_leadership_does_not_renew_a_lease_its_successor_rev
     cluster.settle()
     assert revoked.error is None
     assert old.core.is_leader, "it must be unaware of the new leader"
-    single, many = Outcome(), Outcome()
-    old.core.renew_lease(7, single)
-    old.core.renew_many([7], many)
+    assert old.core.try_renew(7) == 0
+    many = Outcome()
+    old.core.renew([7], many)
     cluster.settle()
-    assert single.pending
     assert many.pending
     cluster.heal()
     cluster.tick(3)
-    assert {single.error, many.error} <= {errors.LEADER_CHANGED, errors.NOT_PRIMARY_LESSOR}
+    assert many.error in {errors.LEADER_CHANGED, errors.NOT_PRIMARY_LESSOR}
 
 
 def test_leader_does_not_renew_a_lease_whose_revocation_a_follower_already_applied() -> None:
@@ -515,15 +520,14 @@ def test_leader_does_not_renew_a_lease_whose_revocation_a_follower_already_appli
     cluster.settle()
     assert revoked.error is None
     assert 7 not in follower.core.machine.leases
-    single, many = Outcome(), Outcome()
-    leader.core.renew_lease(7, single)
-    leader.core.renew_many([7], many)
+    assert leader.core.try_renew(7) == 0
+    many = Outcome()
+    leader.core.renew([7], many)
     cluster.settle()
-    assert single.pending
     assert many.pending
     leader.core.resume(leader.core.machine)
     cluster.tick(2)
-    assert (single.value, many.value) == (0, [0])
+    assert many.value == [0]
 
 
 def test_renewal_of_an_expiring_lease_waits_and_returns_zero() -> None:

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from kvstore.store.node.lease_stalls import StallHistory
+from kvstore.store.node.leases.stalls import StallHistory
 
 
 def history(applied, waiting_since=lambda tick: math.inf, ticks=range(101)):

@@ -4,7 +4,7 @@ A lease's existence is replicated in the state machine, but its remaining time i
 counts it down and proposes the expiry when it runs out. A renewal only updates the deadline in
 memory. A new leader does not know when leases were last renewed, so it resets each to its full TTL
 plus one election timeout, which covers renewals that the old leader confirmed just before it
-stepped down. If a lease has a checkpoint (see `lease_checkpoints`), that replaces the full TTL.
+stepped down. If a lease has a checkpoint (see `checkpoints`), that replaces the full TTL.
 
 An overlay (the service registry) may hold leases. A held lease does not expire and can be renewed
 as long as `holds_lease` returns True. `mark_expiring` ends the hold, when the overlay is about to
@@ -24,8 +24,8 @@ from itertools import islice
 from typing import Final
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
-from kvstore.store.node.callbacks import Done
-from kvstore.store.node.lease_stalls import StallHistory
+from kvstore.store.node.callbacks import Done, converted
+from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.limits import (
     LEASE_EXPIRIES_PER_S,
     LEASE_EXPIRY_RETRY_S,
@@ -136,7 +136,7 @@ class Lessor:
             self._checkpointed.discard(lease_id)
             self.received((lease_id,), now)
             for done in self._waiting.pop(lease_id, ()):
-                self.renew(lease_id, now, done)
+                self.renew((lease_id,), now, converted(lambda ttls: ttls[0], done))
 
     def _rebuild(self) -> None:
         """Rebuilds the heap without the records of revoked leases."""
@@ -180,21 +180,6 @@ class Lessor:
         for done in self._waiting.pop(lease_id, ()):
             done(0, None)
 
-    def renew(self, lease_id: int, now: float, done: Done[int]) -> None:
-        """Resets a lease to its full TTL, and calls `done` with the TTL, or 0 if the lease is gone.
-
-        If the lease has expired but is not revoked yet, `done` is called after its keys are
-        deleted. If it has a checkpoint, `done` is called after that is cleared.
-        """
-        if not self._primary:
-            done(None, NOT_PRIMARY_LESSOR)
-            return
-        ttl_s = self.extend(lease_id, now)
-        if not ttl_s and lease_id in self._ttls and self._exists(lease_id):
-            self._defer(lease_id, now).append(done)
-        else:
-            done(ttl_s, None)
-
     def _defer(self, lease_id: int, now: float) -> list[Done[int]]:
         """Requests the entry that a lease's renewals wait for, and returns their callbacks."""
         if not self._is_over(lease_id, now):
@@ -204,7 +189,7 @@ class Lessor:
             self._urgent.append(lease_id)
         return self._waiting.setdefault(lease_id, [])
 
-    def extend(self, lease_id: int, now: float) -> int:
+    def try_renew(self, lease_id: int, now: float) -> int:
         """Resets a lease to its full TTL and returns the TTL, or 0 if it needs `renew`."""
         ttl_s = self._ttls.get(lease_id)
         if ttl_s is None or not self._exists(lease_id) or self._needs_entry(lease_id, now):
@@ -228,13 +213,14 @@ class Lessor:
         if live and self.on_renewed is not None:
             self.on_renewed(live, now)
 
-    def renew_many(
-        self, lease_ids: Sequence[int], now: float, done: Done[list[int]], wait: bool = True
+    def renew(
+        self, lease_ids: Sequence[int], now: float, done: Done[list[int]], *, wait: bool = True
     ) -> None:
-        """Like `renew` for many leases, calling `done` once with the list of their TTLs.
+        """Resets leases to their full TTL. `done` receives the TTLs, with 0 for a missing lease.
 
-        Without `wait`, a renewal that `renew` would delay has the result DEFERRED instead, so that
-        it does not hold up the others.
+        If a lease has expired but is not revoked yet, `done` is called after its keys are deleted.
+        If it has a checkpoint, `done` is called after that is cleared. Without `wait`, such a lease
+        has the result DEFERRED instead, so that it does not hold up the others.
         """
         if not self._primary:
             done(None, NOT_PRIMARY_LESSOR)

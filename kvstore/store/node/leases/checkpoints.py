@@ -20,7 +20,7 @@ from itertools import islice
 
 from kvstore.errors import EtcdError
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.lease_deadlines import Lessor
+from kvstore.store.node.leases.deadlines import Lessor
 from kvstore.store.node.limits import (
     LEASE_CHECKPOINT_INTERVAL_S,
     LEASE_CHECKPOINT_MIN_TTL_S,

@@ -1,4 +1,4 @@
-"""Keeps a lease alive while its renewal is delayed on the member that received it.
+"""Authorizes renewals, and keeps their leases alive while they wait on the receiving member.
 
 Some renewals need the member's own state before they can go to the leader, to authorize the client
 or to look up a Consul session. While that member defragments its store, installs a snapshot or
@@ -17,12 +17,17 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.lease_calls import LeaseCalls, RenewalBatcher
-from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL, MAX_WAITING_READS
+from kvstore.store.node.leases.calls import LeaseCalls, Renewal
+from kvstore.store.node.limits import (
+    MAX_RENEWALS_PER_CALL,
+    MAX_WAITING_READS,
+    RENEWAL_BATCH,
+    RENEWAL_BATCH_WAIT_S,
+)
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, PeerRpcClient, integers_of
 from kvstore.store.node.read_queue import Caller
 from kvstore.store.node.users import Users
@@ -42,7 +47,7 @@ _RESEND_S: Final = 0.3
 """The interval for forwarding it again: a third of the minimum instance TTL."""
 
 
-class _Renewal:
+class _Pending:
     __slots__ = ("caller", "due", "identity", "lease_ids", "revives")
 
     def __init__(
@@ -82,7 +87,7 @@ class PendingRenewals:
         self._users = users
         self._loop = asyncio.get_running_loop()
         self._batcher = RenewalBatcher(leases, users)
-        self._pending: dict[_Renewal, None] = {}
+        self._pending: dict[_Pending, None] = {}
         self._task: asyncio.Task[None] | None = None
         self.extending = leases.extending
 
@@ -113,8 +118,9 @@ class PendingRenewals:
         return result != 0
 
     async def extend(self, lease_id: int, permitted: bool) -> bool:
-        """Extends a lease, as `LeaseCalls.extend` does. Returns False if it is gone."""
-        return bool(await awaited(partial(self._leases.extend, lease_id, permitted)))
+        """Extends a lease (see `Renewal.revives`). Returns False if it is gone."""
+        extend = partial(self._leases.keep_alive, lease_id, permitted=permitted, revives=False)
+        return bool(await awaited(extend))
 
     def renew_if_permitted(self, lease_id: int, caller: Caller, done: Done[int]) -> None:
         """Authorizes a renewal with a linearizable read, and then renews the lease.
@@ -129,9 +135,9 @@ class PendingRenewals:
 
     def _add(
         self, lease_ids: Iterable[int], principal: Principal | None, caller: Caller | None
-    ) -> _Renewal:
+    ) -> _Pending:
         identity = None if principal is None else principal.packed
-        renewal = _Renewal(lease_ids, identity, self._loop.time() + _CHECK_S, caller)
+        renewal = _Pending(lease_ids, identity, self._loop.time() + _CHECK_S, caller)
         self._pending[renewal] = None
         if self._task is None:
             self._task = self._loop.create_task(self._forward_while_pending())
@@ -178,17 +184,13 @@ class PendingRenewals:
 
     def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
         """Returns the peer RPC handlers."""
-        return {_METHOD: self._renew, _EXTEND: self._extend}
+        return {
+            _METHOD: partial(self._serve, revives=True),
+            _EXTEND: partial(self._serve, revives=False),
+        }
 
-    async def _renew(self, request: Any) -> None:
-        permitted = await self._permitted(request)
-        await awaited(partial(self._leases.renew, permitted, permitted=True, wait=False))
-
-    async def _extend(self, request: Any) -> None:
-        permitted = await self._permitted(request)
-        await self._leases.serve_extensions(True, False, permitted)
-
-    async def _permitted(self, request: Any) -> list[int]:
+    async def _serve(self, request: Any, *, revives: bool) -> None:
+        """Renews those of another member's pending leases that its client may renew."""
         match request:
             case [identity, lease_ids] if identity is None or isinstance(identity, bytes):
                 try:
@@ -199,4 +201,85 @@ class PendingRenewals:
                 raise MALFORMED_REQUEST
         # The IDs come from clients unvalidated, and one that is out of range cannot be looked up.
         valid = [each for each in integers_of(lease_ids) if each in _LEASE_IDS]
-        return await self._users.renewable(principal, valid)
+        renewable = await self._users.renewable(principal, valid)
+        renewal = Renewal(renewable, permitted=True, revives=revives, wait=False)
+        await awaited(partial(self._leases.renew, renewal))
+
+
+# ---- renewal batches ----------------------------------------------------------------------------
+# Authorizes and renews keep-alives in batches while authentication is enabled.
+#
+# A batch of any size costs one linearizable read and, on a follower, one RPC to the leader. As in
+# group commit, the renewals that arrive while a batch is in flight therefore form the next one. A
+# renewal never joins a batch whose read has been requested, because that read could miss a
+# permission change that was acknowledged before the renewal arrived.
+
+
+_Request: TypeAlias = "tuple[int, Caller, Callable[[], object], Done[int]]"
+"""The arguments of `RenewalBatcher.add`."""
+
+
+class RenewalBatcher:
+    """Collects the next batch, and starts it when the previous one is complete or overdue."""
+
+    def __init__(self, leases: LeaseCalls, users: Users) -> None:
+        self._leases = leases
+        self._users = users
+        self._next: list[_Request] = []
+        self._scheduled: asyncio.Handle | None = None
+        """The scheduled start of the next batch."""
+        self._batches = 0
+        """The number of batches that have started, which identifies the latest one."""
+        self._in_flight = 0
+        """The number of unfinished renewals in the latest batch. Earlier ones are overdue."""
+
+    def add(
+        self, lease_id: int, caller: Caller, on_checked: Callable[[], object], done: Done[int]
+    ) -> None:
+        """Queues a renewal. Calls `on_checked` after the permission check, whatever its result, and
+        then `done` with the TTL or the error."""
+        self._next.append((lease_id, caller, on_checked, done))
+        if len(self._next) >= RENEWAL_BATCH:
+            self._start()
+        elif self._scheduled is None:
+            loop = asyncio.get_running_loop()
+            if self._in_flight:
+                self._scheduled = loop.call_later(RENEWAL_BATCH_WAIT_S, self._start)
+            else:
+                self._scheduled = loop.call_soon(self._start)
+
+    def _start(self) -> None:
+        if self._scheduled is not None:
+            self._scheduled.cancel()
+            self._scheduled = None
+        batch, self._next = self._next, []
+        self._batches += 1
+        self._in_flight = len(batch)
+        renewals = [(caller.principal, lease_id) for lease_id, caller, _, _ in batch]
+        self._users.check_renewals(renewals, partial(self._checked, self._batches, batch))
+
+    def _checked(
+        self,
+        number: int,
+        batch: list[_Request],
+        denials: list[EtcdError | None] | None,
+        error: EtcdError | None,
+    ) -> None:
+        for position, (lease_id, caller, on_checked, done) in enumerate(batch):
+            on_checked()
+            denial = error if denials is None else denials[position]
+            if denial is None and caller.deliverable:
+                self._leases.keep_alive(
+                    lease_id, partial(self._finish, number, done), permitted=True
+                )
+            else:
+                self._finish(number, done, None, denial or TOO_MANY_REQUESTS)
+
+    def _finish(
+        self, number: int, done: Done[int], ttl_s: int | None, error: EtcdError | None
+    ) -> None:
+        done(ttl_s, error)
+        if number == self._batches:
+            self._in_flight -= 1
+            if self._next and not self._in_flight:
+                self._start()
