@@ -199,11 +199,13 @@ def test_lease_renewal_fails_on_malformed_leader_response(ttls: object) -> None:
         own: Any = SimpleNamespace(member_id=1, rpc_handlers={RENEW: answers})
         transport: Any = None
         peer_rpc = PeerRpcClient(transport, own, lambda: 1, 1.0)
-        node: Any = SimpleNamespace(stopped=False, fenced=False)
+        node: Any = SimpleNamespace(
+            stopped=False, fenced=False, peer_rpc=peer_rpc, register_rpc=lambda *_: None
+        )
         core: Any = SimpleNamespace(
             is_leader=False, timing=Timing(100, 10), machine=SimpleNamespace(features={})
         )
-        calls = LeaseCalls(node, core, transport, peer_rpc, node)
+        calls = LeaseCalls(node, core, transport, node)
         calls.keep_alive(7, lambda ttl, error: outcomes.append(error))
         await until_async(lambda: outcomes)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError, detach
@@ -35,10 +34,7 @@ class AutoDefrag:
     def __init__(self, runtime: MemberRuntime) -> None:
         self._runtime = runtime
         self._intends = False
-
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-        return {_METHOD: self._can_spare}
+        runtime.register_rpc(_METHOD, self._can_spare)
 
     async def _can_spare(self, _request: Any) -> bool:
         """Returns whether this member is healthy and up to date."""

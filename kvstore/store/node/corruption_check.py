@@ -19,11 +19,11 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION, EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.interfaces import ClusterMember, StateReader
+from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.limits import CORRUPTION_CHECK_DELAY_S
 from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST, MALFORMED_RESPONSE
 from kvstore.store.statemachine import StateView
@@ -44,15 +44,11 @@ def outvoted(hashes: Mapping[int, int], members: int) -> set[int] | None:
     return {member_id for member_id, digest in hashes.items() if digest != majority_hash}
 
 
-class _Member(ClusterMember, StateReader, Protocol):
-    """The part of `Node` that the corruption check uses."""
-
-
 class CorruptionChecker:
     """Compares history hashes with other members, and serves their hash requests."""
 
     def __init__(
-        self, node: _Member, raise_alarm: Callable[[rpc_pb2.AlarmType, int], Awaitable[None]]
+        self, node: ReadingMember, raise_alarm: Callable[[rpc_pb2.AlarmType, int], Awaitable[None]]
     ) -> None:
         self._node = node
         self._raise_alarm = raise_alarm
@@ -62,6 +58,7 @@ class CorruptionChecker:
         """The number of times that a member could not be compared."""
         self.healthy_members: frozenset[int] = frozenset()
         """If this member was found to be corrupt, the members that should take over leadership."""
+        node.register_rpc(HASH_SPAN, self._hash_span)
 
     async def run(self) -> None:
         """Checks the history up to the current revision, and raises CORRUPT alarms on
@@ -175,10 +172,6 @@ class CorruptionChecker:
             _LOG.warning("could not compare this member's data with %x: %s", member_id, error)
             return None
         return theirs
-
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-        return {HASH_SPAN: self._hash_span}
 
     async def _hash_span(self, request: Any) -> int:
         match request:

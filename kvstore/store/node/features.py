@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
+from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import PEER_CALL_TIMEOUT_S
-from kvstore.store.node.peer_rpc import MALFORMED_RESPONSE, PeerRpcClient
-from kvstore.store.statemachine import ApplyResult, StateMachine
+from kvstore.store.node.peer_rpc import MALFORMED_RESPONSE
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import (
     HEALTH_RESERVE,
@@ -39,35 +39,25 @@ _FIRST_WARNING_S: Final = 5.0
 class FeatureNegotiator:
     """Negotiates features with the other members."""
 
-    def __init__(
-        self,
-        machine: Callable[[], StateMachine],
-        peer_rpc: PeerRpcClient,
-        submit: Callable[[int, bytes], Awaitable[ApplyResult]],
-    ) -> None:
-        self._machine = machine
-        self._peer_rpc = peer_rpc
-        self._submit = submit
+    def __init__(self, node: WritingMember) -> None:
+        self._node = node
         self._warned_at: float | None = None
         self.has_instances: Callable[[], bool] = lambda: False
         """Set by the registry, whose catalog is also readable while the store is swapped."""
-
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-        return {_METHOD: self._list_supported}
+        node.register_rpc(_METHOD, self._list_supported)
 
     async def _list_supported(self, _request: Any) -> list[str]:
         return list(KNOWN)
 
     async def decide(self) -> None:
         """Queries all members, including learners, and enables the features that all support."""
-        enabled = self._machine().features
+        enabled = self._node.machine.features
         candidates = {
             name: KNOWN[name] for name in KNOWN if name not in enabled and name not in ON_DEMAND
         }
         if HEALTH_RESERVE not in enabled and self._needs_reserve():
             candidates[HEALTH_RESERVE] = KNOWN[HEALTH_RESERVE]
-        members = sorted(self._machine().members)
+        members = sorted(self._node.machine.members)
         for member_id in members:
             if not candidates:
                 return
@@ -77,14 +67,14 @@ class FeatureNegotiator:
             }
         await self._enable(candidates, members)
 
-    async def enable_checkpoints(self, is_leader: Callable[[], bool]) -> None:
+    async def enable_checkpoints(self) -> None:
         """Has the leader enable lease checkpoints once all members support them."""
         loop = asyncio.get_running_loop()
         warn_at = loop.time() + _FIRST_WARNING_S
-        while LEASE_CHECKPOINTS not in self._machine().features:
+        while LEASE_CHECKPOINTS not in self._node.machine.features:
             await asyncio.sleep(_RETRY_S)
             try:
-                if is_leader():
+                if self._node.is_leader:
                     await self.demand(LEASE_CHECKPOINTS)
             except EtcdError as error:
                 detach(error)
@@ -97,7 +87,7 @@ class FeatureNegotiator:
 
         Enabling a feature requires every member, and one may be down by the time the store is full.
         """
-        machine = self._machine()
+        machine = self._node.machine
         margin = (machine.config.quota_bytes or DEFAULT_QUOTA_BYTES) // 10
         return self.has_instances() and machine.over_quota(margin)
 
@@ -113,7 +103,7 @@ class FeatureNegotiator:
 
         Raises FAILED_PRECONDITION, naming a member that does not report support within `timeout_s`.
         """
-        machine = self._machine()
+        machine = self._node.machine
         while name not in machine.features:
             members = sorted(machine.members)
             for member_id in members:
@@ -126,17 +116,17 @@ class FeatureNegotiator:
                         "remove it",
                     )
             await self._enable({name: KNOWN[name]}, members)
-            machine = self._machine()
+            machine = self._node.machine
 
     async def may_have_member_before_1_1(self) -> bool:
         """Returns False only if every member is known to support a feature of version 1.1.0.
 
         Members get a few attempts, because connections return one by one after a partition.
         """
-        if any(KNOWN.get(name) == KNOWN[LOCK_DELAYS] for name in self._machine().features):
+        if any(KNOWN.get(name) == KNOWN[LOCK_DELAYS] for name in self._node.machine.features):
             return False
         for _ in range(_QUERY_ATTEMPTS):
-            reports = await asyncio.gather(*map(self._fetch_supported, self._machine().members))
+            reports = await asyncio.gather(*map(self._fetch_supported, self._node.machine.members))
             if (is_old := any(it and LOCK_DELAYS not in it for it in reports)) or all(reports):
                 return is_old
             await asyncio.sleep(_RETRY_S)
@@ -147,7 +137,7 @@ class FeatureNegotiator:
     ) -> Collection[str]:
         """Returns the features that a member supports, or none if the query fails."""
         try:
-            supported = await self._peer_rpc.call(member_id, _METHOD, None, timeout_s)
+            supported = await self._node.peer_rpc.call(member_id, _METHOD, None, timeout_s)
             if type(supported) is not list:
                 raise MALFORMED_RESPONSE
         except EtcdError as error:
@@ -158,7 +148,9 @@ class FeatureNegotiator:
 
     async def _enable(self, candidates: Mapping[str, str], members: Sequence[int]) -> None:
         if candidates:
-            await self._submit(CommandKind.FEATURES, features_payload(candidates, members))
+            await self._node.write_async(
+                CommandKind.FEATURES, features_payload(candidates, members)
+            )
             _LOG.info(
                 "enabled %s on all members; older versions are rejected from now on",
                 ", ".join(candidates),

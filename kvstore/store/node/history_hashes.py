@@ -9,15 +9,15 @@ responding, and the hash is retained only for a compaction at one of those revis
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import CompactionRequest
+from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.limits import HASH_NOTICE_TIMEOUT_S, MAX_HASHES_REQUESTED
-from kvstore.store.node.peer_rpc import PeerRpcClient, integer_of
+from kvstore.store.node.peer_rpc import integer_of
 from kvstore.store.node.results import HashResult
-from kvstore.store.statemachine import StateView
+from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.compaction import keep_hash
 
 _HASH_REQUESTED: Final = "hash_asked"
@@ -26,30 +26,24 @@ _HASH_REQUESTED: Final = "hash_asked"
 class HistoryHashes:
     """Serves HashKV, and tracks the revisions that were recently requested on any member."""
 
-    def __init__(
-        self,
-        peer_rpc: PeerRpcClient,
-        reading: Callable[..., Awaitable[HashResult]],
-        connected_members: Callable[[], Iterable[int]],
-    ) -> None:
-        self._peer_rpc = peer_rpc
-        self._reading = reading
-        self._connected_members = connected_members
+    def __init__(self, node: ReadingMember) -> None:
+        self._node = node
         self._requested: dict[int, None] = {}
+        node.register_rpc(_HASH_REQUESTED, self._on_peer_notice)
 
     async def at(self, revision: int) -> HashResult:
         """Returns the hash of this member's history up to a revision, or the current one for 0."""
 
-        def reading(view: StateView) -> Any:
+        def reading(view: StateView) -> Job[HashResult]:
             result = yield from view.hash_kv(revision)
             return HashResult(view.revision, *result)
 
-        result = await self._reading(reading, linearizable=False)
+        result = await self._node.read_async(reading, linearizable=False)
         if result.hash_revision not in self._requested:
             await asyncio.gather(
                 *(
                     self._notify_peer(each, result.hash_revision)
-                    for each in self._connected_members()
+                    for each in self._node.connected_members
                 )
             )
             self._remember(result.hash_revision)
@@ -60,13 +54,11 @@ class HistoryHashes:
         revision = CompactionRequest.FromString(request).revision
         return keep_hash(request) if revision in self._requested else request
 
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-        return {_HASH_REQUESTED: self._on_peer_notice}
-
     async def _notify_peer(self, member_id: int, revision: int) -> None:
         try:
-            await self._peer_rpc.call(member_id, _HASH_REQUESTED, revision, HASH_NOTICE_TIMEOUT_S)
+            await self._node.peer_rpc.call(
+                member_id, _HASH_REQUESTED, revision, HASH_NOTICE_TIMEOUT_S
+            )
         except EtcdError as error:
             detach(error)  # The member is unreachable, or too old to support this RPC.
 

@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 from kvstore.errors import EtcdError
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.peer_rpc import PeerRpcClient
+from kvstore.store.node.peer_rpc import Handler, PeerRpcClient
 from kvstore.store.node.read_queue import Caller, Reading
 from kvstore.store.statemachine import ApplyResult, Change, Principal, StateMachine
 
@@ -24,6 +24,7 @@ class ClusterMember(Protocol):
     config: NodeConfig
     cluster_id: int
     member_id: int
+    start_revision: int
 
     @property
     def peer_rpc(self) -> PeerRpcClient: ...
@@ -46,7 +47,12 @@ class ClusterMember(Protocol):
     @property
     def remote_members(self) -> list[int]: ...
 
+    @property
+    def connected_members(self) -> list[int]: ...
+
     def clock(self) -> float: ...
+
+    def register_rpc(self, method: str, handler: Handler) -> None: ...
 
 
 class StateReader(Protocol):
@@ -65,16 +71,6 @@ class StateReader(Protocol):
     ) -> T: ...
 
 
-class ServingReader(StateReader, Protocol):
-    """Read access to the state machine, and whether the member is serving clients."""
-
-    @property
-    def stopped(self) -> bool: ...
-
-    @property
-    def fenced_error(self) -> EtcdError | None: ...
-
-
 class Proposer(Protocol):
     """Replication of commands through Raft."""
 
@@ -85,6 +81,24 @@ class Proposer(Protocol):
     async def write_async(
         self, kind: int, payload: bytes, principal: Principal | None = None
     ) -> ApplyResult: ...
+
+
+class ReadingMember(ClusterMember, StateReader, Protocol):
+    """A member of the cluster that reads its state."""
+
+
+class WritingMember(ReadingMember, Proposer, Protocol):
+    """A member of the cluster that reads its state and proposes changes."""
+
+
+class ServingReader(ReadingMember, Protocol):
+    """A `ReadingMember`, and whether it is serving clients."""
+
+    @property
+    def stopped(self) -> bool: ...
+
+    @property
+    def fenced_error(self) -> EtcdError | None: ...
 
 
 # ---- member hooks -------------------------------------------------------------------------------

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.node.data.empty_start import GENESIS, has_run
-from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.limits import (
     JOIN_CHECK_TIMEOUT_S,
@@ -30,25 +29,17 @@ _LOG = logging.getLogger(__name__)
 _ADMIT: Final = "member_let_in"
 
 
-class _Member(ClusterMember, StateReader, Proposer, Protocol):
-    """The part of `Node` that join checks use."""
-
-
 class JoinChecker:
     """Decides, on behalf of the cluster, whether a member with no data may start."""
 
-    def __init__(self, node: _Member, runtime: MemberRuntime) -> None:
+    def __init__(self, node: WritingMember, runtime: MemberRuntime) -> None:
         self._runtime = runtime
         self._node = node
+        node.register_rpc(_ADMIT, self._serve_admit)
 
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the handlers of the peer RPCs that the leader serves."""
-
-        async def admit(request: Any) -> list[int]:
-            status = await self._admit(integer_of(request))
-            return [int(status.state), status.term]
-
-        return {_ADMIT: admit}
+    async def _serve_admit(self, request: Any) -> list[int]:
+        status = await self._admit(integer_of(request))
+        return [int(status.state), status.term]
 
     async def join_status(self, requester_id: int) -> JoinStatus:
         """Returns the status of a member that has no data, or only the leader for

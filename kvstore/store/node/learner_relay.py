@@ -12,13 +12,13 @@ A learner long-polls its source for the committed entries after its own commit i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.interfaces import ClusterMember
 from kvstore.store.node.limits import LEARNER_FAN_OUT, RELAY_POLL_INTERVAL_S
-from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, MALFORMED_RESPONSE, integers_of
+from kvstore.store.node.peer_rpc import MALFORMED_RESPONSE, integers_of
 from raft.errors import InvariantBroken, WireError
 from raft.messages import Append, from_wire, to_wire
 
@@ -46,18 +46,12 @@ class LearnerRelay:
         self._committed = asyncio.Event()
         """Set and replaced whenever the commit index advances."""
         self._notified_index = 0
-
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-        return {_ENTRIES: self._serve_entries}
+        node.register_rpc(_ENTRIES, self._serve_entries)
 
     # ---- serving ---------------------------------------------------------------------------
 
     async def _serve_entries(self, request: Any) -> Any:
-        arguments = integers_of(request)
-        if len(arguments) != 3:
-            raise MALFORMED_REQUEST
-        learner, index, term = arguments
+        learner, index, term = integers_of(request, count=3)
         runtime = self._runtime
         raft = runtime.core.raft
         runtime.loop.on_turn = self._wake_waiters

@@ -11,24 +11,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import Final, Protocol
+from typing import Final
 
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.store.node.interfaces import ClusterMember, StateReader
+from kvstore.store.node.interfaces import ReadingMember
 
 _LOG = logging.getLogger(__name__)
 _READS_PER_BOUND: Final = 4
 _RETRY_S: Final = 0.1
 
 
-class _Member(ClusterMember, StateReader, Protocol):
-    """The part of `Node` that the staleness check uses."""
-
-
 class LearnerStaleness:
     """Tracks when this member's authentication state was last known to be current."""
 
-    def __init__(self, node: _Member) -> None:
+    def __init__(self, node: ReadingMember) -> None:
         self._node = node
         self._bound_s = node.config.learner_max_staleness_s
         self._valid_until = -math.inf if self._bound_s else math.inf

@@ -236,7 +236,8 @@ class MemberRuntime:
         return core
 
     def _local(self, opened: OpenedMember) -> LocalMember:
-        self.register_rpcs(self.disk_monitor.rpc_handlers())
+        for method, handler in self.disk_monitor.rpc_handlers().items():
+            self.register_rpc(method, handler)
 
         def unreachable(peer_id: int) -> None:
             self.core.raft.report_unreachable(peer_id)
@@ -267,11 +268,6 @@ class MemberRuntime:
     def register_rpc(self, method: str, handler: Handler) -> None:
         """Registers the handler of a peer RPC."""
         self._rpc_handlers[method] = lambda payload: serve_call(handler, payload)
-
-    def register_rpcs(self, handlers: Mapping[str, Handler]) -> None:
-        """Registers several peer RPC handlers."""
-        for method, handler in handlers.items():
-            self.register_rpc(method, handler)
 
     def attach_overlay(self, overlay: Overlay) -> None:
         """Subscribes `overlay` to this member's events."""

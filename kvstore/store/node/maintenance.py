@@ -11,7 +11,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from kvstore.errors import COMPACTED, EtcdError, detach
 from kvstore.pb import rpc_pb2
@@ -21,7 +21,7 @@ from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.data.log_repair import how_to_salvage
 from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
 from kvstore.store.node.features import FeatureNegotiator
-from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.join_check import JoinChecker
 from kvstore.store.node.learner_relay import LearnerRelay
 from kvstore.store.node.learner_staleness import LearnerStaleness
@@ -98,13 +98,8 @@ def _revision_before(count: int, view: StateView) -> Job[int]:
     return revision
 
 
-class _Member(ClusterMember, StateReader, Proposer, Protocol):
+class _Member(WritingMember, Protocol):
     """The part of `Node` that background tasks use."""
-
-    start_revision: int
-
-    @property
-    def connected_members(self) -> list[int]: ...
 
     @property
     def watches(self) -> WatchHub: ...
@@ -125,7 +120,7 @@ class BackgroundTasks:
         self._runtime = runtime
         self._propagation = propagation
         self.corruption_checker = CorruptionChecker(node, self.raise_alarm)
-        self.features = FeatureNegotiator(lambda: node.machine, node.peer_rpc, node.write_async)
+        self.features = FeatureNegotiator(node)
         self.join_checker = JoinChecker(node, runtime)
         self.relay = LearnerRelay(node, runtime)
         self.staleness = LearnerStaleness(node)
@@ -138,17 +133,6 @@ class BackgroundTasks:
         """The task that is raising an alarm, if any."""
         self._quota_checked_at = 0
         """The revision at the last quota check."""
-
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-        parts = (
-            self.corruption_checker,
-            self.features,
-            self.join_checker,
-            self.relay,
-            self._defrag,
-        )
-        return {name: handler for part in parts for name, handler in part.rpc_handlers().items()}
 
     def start(self) -> None:
         """Starts all tasks that the configuration enables."""
@@ -163,7 +147,7 @@ class BackgroundTasks:
         self._spawn(self.relay.run, "learner relay")
         self._spawn(self._decide_features, "features")
         if config.lease_checkpoints:
-            self._spawn(self._enable_checkpoints, "lease checkpoints")
+            self._spawn(self.features.enable_checkpoints, "lease checkpoints")
         if config.learner_max_staleness_s:
             self._spawn(self.staleness.run, "learner staleness")
         self._spawn(self._propagation.leave_when_removed, "removal")
@@ -295,9 +279,6 @@ class BackgroundTasks:
             if self._node.is_leader:
                 await self.features.decide()
             await asyncio.sleep(VERSION_CHECK_S)
-
-    async def _enable_checkpoints(self) -> None:
-        await self.features.enable_checkpoints(lambda: self._node.is_leader)
 
     async def _progress(self) -> None:
         while True:

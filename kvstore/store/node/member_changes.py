@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import CONF_CHANGE_RETRY_S
 from kvstore.store.node.member_checks import (
     MembershipValidator,
@@ -47,7 +47,7 @@ _LISTS_ALARMS: Final = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET).Ser
 """A no-op entry that is accepted even while an alarm is active."""
 
 
-class _Member(ClusterMember, StateReader, Proposer, Protocol):
+class _Member(WritingMember, Protocol):
     """The part of `Node` that membership changes use."""
 
     users: Users
@@ -65,6 +65,7 @@ class MemberChanges:
         self._peers, self._disk_monitor = runtime.peers, runtime.disk_monitor
         self._transfer = runtime.transfer
         self.propagation = MembershipPropagation(node, runtime)
+        node.register_rpc(PROMOTE, lambda request: self.promote_on_leader(integer_of(request)))
 
     async def _validate(self, check: Callable[[MembershipValidator], None]) -> None:
         """Raises EtcdError if `check` rejects a change.
@@ -270,11 +271,3 @@ class MemberChanges:
         if core.raft.role is not Role.LEADER:
             self._node.write(CommandKind.ALARM, _LISTS_ALARMS, on_barrier_applied, MEMBER)
         self._loop.wake()
-
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-
-        async def promote(request: Any) -> Any:
-            await self.promote_on_leader(integer_of(request))
-
-        return {PROMOTE: promote, **self.propagation.rpc_handlers()}

@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError, detach
-from kvstore.store.node.interfaces import ClusterMember, StateReader
+from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.limits import PROPAGATION_POLL_S, REMOVAL_CHECK_ELECTIONS
-from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, MALFORMED_RESPONSE, integers_of
+from kvstore.store.node.peer_rpc import integers_of
 from kvstore.store.statemachine.membership import Member
 
 if TYPE_CHECKING:
@@ -35,27 +35,17 @@ this many."""
 Members = Mapping[int, Member]
 
 
-class _Member(ClusterMember, StateReader, Protocol):
-    """The part of `Node` that membership propagation uses."""
-
-
 class MembershipPropagation:
     """Exchanges the status of membership changes with the other members."""
 
-    def __init__(self, node: _Member, runtime: MemberRuntime) -> None:
+    def __init__(self, node: ReadingMember, runtime: MemberRuntime) -> None:
         self._node = node
         self._runtime = runtime
+        node.register_rpc(_COMMITTED, self._serve_committed)
 
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-
-        async def committed(request: Any) -> list[int]:
-            last = integers_of(request)
-            if len(last) != 2:
-                raise MALFORMED_REQUEST
-            return list(self._runtime.core.raft.committed_within(*last))
-
-        return {_COMMITTED: committed}
+    async def _serve_committed(self, request: Any) -> list[int]:
+        index, term = integers_of(request, count=2)
+        return list(self._runtime.core.raft.committed_within(index, term))
 
     # ---- after a change --------------------------------------------------------------------
 
@@ -174,12 +164,11 @@ class MembershipPropagation:
                     response = await node.peer_rpc.call(
                         member_id, _COMMITTED, request, runtime.timing.election_s
                     )
-                    if len(integers_of(response)) != 2:
-                        raise MALFORMED_RESPONSE
+                    commit = integers_of(response, count=2)
                 except EtcdError as error:
                     detach(error)
                     continue
-                raft.learn_commit(*response)
+                raft.learn_commit(*commit)
                 runtime.loop.wake()
 
 

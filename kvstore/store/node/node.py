@@ -129,21 +129,11 @@ class Node:
         core, loop = runtime.core, runtime.loop
         self.start_revision = core.applier.machine.revision
         self.request_timeout_s = core.timing.request_s
-        self._leases = LeaseCalls(self, core, loop, runtime.peer_rpc, runtime.disk_monitor)
-        self.renewals = PendingRenewals(runtime.peer_rpc, self._leases, self.users)
+        self._leases = LeaseCalls(self, core, loop, runtime.disk_monitor)
+        self.renewals = PendingRenewals(self, self._leases, self.users)
         self._changes = MemberChanges(self, runtime)
-        self._hashes = HistoryHashes(
-            runtime.peer_rpc, self.read_async, lambda: self.connected_members
-        )
+        self._hashes = HistoryHashes(self)
         self.background_tasks = BackgroundTasks(self, runtime, self._changes.propagation)
-        for part in (
-            self._leases,
-            self.renewals,
-            self._changes,
-            self._hashes,
-            self.background_tasks,
-        ):
-            runtime.register_rpcs(part.rpc_handlers())
         try:
             await runtime.start()
             self.background_tasks.start()

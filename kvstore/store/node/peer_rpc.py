@@ -101,9 +101,9 @@ def integer_of(request: Any) -> int:
     return request
 
 
-def integers_of(request: Any) -> list[int]:
-    """Validates a payload that must be a list of integers. Raises EtcdError."""
-    if type(request) is not list:
+def integers_of(request: Any, count: int | None = None) -> list[int]:
+    """Validates a payload that must be a list of (`count`) integers. Raises EtcdError."""
+    if type(request) is not list or (count is not None and len(request) != count):
         raise MALFORMED_REQUEST
     return [integer_of(each) for each in request]
 

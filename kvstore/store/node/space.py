@@ -10,12 +10,12 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from kvstore.store.node.features import FeatureNegotiator
-from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import (
     HISTORY_SLICE_CHANGES,
     JOURNAL_TRIM_RECORDS,
@@ -57,21 +57,12 @@ def _journal_cut(size_bytes: int, view: StateView) -> Job[bytes]:
     return cut
 
 
-class _Member(ClusterMember, StateReader, Proposer, Protocol):
-    """The part of `Node` that space management uses."""
-
-    start_revision: int
-
-    @property
-    def connected_members(self) -> list[int]: ...
-
-
 class SpaceManager:
     """Runs on followers too, because the quota of any member can raise the alarm."""
 
     def __init__(
         self,
-        node: _Member,
+        node: WritingMember,
         quota: QuotaTracker,
         features: FeatureNegotiator,
         compact: Callable[[int], Awaitable[None]],

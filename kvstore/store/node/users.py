@@ -15,7 +15,7 @@ from typing import Final, Protocol, TypeAlias, TypeVar
 
 from kvstore.errors import LEADER_CHANGED, USER_EMPTY, USER_NOT_FOUND, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.read_queue import Caller, Reading
 from kvstore.store.statemachine import (
@@ -69,7 +69,7 @@ _TRY_CATCH_UP_S: Final = 2.0
 """Well below etcdctl's default timeout."""
 
 
-class _Member(ClusterMember, StateReader, Proposer, Protocol):
+class _Member(WritingMember, Protocol):
     """The part of `Node` that user management uses."""
 
     runtime: MemberRuntime

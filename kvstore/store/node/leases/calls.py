@@ -11,7 +11,7 @@ leader defers are sent again on their own, so that the others do not wait for th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import product
 from typing import Any, NamedTuple, TypeAlias
@@ -32,7 +32,6 @@ from kvstore.store.node.peer_rpc import (
     RENEW,
     RENEW_PERMITTED,
     TIMES,
-    PeerRpcClient,
     integer_and_flag_of,
     integers_of,
 )
@@ -78,20 +77,22 @@ class LeaseCalls:
         node: ServingReader,
         core: MemberCore,
         loop: MemberLoop,
-        peer_rpc: PeerRpcClient,
         disk_monitor: DiskMonitor,
     ) -> None:
         self._disk_monitor = disk_monitor
         self._node = node
         self._core = core
         self._loop = loop
-        self._peer_rpc = peer_rpc
         self.extending: dict[int, int] = {}
         """The number of extensions that this member is serving for each lease."""
         self._keep_alives: dict[tuple[bool, bool], _KeepAlives] = {}
         """The keep-alives to renew in the next loop iteration, by `permitted` and `revives`."""
         self._reconfirm_s = core.timing.confirmed_s * _RECONFIRM_FRACTION
         self._reconfirming = False
+        node.register_rpc(TIMES, self._serve_times)
+        for permitted, revives, wait in product((False, True), repeat=3):
+            options = Renewal((), permitted, revives, wait)
+            node.register_rpc(_method_of(options), partial(self._serve_forwarded, options))
 
     def new_id(self) -> int:
         """Returns a positive 63-bit lease ID that is unique across members."""
@@ -201,7 +202,9 @@ class LeaseCalls:
             if renewal.permitted and AUTH not in self._core.machine.features:
                 renewal = renewal._replace(permitted=False)  # Older versions support only RENEW.
             responded = partial(self._forwarded, renewal, done)
-            self._peer_rpc.submit_to_leader(_method_of(renewal), list(renewal.lease_ids), responded)
+            self._node.peer_rpc.submit_to_leader(
+                _method_of(renewal), list(renewal.lease_ids), responded
+            )
 
     def _retry_if_deposed(
         self, renewal: Renewal, done: Done[list[int]], ttls: Any, error: EtcdError | None
@@ -305,7 +308,7 @@ class LeaseCalls:
         """Returns a lease's remaining and granted TTL according to the leader."""
         if self._core.is_leader:
             return await self._own_times(lease_id, keys)
-        response = await self._peer_rpc.call_leader(TIMES, [lease_id, keys])
+        response = await self._node.peer_rpc.call_leader(TIMES, [lease_id, keys])
         match response:
             case [int(ttl), int(granted_ttl), [*attached]]:
                 return LeaseTimes(ttl, granted_ttl, attached)
@@ -329,14 +332,5 @@ class LeaseCalls:
             return LeaseTimes(-1, 0, [])
         return LeaseTimes(int(remaining), lease.ttl_s, attached)
 
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-
-        async def times(request: Any) -> Any:
-            return list(await self._own_times(*integer_and_flag_of(request)))
-
-        handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {TIMES: times}
-        for permitted, revives, wait in product((False, True), repeat=3):
-            options = Renewal((), permitted, revives, wait)
-            handlers[_method_of(options)] = partial(self._serve_forwarded, options)
-        return handlers
+    async def _serve_times(self, request: Any) -> list[Any]:
+        return list(await self._own_times(*integer_and_flag_of(request)))

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeAlias
 
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done, awaited
+from kvstore.store.node.interfaces import ClusterMember
 from kvstore.store.node.leases.calls import LeaseCalls, Renewal
 from kvstore.store.node.limits import (
     MAX_RENEWALS_PER_CALL,
@@ -28,7 +29,7 @@ from kvstore.store.node.limits import (
     RENEWAL_BATCH,
     RENEWAL_BATCH_WAIT_S,
 )
-from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, PeerRpcClient, integers_of
+from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, integers_of
 from kvstore.store.node.read_queue import Caller
 from kvstore.store.node.users import Users
 from kvstore.store.statemachine import Principal
@@ -81,8 +82,8 @@ class _WaitingTask:
 class PendingRenewals:
     """The renewals pending on this member, and the leader's handler for them."""
 
-    def __init__(self, peer_rpc: PeerRpcClient, leases: LeaseCalls, users: Users) -> None:
-        self._peer_rpc = peer_rpc
+    def __init__(self, node: ClusterMember, leases: LeaseCalls, users: Users) -> None:
+        self._peer_rpc = node.peer_rpc
         self._leases = leases
         self._users = users
         self._loop = asyncio.get_running_loop()
@@ -90,6 +91,8 @@ class PendingRenewals:
         self._pending: dict[_Pending, None] = {}
         self._task: asyncio.Task[None] | None = None
         self.extending = leases.extending
+        node.register_rpc(_METHOD, partial(self._serve, revives=True))
+        node.register_rpc(_EXTEND, partial(self._serve, revives=False))
 
     @contextmanager
     def keeping_alive(
@@ -181,13 +184,6 @@ class PendingRenewals:
             else:
                 return
         await self._peer_rpc.call_leader(_METHOD, request)
-
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-        return {
-            _METHOD: partial(self._serve, revives=True),
-            _EXTEND: partial(self._serve, revives=False),
-        }
 
     async def _serve(self, request: Any, *, revives: bool) -> None:
         """Renews those of another member's pending leases that its client may renew."""

@@ -135,7 +135,7 @@ async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path
         assert refused.value.code is Code.FAILED_PRECONDITION
         assert f"member {old.config.name} does not report it" in refused.value.message
         assert not leader.machine.features
-        old.register_rpc("features", old.background_tasks.features.rpc_handlers()["features"])
+        old.register_rpc("features", old.background_tasks.features._list_supported)
         await change(old, AuthChange.USER_ADD, name="root")
         await put(leader, b"a")
         assert "auth" in leader.machine.features

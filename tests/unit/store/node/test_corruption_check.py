@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -117,7 +118,7 @@ async def test_invalid_hash_requests_are_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         leader = await nodes.leader()
         revision = await put(leader, b"k")
-        answer = leader.background_tasks.rpc_handlers()[HASH_SPAN]
+        answer = partial(leader.peer_rpc.call, leader.member_id, HASH_SPAN)
         for payload in (7, [], [revision, -2, b"", b"x"], [1, 2, b"", b"x"], [1, 0, "", b"x"]):
             with pytest.raises(EtcdError) as error:
                 await answer(payload)

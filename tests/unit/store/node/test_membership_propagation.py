@@ -46,7 +46,12 @@ def make_propagator(
     stops: list[bool] = []
     machine = SimpleNamespace(members=known, removed_members={OWN} if removed else set())
     node: Any = SimpleNamespace(
-        member_id=OWN, cluster_id=CLUSTER, machine=machine, leader_id=0, joined=OWN in known
+        member_id=OWN,
+        cluster_id=CLUSTER,
+        machine=machine,
+        leader_id=0,
+        joined=OWN in known,
+        register_rpc=lambda _method, _handler: None,
     )
     running: Any = SimpleNamespace(
         network=others,
@@ -108,4 +113,4 @@ def test_learners_are_not_queried() -> None:
 def test_malformed_requests_are_rejected(payload: object) -> None:
     propagator, _ = make_propagator(FakeNetwork(), {}, removed=False)
     with pytest.raises(EtcdError, match="malformed peer request"):
-        asyncio.run(propagator.rpc_handlers()["committed"](payload))  # type: ignore[arg-type]
+        asyncio.run(propagator._serve_committed(payload))
