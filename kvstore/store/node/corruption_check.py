@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.errors import COMPACTED, FUTURE_REVISION, EtcdError, detach
@@ -63,11 +63,19 @@ class CorruptionChecker:
     async def run(self) -> None:
         """Checks the history up to the current revision, and raises CORRUPT alarms on
         mismatches."""
+        reported: set[int] = set()
+        async for chunk, hashes in self._mismatches(paced=True):
+            await self._raise_alarms(chunk, hashes, reported)
+
+    async def _mismatches(self, *, paced: bool) -> AsyncIterator[tuple[ChunkHash, dict[int, int]]]:
+        """Yields each chunk of the history on which members differ, with each member's hash.
+
+        A `paced` check waits between chunks, and stops if this member is no longer the leader.
+        """
         node = self._node
         until = node.revision
         others: Sequence[int] = node.remote_members
         differing: set[int] = set()
-        reported: set[int] = set()
         start: bytes | None = b""
         while others and start is not None:
             chunk = await self._hash_chunk(start, until)
@@ -76,9 +84,9 @@ class CorruptionChecker:
             contradicting = {each for each in theirs if theirs[each] != chunk.hash}
             if contradicting:
                 differing |= contradicting
-                await self._raise_alarms(chunk, {node.member_id: chunk.hash, **theirs}, reported)
+                yield chunk, {node.member_id: chunk.hash, **theirs}
             start = chunk.next
-            if start is not None:
+            if paced and start is not None:
                 await asyncio.sleep(CORRUPTION_CHECK_DELAY_S)
                 if not node.is_leader:
                     return
@@ -125,23 +133,12 @@ class CorruptionChecker:
         on any member, and leaves alarms to the leader.
         """
         node = self._node
-        until = node.revision
-        others: Sequence[int] = node.remote_members
         mismatched: dict[int, None] = {}
         suspect = False
-        start: bytes | None = b""
-        while others and start is not None:
-            chunk = await self._hash_chunk(start, until)
-            theirs = await self._hashes(others, chunk, until)
-            others = list(theirs)
-            contradicting = [each for each in theirs if theirs[each] != chunk.hash]
-            if contradicting:
-                mismatched |= dict.fromkeys(contradicting)
-                hashes = {node.member_id: chunk.hash, **theirs}
-                corrupt = outvoted(hashes, len(node.machine.members))
-                suspect = suspect or corrupt is None or node.member_id in corrupt
-            start = chunk.next
-        self.equal += len(set(others) - mismatched.keys())
+        async for chunk, hashes in self._mismatches(paced=False):
+            mismatched |= dict.fromkeys(each for each in hashes if hashes[each] != chunk.hash)
+            corrupt = outvoted(hashes, len(node.machine.members))
+            suspect = suspect or corrupt is None or node.member_id in corrupt
         if mismatched and not suspect:
             summary = ", ".join(f"{each:x}" for each in mismatched)
             _LOG.critical(
@@ -151,27 +148,20 @@ class CorruptionChecker:
 
     async def _hashes(self, others: Sequence[int], chunk: ChunkHash, until: int) -> dict[int, int]:
         """Returns each member's hash of a chunk, omitting members that cannot be compared."""
-        hashes = {}
-        for member_id in others:
-            theirs = await self._fetch_hash(member_id, chunk, until)
-            if theirs is not None:
-                hashes[member_id] = theirs
-        return hashes
-
-    async def _fetch_hash(self, member_id: int, chunk: ChunkHash, until: int) -> int | None:
-        """Returns a member's hash of a chunk, or None if it cannot be compared."""
         needed = max(until, chunk.compact_revision)
         request = [needed, chunk.compact_revision, chunk.start, chunk.stop]
-        try:
-            theirs = await self._node.peer_rpc.call(member_id, HASH_SPAN, request)
-            if type(theirs) is not int:
-                raise MALFORMED_RESPONSE
-        except EtcdError as error:
-            detach(error)
-            self.not_compared += 1
-            _LOG.warning("could not compare this member's data with %x: %s", member_id, error)
-            return None
-        return theirs
+        hashes = {}
+        for member_id in others:
+            try:
+                theirs = await self._node.peer_rpc.call(member_id, HASH_SPAN, request)
+                if type(theirs) is not int:
+                    raise MALFORMED_RESPONSE
+                hashes[member_id] = theirs
+            except EtcdError as error:
+                detach(error)
+                self.not_compared += 1
+                _LOG.warning("could not compare this member's data with %x: %s", member_id, error)
+        return hashes
 
     async def _hash_span(self, request: Any) -> int:
         match request:
