@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from kvstore import errors
 from kvstore.base.metrics import FastHistogram, Metrics
@@ -67,6 +67,8 @@ __all__ = ("CommandKind", "ElectionRetry", "LargeResponses", "Node")
 
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
+_Page = tuple[int, RangeResult]
+"""The result of a range read, after the store's revision."""
 
 
 class Node:
@@ -372,16 +374,9 @@ class Node:
         self, request: rpc_pb2.RangeRequest, done: Done[ReadResult], caller: Caller | None = None
     ) -> None:
         """Reads a range. The read is linearizable unless `request.serializable` is set."""
-
-        def job(view: StateView) -> Job[ReadResult]:
-            if caller is not None and view.auth.enabled:
-                view.permit_range(caller.principal, request)
-            result = yield from view.range(request)
-            return ReadResult(view.revision, result.body)
-
         self.read(
-            job,
-            done,
+            partial(_read_range, request, caller),
+            converted(_encode_page, done),
             linearizable=not request.serializable,
             caller=caller,
             short=not request.range_end,
@@ -392,18 +387,12 @@ class Node:
     ) -> None:
         """Like `range`, but passes the encoded RangeResponse with its header to `done`."""
 
-        def job(view: StateView) -> Job[tuple[int, list[bytes]]]:
-            if caller is not None and view.auth.enabled:
-                view.permit_range(caller.principal, request)
-            result = yield from view.range(request)
-            return view.revision, result.chunks
-
-        def assemble(result: tuple[int, list[bytes]] | None, error: EtcdError | None) -> None:
-            if result is None:
+        def assemble(page: _Page | None, error: EtcdError | None) -> None:
+            if page is None:
                 done(None, error)
                 return
-            revision, chunks = result
-            parts = (self.header(revision), *chunks)
+            revision, result = page
+            parts = (self.header(revision), *result.chunks)
             size = sum(map(len, parts))
             if size < LARGE_RESPONSE_BYTES:
                 done(b"".join(parts), None)
@@ -411,7 +400,7 @@ class Node:
                 self._large_responses.join(parts, size, done)
 
         self.read(
-            job,
+            partial(_read_range, request, caller),
             assemble,
             linearizable=not request.serializable,
             caller=caller,
@@ -709,6 +698,20 @@ class ElectionRetry:
 # Assembles the response to a range request from its chunks.
 
 
+def _read_range(
+    request: rpc_pb2.RangeRequest, caller: Caller | None, view: StateView
+) -> Job[_Page]:
+    if caller is not None and view.auth.enabled:
+        view.permit_range(caller.principal, request)
+    result = yield from view.range(request)
+    return view.revision, result
+
+
+def _encode_page(page: _Page) -> ReadResult:
+    revision, result = page
+    return ReadResult(revision, result.body)
+
+
 class LargeResponses:
     """Joins large responses in a thread, because 200 MB would block the event loop for 0.1 s."""
 
@@ -738,11 +741,6 @@ class LargeResponses:
 # Streams ranges that are too large for a single message.
 
 
-class _Page(NamedTuple):
-    revision: int
-    result: RangeResult
-
-
 def _without_totals(result: RangeResult) -> bytes:
     """Returns the encoded response without its trailing `more` and `count` fields."""
     tail = (b"\x18\x01" if result.more else b"") + (
@@ -763,8 +761,8 @@ async def range_chunks(
     COMPACTED if its revision is compacted meanwhile.
     """
     if request.count_only:
-        page = await _page(node, request, caller, linearizable=not request.serializable)
-        yield page.revision, page.result.body, True
+        revision, result = await _page(node, request, caller, linearizable=not request.serializable)
+        yield revision, result.body, True
         return
     part = rpc_pb2.RangeRequest()
     part.CopyFrom(request)
@@ -776,11 +774,11 @@ async def range_chunks(
     while True:
         part.limit = min(size, limit - returned) if limit > 0 else size
         first = total is None
-        page = await _page(node, part, caller, linearizable=first and not request.serializable)
-        result = page.result
+        linearizable = first and not request.serializable
+        read_at, result = await _page(node, part, caller, linearizable=linearizable)
         if first:
             total = result.count
-            revision = page.revision
+            revision = read_at
             part.revision = request.revision if request.revision > 0 else revision
         returned += result.returned
         if not result.more or (limit > 0 and returned >= limit):
@@ -808,11 +806,5 @@ async def _page(
 ) -> _Page:
     frozen = rpc_pb2.RangeRequest()
     frozen.CopyFrom(request)
-
-    def reading(view: StateView) -> Job[_Page]:
-        if caller is not None and view.auth.enabled:
-            view.permit_range(caller.principal, frozen)
-        result = yield from view.range(frozen)
-        return _Page(view.revision, result)
-
+    reading = partial(_read_range, frozen, caller)
     return await node.read_async(reading, linearizable=linearizable, caller=caller)
