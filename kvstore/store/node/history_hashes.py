@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import CompactionRequest
 from kvstore.store.node.interfaces import ReadingMember
@@ -28,7 +29,7 @@ class HistoryHashes:
 
     def __init__(self, node: ReadingMember) -> None:
         self._node = node
-        self._requested: dict[int, None] = {}
+        self._requested: BoundedCache[int, bool] = BoundedCache(MAX_HASHES_REQUESTED)
         node.register_rpc(_HASH_REQUESTED, self._on_peer_notice)
 
     async def at(self, revision: int) -> HashResult:
@@ -39,20 +40,20 @@ class HistoryHashes:
             return HashResult(view.revision, *result)
 
         result = await self._node.read_async(reading, linearizable=False)
-        if result.hash_revision not in self._requested:
+        if not self._requested.get(result.hash_revision):
             await asyncio.gather(
                 *(
                     self._notify_peer(each, result.hash_revision)
                     for each in self._node.connected_members
                 )
             )
-            self._remember(result.hash_revision)
+            self._requested.put(result.hash_revision, True)
         return result
 
     def compaction(self, request: bytes) -> bytes:
         """Marks an encoded CompactionRequest to retain the hash if its revision was requested."""
         revision = CompactionRequest.FromString(request).revision
-        return keep_hash(request) if revision in self._requested else request
+        return keep_hash(request) if self._requested.get(revision) else request
 
     async def _notify_peer(self, member_id: int, revision: int) -> None:
         try:
@@ -63,9 +64,4 @@ class HistoryHashes:
             detach(error)  # The member is unreachable, or too old to support this RPC.
 
     async def _on_peer_notice(self, request: Any) -> None:
-        self._remember(integer_of(request))
-
-    def _remember(self, revision: int) -> None:
-        self._requested[revision] = None
-        if len(self._requested) > MAX_HASHES_REQUESTED:
-            del self._requested[next(iter(self._requested))]
+        self._requested.put(integer_of(request), True)

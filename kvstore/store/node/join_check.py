@@ -84,18 +84,13 @@ class JoinChecker:
         indexes = raft.unloaded_conf_changes
         if not indexes or not raft.conf_in_doubt:
             return []
-        result: asyncio.Future[list[Entry]] = asyncio.get_running_loop().create_future()
-
-        def report(entries: Any, error: BaseException | None) -> None:
-            if error is not None:
-                _LOG.warning("cannot read a pending membership change from the log: %s", error)
-            if not result.done():
-                result.set_result(entries if error is None else [])
-
-        runtime.submit_disk_read(
-            lambda: [e for at in indexes for e in reader.read(at, at, 1)], report
-        )
-        return await result
+        try:
+            return await runtime.log_reads.run(
+                lambda: [e for at in indexes for e in reader.read(at, at, 1)]
+            )
+        except Exception as error:
+            _LOG.warning("cannot read a pending membership change from the log: %s", error)
+            return []
 
     def _is_safe_without(self, member_id: int, on_disk: list[Entry]) -> bool:
         """Returns whether safety is independent of any vote that the member may have cast.

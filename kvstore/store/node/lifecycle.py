@@ -116,7 +116,7 @@ class MemberRuntime:
         self.network = network
         self.copies = copies
         self.response_worker = host.worker("kvstore-answers")
-        self._log_reads = host.worker("kvstore-log")
+        self.log_reads = host.worker("kvstore-log")
         self.cluster_id = opened.cluster_id
         self.member_id = opened.member_id
         self.timing = Timing(config.heartbeat_ms, max(2, config.election_ms // config.heartbeat_ms))
@@ -173,7 +173,7 @@ class MemberRuntime:
         self.backups = Backups(self, partial(host.worker, "kvstore-backup"))
         self.swaps = StoreSwaps(self)
         self.scrubber = Scrubber(self)
-        marker = ConflictMarker(config, host, self._log_reads, self.member_id)
+        marker = ConflictMarker(config, host, self.log_reads, self.member_id)
         self._peer_history = PeerHistoryCheck(self, marker, fail)
 
     @property
@@ -332,7 +332,7 @@ class MemberRuntime:
             await self._drain()
         await self.swaps.close()
         await self.loop.stop()
-        await self._log_reads.close()
+        await self.log_reads.close()
         self.opened.files.freeze_sizes()
         await self.copies.run(lambda: self._close_files(clean))
         self.is_closing_files = False
@@ -447,9 +447,7 @@ class MemberRuntime:
                 raft.compact_log(min(fetch.last, raft.applied_index))
                 self.loop.fetched(fetch, [])
 
-        self._log_reads.submit(
-            lambda: reader.read(fetch.first, fetch.last, fetch.max_bytes), report
-        )
+        self.log_reads.submit(lambda: reader.read(fetch.first, fetch.last, fetch.max_bytes), report)
 
     def begin_install(self, persist: Persist) -> None:
         """Installs a received snapshot in the background. A failure stops the member."""
@@ -568,7 +566,7 @@ class MemberRuntime:
 
     def submit_disk_read(self, operation: Callable[[], object], report: Report) -> None:
         """Runs a disk operation in a thread, because it may block on a stalled disk."""
-        self._log_reads.submit(operation, report)
+        self.log_reads.submit(operation, report)
 
     def scratch_dir(self) -> Path:
         """Returns the directory for large temporary files, on the data disk."""

@@ -72,14 +72,11 @@ class PeriodicCompaction:
         """Records the current revision. Returns the revision to compact to, if a compaction is
         due."""
         self._history.append((now, revision))
-        target: int | None = None
-        while self._history and self._history[0][0] <= now - self._period_s:
-            target = self._history[0][1]
-            if len(self._history) > 1 and self._history[1][0] <= now - self._period_s:
-                self._history.popleft()
-            else:
-                break
-        if target is None or not may_compact:
+        history, period_ago = self._history, now - self._period_s
+        while len(history) > 1 and history[1][0] <= period_ago:
+            history.popleft()
+        sampled_at, target = history[0]
+        if sampled_at > period_ago or not may_compact:
             return None
         since = None if self._compacted_at is None else now - self._compacted_at
         if since is not None and since < min(self._period_s, 3600.0):
@@ -195,9 +192,10 @@ class BackgroundTasks:
 
     async def stop(self) -> None:
         """Cancels all tasks."""
-        for task in self._tasks:
+        tasks = self._tasks if self._alarm_task is None else [*self._tasks, self._alarm_task]
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _report_repair(self) -> None:
         """Logs what a repair from peers is waiting for, and its end."""
@@ -365,18 +363,12 @@ class BackgroundTasks:
             finally:
                 self._alarm_task = None
 
-        task = self._alarm_task = asyncio.get_running_loop().create_task(run())
-        self._tasks.append(task)
-        task.add_done_callback(self._discard_task)
+        self._alarm_task = asyncio.get_running_loop().create_task(run())
 
     async def wait_for_alarm(self) -> None:
         """Waits until the pending alarm has been raised or has failed."""
         if self._alarm_task is not None:
             await asyncio.wait((self._alarm_task,))
-
-    def _discard_task(self, task: asyncio.Task[None]) -> None:
-        if task in self._tasks:
-            self._tasks.remove(task)
 
     async def raise_alarm(self, alarm: rpc_pb2.AlarmType, member_id: int) -> None:
         """Activates an alarm through the log, unless it is already active."""

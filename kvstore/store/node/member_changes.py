@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore import errors
@@ -61,9 +62,7 @@ class MemberChanges:
     def __init__(self, node: _Member, runtime: MemberRuntime) -> None:
         self._node = node
         self._core = runtime.core
-        self._loop = runtime.loop
-        self._peers, self._disk_monitor = runtime.peers, runtime.disk_monitor
-        self._transfer = runtime.transfer
+        self._runtime = runtime
         self.propagation = MembershipPropagation(node, runtime)
         node.register_rpc(PROMOTE, lambda request: self.promote_on_leader(integer_of(request)))
 
@@ -93,8 +92,8 @@ class MemberChanges:
 
     def _healthy_since(self, member_id: int) -> float | None:
         """A member that is under repair or has a stalled disk counts as one that is down."""
-        is_able = not self._disk_monitor.is_unable(member_id)
-        return self._peers.active_since(member_id) if is_able else None
+        is_able = not self._runtime.disk_monitor.is_unable(member_id)
+        return self._runtime.peers.active_since(member_id) if is_able else None
 
     async def _authorize(self, principal: Principal | None) -> None:
         """Raises EtcdError unless the client is an administrator. Propose immediately afterwards.
@@ -163,7 +162,7 @@ class MemberChanges:
             # A leader with a stalled disk cannot catch up, but must still be able to step down.
             await node.users.try_catch_up()
             node.users.permit_admin(principal)
-        if not await self._transfer(target, timeout_s):
+        if not await self._runtime.transfer(target, timeout_s):
             raise errors.TIMEOUT_LEADER_TRANSFER
 
     async def promote(self, member_id: int, principal: Principal | None = MEMBER) -> list[Member]:
@@ -227,14 +226,10 @@ class MemberChanges:
     ) -> None:
         """Proposes a change until it is applied, and waits until a majority has persisted it."""
         deadline = self._node.clock() + self._core.timing.request_s
-
-        def propose(done: Done[ApplyResult]) -> None:
-            self._propose(build, done)
-
         while True:
             await self._authorize(principal)
             try:
-                await awaited(propose)
+                await awaited(partial(self._propose, build))
                 break
             except EtcdError as error:
                 if error != errors.PROPOSAL_DROPPED:
@@ -270,4 +265,4 @@ class MemberChanges:
             return
         if core.raft.role is not Role.LEADER:
             self._node.write(CommandKind.ALARM, _LISTS_ALARMS, on_barrier_applied, MEMBER)
-        self._loop.wake()
+        self._runtime.loop.wake()

@@ -24,6 +24,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.store.node.data.empty_start import has_run
 from kvstore.store.node.data.first_member import ConflictMarker, fetch_from_peer
 from kvstore.store.node.data.interfaces import RaftMember
@@ -58,14 +59,14 @@ class PeerHistoryCheck:
         self._loop = asyncio.get_running_loop()
         self._is_first_member = cluster_id_of([runtime.member_id]) == runtime.cluster_id
         self._last_index_at_start = runtime.core.raft.last_index
-        self._verified: dict[int, None] = {}
+        self._verified: BoundedCache[int, bool] = BoundedCache(_VERIFIED_MAX)
         self._checks: dict[int, asyncio.Task[None]] = {}
         self._closed = False
 
     def admits(self, sender_id: int, urls: Sequence[str]) -> bool:
         """Returns whether the peer may connect now. If not, starts a check for its next attempt."""
         machine = self._runtime.core.machine
-        is_known = sender_id in machine.members or sender_id in self._verified
+        is_known = sender_id in machine.members or self._verified.get(sender_id)
         if is_known or not (self._is_first_member or machine.removed_members):
             return True
         if self._runtime.repairing and len(self._runtime.core.raft.conf.voters) <= 1:
@@ -105,9 +106,7 @@ class PeerHistoryCheck:
         # The earliest versions cannot report removals, so one other shared voter has to suffice.
         shares_voter = len(witnesses & listed) > 1
         if len(witnesses) > 1 and all(shares_voter if each is None else each for each in verdicts):
-            if len(self._verified) >= _VERIFIED_MAX:
-                del self._verified[next(iter(self._verified))]
-            self._verified[sender_id] = None
+            self._verified.put(sender_id, True)
         elif self._is_first_member and (known_ids or replayed) and known_ids.isdisjoint(listed):
             # A peer that shares any past member is from before --force-new-cluster, and obsolete.
             for member_id in sorted(known_ids):

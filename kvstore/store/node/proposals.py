@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Container
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from kvstore.errors import PROPOSAL_DROPPED
@@ -268,16 +269,8 @@ class Proposals:
     def expired(self, now: float) -> list[Pending]:
         """Removes and returns the writes that have timed out, and drops them from the queue."""
         limit = now - self._timeout_s
-        timed_out_ids: dict[int, None] = {}
-        for request_id, pending in self._pending.items():
-            if pending.started > limit:
-                break
-            timed_out_ids[request_id] = None
-        timed_out = [self._remove(request_id) for request_id in timed_out_ids]
-        if timed_out_ids and self._queue:
-            self._queue = [item for item in self._queue if item[0] not in timed_out_ids]
-            self._queued_bytes = sum(len(data) for _, data in self._queue)
-        return timed_out
+        timed_out = takewhile(lambda item: item[1].started <= limit, self._pending.items())
+        return self._remove_all(dict(timed_out))
 
     def take_overdue(self, now: float) -> list[Pending]:
         """Removes and returns the queued writes that are unlikely to commit before their
@@ -290,12 +283,14 @@ class Proposals:
                 break
             if pending is not None:
                 late[request_id] = pending
-        if late:
-            self._queue = [item for item in self._queue if item[0] not in late]
+        return self._remove_all(late)
+
+    def _remove_all(self, writes: dict[int, Pending]) -> list[Pending]:
+        """Removes pending writes from the table and from the queue, and returns them."""
+        if writes:
+            self._queue = [item for item in self._queue if item[0] not in writes]
             self._queued_bytes = sum([len(data) for _, data in self._queue])
-        for request_id in late:
-            self.settle(request_id)
-        return list(late.values())
+        return [self._remove(request_id) for request_id in writes]
 
     def withdraw(self) -> list[Pending]:
         """Removes and returns the writes that have not been proposed."""

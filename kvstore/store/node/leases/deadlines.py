@@ -64,7 +64,8 @@ class Lessor:
         self._stalls = stalls or StallHistory()
         self._exists = exists
         self._extension_s = election_timeout_s
-        self._primary = False
+        self.primary = False
+        """Whether this member is tracking the deadlines."""
         self._ttls: dict[int, int] = {}
         self._deadlines: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []
@@ -87,11 +88,6 @@ class Lessor:
         """Called when a lease's deadline has passed. The lease stays alive while it returns
         True."""
 
-    @property
-    def primary(self) -> bool:
-        """Whether this member is tracking the deadlines."""
-        return self._primary
-
     def __len__(self) -> int:
         return len(self._deadlines)
 
@@ -99,7 +95,7 @@ class Lessor:
         """Starts tracking (lease ID, TTL) pairs, each with its full TTL plus an election
         timeout."""
         self.demote()
-        self._primary = self.awaits_checkpoints = True
+        self.primary = self.awaits_checkpoints = True
         self._last_due = now
         for lease_id, ttl_s in leases:
             self._ttls[lease_id] = ttl_s
@@ -145,7 +141,7 @@ class Lessor:
 
     def demote(self) -> None:
         """Stops tracking deadlines, and fails the pending renewals."""
-        self._primary = self.awaits_checkpoints = False
+        self.primary = self.awaits_checkpoints = False
         waiting, self._waiting = self._waiting, {}
         self._ttls.clear()
         self._deadlines.clear()
@@ -160,7 +156,7 @@ class Lessor:
 
     def granted(self, lease_id: int, ttl_s: int, now: float, *, inherited: bool = False) -> None:
         """Tracks a newly granted lease. `inherited` means that an earlier leader proposed it."""
-        if not self._primary:
+        if not self.primary:
             return
         tracked = lease_id in self._deadlines
         deadline = now + ttl_s + (self._extension_s if inherited else 0.0)
@@ -222,7 +218,7 @@ class Lessor:
         If it has a checkpoint, `done` is called after that is cleared. Without `wait`, such a lease
         has the result DEFERRED instead, so that it does not hold up the others.
         """
-        if not self._primary:
+        if not self.primary:
             done(None, NOT_PRIMARY_LESSOR)
             return
         ttls = [0] * len(lease_ids)

@@ -254,7 +254,7 @@ async def test_single_member_serves_reads_while_its_disk_is_stalled(tmp_path: Pa
 async def test_disk_is_stalled_when_the_free_space_check_blocks(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", **QUICK) as nodes:
         leader = await nodes.leader()
-        unblock = stall(leader.runtime._log_reads)
+        unblock = stall(leader.runtime.log_reads)
         try:
             await until_async(lambda: leader.fenced)
             free(leader, 2**50)
