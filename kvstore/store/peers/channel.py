@@ -61,11 +61,7 @@ class Channel(OutboundConnection):
         """Whether another frame can be sent. If not, the owner's `flush` is called later."""
         if not self.writable or self._rest is not None:
             return False
-        window = self._window
-        if window is None or window.available() > 0:
-            return True
-        window.mark_limited()
-        return False
+        return self._window is None or self._window.is_open()
 
     @property
     def frame_bytes(self) -> int:
@@ -85,11 +81,8 @@ class Channel(OutboundConnection):
 
     def _send_rest(self) -> None:
         window = self._window
-        while window is not None and self._rest is not None and self.writable:
+        while window is not None and self._rest is not None and self.writable and window.is_open():
             available = min(window.available(), SOCKET_BUFFER_BYTES)
-            if available <= 0:
-                window.mark_limited()
-                return
             chunk, rest = self._rest[:available], self._rest[available:]
             self._rest = rest if len(rest) else None
             self.write(chunk)

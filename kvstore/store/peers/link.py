@@ -73,8 +73,6 @@ class Link:
         self._bulk: Channel | None = None
         self._window = Window()
         """The flow control window of the bulk connection."""
-        self._min_rtt_s = 0.0
-        """The minimum round-trip time so far, or 0 before the first measurement."""
         self._shared = False
         """Whether bulk traffic uses the main connection because there is no bulk connection."""
         self._bulk_attempted = asyncio.Event()
@@ -104,7 +102,7 @@ class Link:
         """Returns a window for another connection, or None if the peer lacks flow control."""
         if self._main is not None:
             await self._bulk_attempted.wait()
-        return None if self._bulk is None else Window(self._min_rtt_s)
+        return None if self._bulk is None else Window(self._window.min_rtt_s)
 
     # ---- sending ---------------------------------------------------------------------------
 
@@ -226,8 +224,7 @@ class Link:
     def measured(self, round_trip_s: float) -> None:
         """Records the round-trip time of a ping."""
         self._round_trip.observe(round_trip_s)
-        self._min_rtt_s = min(self._min_rtt_s or round_trip_s, round_trip_s)
-        self._window.min_rtt_s = self._min_rtt_s
+        self._window.min_rtt_s = min(self._window.min_rtt_s or round_trip_s, round_trip_s)
 
     # ---- connecting ------------------------------------------------------------------------
 
@@ -314,7 +311,7 @@ class Link:
         """Maintains the bulk connection, falling back to the main one when dialing fails."""
         backoff_s = RECONNECT_MIN_S
         while True:
-            self._window = Window(self._min_rtt_s)
+            self._window = Window(self._window.min_rtt_s)
             bulk = Channel(self, self._window)
             failure: Exception | None = None
             try:

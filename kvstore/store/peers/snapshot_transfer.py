@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import google_crc32c
 
@@ -40,6 +40,7 @@ from raft.messages import InstallSnapshot, from_wire, to_wire
 from raft.types import SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,12 +108,7 @@ class _SnapshotConnection(OutboundConnection):
         return min(CHUNK_BYTES, self._window.size_bytes // 2)
 
     def _can_send(self) -> bool:
-        if not self.writable:
-            return False
-        if self._window is None or self._window.available() > 0:
-            return True
-        self._window.mark_limited()
-        return False
+        return self.writable and (self._window is None or self._window.is_open())
 
     async def wait_writable(self) -> None:
         """Waits until another chunk may be sent. Raises TimeoutError if the receiver stalls."""
@@ -275,7 +271,7 @@ class SnapshotReception:
             message = await self._announced()
             faults.point("transfer.announced")
             path = await self._write(message)
-            await self._prepare(message.meta, path)
+            await self._with_keepalives(self._sink.prepare(message.meta, path))
             faults.point("transfer.received")
         except (StorageError, OSError, TimeoutError) as error:
             self.abort(str(error) or "the sender stopped responding")
@@ -311,11 +307,7 @@ class SnapshotReception:
             await worker.run(lambda: check_free_space(sink.disk, sink.directory, self._size_bytes))
             receiver = opened[0]
             await self._write_chunks(receiver)
-            keepalives = asyncio.get_running_loop().create_task(self._send_keepalives())
-            try:
-                path, header = await worker.run(receiver.finish)
-            finally:
-                keepalives.cancel()
+            path, header = await self._with_keepalives(worker.run(receiver.finish))
         except BaseException as error:
             failure = error
         # Remove the unfinished file. The worker is a single thread, so this runs after any job in
@@ -328,10 +320,11 @@ class SnapshotReception:
             raise OSError("the file is not the snapshot that was announced")
         return path
 
-    async def _prepare(self, meta: SnapshotMeta, path: Path) -> None:
+    async def _with_keepalives(self, work: Awaitable[T]) -> T:
+        """Awaits slow work, during which the sender must not time out."""
         keepalives = asyncio.get_running_loop().create_task(self._send_keepalives())
         try:
-            await self._sink.prepare(meta, path)
+            return await work
         finally:
             keepalives.cancel()
 

@@ -65,9 +65,12 @@ class Window:
         """Returns the number of bytes that may be sent now. `acknowledge` opens the window."""
         return self.size_bytes - self._sent + self._acknowledged
 
-    def mark_limited(self) -> None:
-        """Records that the window is limiting the sender."""
+    def is_open(self) -> bool:
+        """Returns whether more may be sent now. If not, the window is limiting the sender."""
+        if self._sent - self._acknowledged < self.size_bytes:
+            return True
         self._full = True
+        return False
 
     def sent(self, size_bytes: int, now: float) -> None:
         """Records that `size_bytes` were sent."""

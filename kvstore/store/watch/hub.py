@@ -60,7 +60,8 @@ class WatchHub:
         self.events_total = 0
         """The number of events queued since startup (etcd_debugging_mvcc_events_total)."""
         self._history = history
-        self._revision = history.revision
+        self.revision = history.revision
+        """The last published revision. Live watchers have all events up to it."""
         self._encoder = ResponseEncoder(header, max_response_bytes)
         self._on_behind = on_behind
         self._live = WatcherIndex(random)
@@ -74,19 +75,15 @@ class WatchHub:
         )
         self._streams: dict[WatchStream, None] = {}
         self._notified: dict[Watcher, None] = {}
-        self._watchers = 0
+        self.watchers = 0
+        """The number of watchers on all streams."""
 
     # Called by the node.
 
     @property
-    def revision(self) -> int:
-        """The last published revision. Live watchers have all events up to it."""
-        return self._revision
-
-    @property
     def current(self) -> int:
         """The store's revision, which a commit advances just before it is published."""
-        return max(self._revision, self._history.revision)
+        return max(self.revision, self._history.revision)
 
     def open(self, wake: Callable[[], None]) -> WatchStream:
         """Opens a stream. `wake` is called when its queue goes from empty to non-empty."""
@@ -97,7 +94,7 @@ class WatchHub:
     def publish(self, changes: Sequence[KeyChange]) -> None:
         """Delivers newly committed changes, which must be whole revisions in ascending order."""
         if changes and not self._live.watched_ranges():
-            self._revision = max(self._revision, changes[-1].revision)
+            self.revision = max(self.revision, changes[-1].revision)
             return
         previous = PreviousValues(self._history, pinned=False)
         try:
@@ -121,7 +118,7 @@ class WatchHub:
 
         Live watchers fall behind and replay the changes from history in bounded rounds.
         """
-        self._fall_behind(self._revision + 1, self.current)
+        self._fall_behind(self.revision + 1, self.current)
 
     def pump(self) -> bool:
         """Replays history to lagging watchers for about 5 ms. Returns True if more work is pending.
@@ -140,9 +137,9 @@ class WatchHub:
         Watchers on a full stream are skipped, because their next event conveys the same
         information.
         """
-        header = self.header(self._revision)
+        header = self.header(self.revision)
         for watcher in self._notified:
-            if watcher.idle and watcher.settled_at(self._revision) and not watcher.stream.full:
+            if watcher.idle and watcher.settled_at(self.revision) and not watcher.stream.full:
                 watcher.stream.push_control(encoding.progress(header, watcher.watch_id))
             watcher.idle = True
         self.ring()
@@ -154,7 +151,7 @@ class WatchHub:
         in that history is canceled as compacted.
         """
         self._catchup.abandon()
-        self._fall_behind(self._revision + 1, self.current)
+        self._fall_behind(self.revision + 1, self.current)
 
     # Metrics.
 
@@ -163,11 +160,6 @@ class WatchHub:
         """The number of open streams."""
         return len(self._streams)
 
-    @property
-    def watchers(self) -> int:
-        """The number of watchers on all streams."""
-        return self._watchers
-
     def watchers_of(self, key: bytes) -> int:
         """Returns the number of live watchers of a key."""
         return sum(len(watched_range.watchers) for watched_range in self._live.interests_in(key))
@@ -175,7 +167,7 @@ class WatchHub:
     @property
     def slow_watchers(self) -> int:
         """The number of watchers that are not live."""
-        return self._watchers - sum(len(each.watchers) for each in self._live.watched_ranges())
+        return self.watchers - sum(len(each.watchers) for each in self._live.watched_ranges())
 
     @property
     def pending(self) -> int:
@@ -186,7 +178,7 @@ class WatchHub:
 
     def admit(self, watcher: Watcher, start_revision: int) -> None:
         """Starts a watcher at `start_revision`, which may be in the future. 0 means from now on."""
-        self._watchers += 1
+        self.watchers += 1
         if watcher.progress_notify:
             self._notified[watcher] = None
         current = self.current
@@ -196,7 +188,7 @@ class WatchHub:
             watcher.state = WatcherState.LIVE
             self._live.add(watcher)
         else:
-            self._put_behind((watcher,))
+            self.put_behind((watcher,))
 
     def detach(self, watcher: Watcher) -> None:
         """Removes a closing watcher from the live index or the catch-up queue."""
@@ -207,16 +199,20 @@ class WatchHub:
 
     def ended(self, watcher: Watcher) -> None:
         """Called after a stream has removed a watcher."""
-        self._watchers -= 1
+        self.watchers -= 1
         self._notified.pop(watcher, None)
 
     def closed(self, stream: WatchStream) -> None:
         """Called after a transport has closed a stream."""
         del self._streams[stream]
 
-    def unblocked(self, watchers: Iterable[Watcher]) -> None:
-        """Resumes blocked watchers whose stream has capacity again."""
-        self._put_behind(watchers)
+    def put_behind(self, watchers: Iterable[Watcher]) -> None:
+        """Queues watchers for the catch-up, such as those whose stream has capacity again."""
+        idle = not len(self._catchup)
+        for watcher in watchers:
+            self._catchup.admit(watcher)
+        if idle and len(self._catchup):
+            self._on_behind()
 
     def ring(self) -> None:
         """Wakes the streams that have new output. Call it last, once all state is consistent."""
@@ -228,9 +224,9 @@ class WatchHub:
     def _publish_revision(
         self, revision: int, changes: Sequence[KeyChange], previous: PreviousValues
     ) -> None:
-        if revision <= self._revision:
+        if revision <= self.revision:
             return  # Already covered by a restored snapshot.
-        self._revision = revision
+        self.revision = revision
         hits: dict[WatchedRange, list[SharedEvent]] = {}
         for change in changes:
             watched_ranges = self._live.interests_in(change.key)
@@ -290,15 +286,8 @@ class WatchHub:
         for watcher in live:
             self._live.remove(watcher)
             watcher.next_revision = max(watcher.next_revision, revision)
-        self._revision = max(self._revision, published)
-        self._put_behind(live)
-
-    def _put_behind(self, watchers: Iterable[Watcher]) -> None:
-        idle = not len(self._catchup)
-        for watcher in watchers:
-            self._catchup.admit(watcher)
-        if idle and len(self._catchup):
-            self._on_behind()
+        self.revision = max(self.revision, published)
+        self.put_behind(live)
 
     def _go_live(self, watcher: Watcher) -> bool:
         # The watcher must reach `current`, not just the published revision. A replayed response may

@@ -37,12 +37,10 @@ class _Hub(Protocol):
     to_wake: list[WatchStream]
     queued_bytes: int
     events_total: int
+    revision: int
 
     @property
     def header(self) -> Callable[[int], bytes]: ...
-
-    @property
-    def revision(self) -> int: ...
 
     @property
     def current(self) -> int: ...
@@ -55,7 +53,7 @@ class _Hub(Protocol):
 
     def closed(self, stream: WatchStream, /) -> None: ...
 
-    def unblocked(self, watchers: Iterable[Watcher], /) -> None: ...
+    def put_behind(self, watchers: Iterable[Watcher], /) -> None: ...
 
     def ring(self) -> None: ...
 
@@ -234,7 +232,7 @@ class WatchStream:
 
     def _unblock(self) -> None:
         blocked, self._blocked = self._blocked, {}
-        self._hub.unblocked(blocked)
+        self._hub.put_behind(blocked)
 
     def _create(self, create: WatchCreateRequest) -> None:
         """Creates a watcher, validating the request in the same order as etcd."""

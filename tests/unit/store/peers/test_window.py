@@ -46,7 +46,7 @@ class Link:
                 self._sent[number] += size
                 self._free_at = max(self._free_at, self.now) + size / self.bytes_per_s
                 self._events.append((self._free_at + self.delay_s, number, self._sent[number]))
-        window.mark_limited()
+        assert not window.is_open()
 
     def run(self, seconds: float) -> None:
         """Advances the simulation by `seconds`."""
