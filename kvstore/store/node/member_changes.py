@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.interfaces import ClusterMember, Proposer, StateReader
+from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import CONF_CHANGE_RETRY_S
 from kvstore.store.node.member_checks import (
     MembershipValidator,
@@ -47,7 +48,7 @@ _LISTS_ALARMS: Final = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET).Ser
 """A no-op entry that is accepted even while an alarm is active."""
 
 
-class _Member(ClusterMember, StateReader, Proposer, Protocol):
+class _Member(WritingMember, Protocol):
     """The part of `Node` that membership changes use."""
 
     users: Users
@@ -61,10 +62,9 @@ class MemberChanges:
     def __init__(self, node: _Member, runtime: MemberRuntime) -> None:
         self._node = node
         self._core = runtime.core
-        self._loop = runtime.loop
-        self._peers, self._disk_monitor = runtime.peers, runtime.disk_monitor
-        self._transfer = runtime.transfer
+        self._runtime = runtime
         self.propagation = MembershipPropagation(node, runtime)
+        node.register_rpc(PROMOTE, lambda request: self.promote_on_leader(integer_of(request)))
 
     async def _validate(self, check: Callable[[MembershipValidator], None]) -> None:
         """Raises EtcdError if `check` rejects a change.
@@ -92,8 +92,8 @@ class MemberChanges:
 
     def _healthy_since(self, member_id: int) -> float | None:
         """A member that is under repair or has a stalled disk counts as one that is down."""
-        is_able = not self._disk_monitor.is_unable(member_id)
-        return self._peers.active_since(member_id) if is_able else None
+        is_able = not self._runtime.disk_monitor.is_unable(member_id)
+        return self._runtime.peers.active_since(member_id) if is_able else None
 
     async def _authorize(self, principal: Principal | None) -> None:
         """Raises EtcdError unless the client is an administrator. Propose immediately afterwards.
@@ -162,7 +162,7 @@ class MemberChanges:
             # A leader with a stalled disk cannot catch up, but must still be able to step down.
             await node.users.try_catch_up()
             node.users.permit_admin(principal)
-        if not await self._transfer(target, timeout_s):
+        if not await self._runtime.transfer(target, timeout_s):
             raise errors.TIMEOUT_LEADER_TRANSFER
 
     async def promote(self, member_id: int, principal: Principal | None = MEMBER) -> list[Member]:
@@ -226,14 +226,10 @@ class MemberChanges:
     ) -> None:
         """Proposes a change until it is applied, and waits until a majority has persisted it."""
         deadline = self._node.clock() + self._core.timing.request_s
-
-        def propose(done: Done[ApplyResult]) -> None:
-            self._propose(build, done)
-
         while True:
             await self._authorize(principal)
             try:
-                await awaited(propose)
+                await awaited(partial(self._propose, build))
                 break
             except EtcdError as error:
                 if error != errors.PROPOSAL_DROPPED:
@@ -269,12 +265,4 @@ class MemberChanges:
             return
         if core.raft.role is not Role.LEADER:
             self._node.write(CommandKind.ALARM, _LISTS_ALARMS, on_barrier_applied, MEMBER)
-        self._loop.wake()
-
-    def rpc_handlers(self) -> dict[str, Callable[[Any], Awaitable[Any]]]:
-        """Returns the peer RPC handlers."""
-
-        async def promote(request: Any) -> Any:
-            await self.promote_on_leader(integer_of(request))
-
-        return {PROMOTE: promote, **self.propagation.rpc_handlers()}
+        self._runtime.loop.wake()

@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from kvstore import errors
 from kvstore.base.metrics import FastHistogram, Metrics
@@ -28,7 +28,8 @@ from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.host import Host, OsHost
 from kvstore.store.node.interfaces import Overlay, StateReader
-from kvstore.store.node.lease_calls import LeaseCalls
+from kvstore.store.node.leases.calls import LeaseCalls, Renewal
+from kvstore.store.node.leases.pending import PendingRenewals
 from kvstore.store.node.lifecycle import MemberRuntime, launch
 from kvstore.store.node.limits import (
     FIRST_STREAM_CHUNK_KEYS,
@@ -39,7 +40,6 @@ from kvstore.store.node.limits import (
 from kvstore.store.node.maintenance import BackgroundTasks
 from kvstore.store.node.member_changes import MemberChanges
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient
-from kvstore.store.node.pending_renewals import PendingRenewals
 from kvstore.store.node.read_queue import Caller, Read, Reading
 from kvstore.store.node.results import (
     BatchResult,
@@ -67,6 +67,8 @@ __all__ = ("CommandKind", "ElectionRetry", "LargeResponses", "Node")
 
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
+_Page = tuple[int, RangeResult]
+"""The result of a range read, after the store's revision."""
 
 
 class Node:
@@ -129,21 +131,11 @@ class Node:
         core, loop = runtime.core, runtime.loop
         self.start_revision = core.applier.machine.revision
         self.request_timeout_s = core.timing.request_s
-        self._leases = LeaseCalls(self, core, loop, runtime.peer_rpc, runtime.disk_monitor)
-        self.renewals = PendingRenewals(runtime.peer_rpc, self._leases, self.users)
+        self._leases = LeaseCalls(self, core, loop, runtime.disk_monitor)
+        self.renewals = PendingRenewals(self, self._leases, self.users)
         self._changes = MemberChanges(self, runtime)
-        self._hashes = HistoryHashes(
-            runtime.peer_rpc, self.read_async, lambda: self.connected_members
-        )
+        self._hashes = HistoryHashes(self)
         self.background_tasks = BackgroundTasks(self, runtime, self._changes.propagation)
-        for part in (
-            self._leases,
-            self.renewals,
-            self._changes,
-            self._hashes,
-            self.background_tasks,
-        ):
-            runtime.register_rpcs(part.rpc_handlers())
         try:
             await runtime.start()
             self.background_tasks.start()
@@ -324,7 +316,7 @@ class Node:
         return self.runtime.core.clock()
 
     def longest_stall_s(self, since: float, now: float) -> float:
-        """Returns this leader's longest stall between two `clock` times (see `lease_stalls`)."""
+        """Returns this leader's longest stall between two `clock` times (see `leases.stalls`)."""
         return self.runtime.core.stalls.longest_since(since, now)
 
     def wall_ms(self) -> int:
@@ -382,16 +374,9 @@ class Node:
         self, request: rpc_pb2.RangeRequest, done: Done[ReadResult], caller: Caller | None = None
     ) -> None:
         """Reads a range. The read is linearizable unless `request.serializable` is set."""
-
-        def job(view: StateView) -> Job[ReadResult]:
-            if caller is not None and view.auth.enabled:
-                view.permit_range(caller.principal, request)
-            result = yield from view.range(request)
-            return ReadResult(view.revision, result.body)
-
         self.read(
-            job,
-            done,
+            partial(_read_range, request, caller),
+            converted(_encode_page, done),
             linearizable=not request.serializable,
             caller=caller,
             short=not request.range_end,
@@ -402,18 +387,12 @@ class Node:
     ) -> None:
         """Like `range`, but passes the encoded RangeResponse with its header to `done`."""
 
-        def job(view: StateView) -> Job[tuple[int, list[bytes]]]:
-            if caller is not None and view.auth.enabled:
-                view.permit_range(caller.principal, request)
-            result = yield from view.range(request)
-            return view.revision, result.chunks
-
-        def assemble(result: tuple[int, list[bytes]] | None, error: EtcdError | None) -> None:
-            if result is None:
+        def assemble(page: _Page | None, error: EtcdError | None) -> None:
+            if page is None:
                 done(None, error)
                 return
-            revision, chunks = result
-            parts = (self.header(revision), *chunks)
+            revision, result = page
+            parts = (self.header(revision), *result.chunks)
             size = sum(map(len, parts))
             if size < LARGE_RESPONSE_BYTES:
                 done(b"".join(parts), None)
@@ -421,7 +400,7 @@ class Node:
                 self._large_responses.join(parts, size, done)
 
         self.read(
-            job,
+            partial(_read_range, request, caller),
             assemble,
             linearizable=not request.serializable,
             caller=caller,
@@ -584,9 +563,9 @@ class Node:
         """Returns all lease IDs. On the leader, they are ordered by remaining time."""
         return self._leases.ids()
 
-    def lease_keep_alive(self, lease_id: int, done: Done[int], permitted: bool = False) -> None:
-        """Renews a lease (see `lease_calls`). `done` receives the TTL, or 0 if it is not found."""
-        self._leases.keep_alive(lease_id, done, permitted)
+    def lease_keep_alive(self, lease_id: int, done: Done[int], *, permitted: bool = False) -> None:
+        """Renews a lease (see `Renewal`). `done` receives the TTL, or 0 if it is not found."""
+        self._leases.keep_alive(lease_id, done, permitted=permitted)
 
     def try_renew(self, lease_id: int) -> int:
         """Renews a lease if that needs no waiting. Returns the TTL, or 0 if it was not renewed."""
@@ -596,11 +575,12 @@ class Node:
         self,
         lease_ids: Sequence[int],
         done: Done[list[int]],
+        *,
         permitted: bool = False,
         wait: bool = True,
     ) -> None:
-        """Renews up to MAX_RENEWALS_PER_CALL leases (see `LeaseCalls.renew`)."""
-        self._leases.renew(lease_ids, done, permitted, wait)
+        """Renews up to MAX_RENEWALS_PER_CALL leases (see `Renewal`)."""
+        self._leases.renew(Renewal(lease_ids, permitted, wait=wait), done)
 
     def mark_expiring(self, lease_ids: Sequence[int]) -> None:
         """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
@@ -683,7 +663,7 @@ class Node:
 # Retries linearizable reads that a leader change interrupts.
 #
 # Only etcd's clients do that themselves. Writes and renewals need no retry here: `proposals`
-# proposes lost entries again, and `lease_calls` forwards renewals to the new leader.
+# proposes lost entries again, and `leases.calls` forwards renewals to the new leader.
 
 
 class ElectionRetry:
@@ -718,6 +698,20 @@ class ElectionRetry:
 # Assembles the response to a range request from its chunks.
 
 
+def _read_range(
+    request: rpc_pb2.RangeRequest, caller: Caller | None, view: StateView
+) -> Job[_Page]:
+    if caller is not None and view.auth.enabled:
+        view.permit_range(caller.principal, request)
+    result = yield from view.range(request)
+    return view.revision, result
+
+
+def _encode_page(page: _Page) -> ReadResult:
+    revision, result = page
+    return ReadResult(revision, result.body)
+
+
 class LargeResponses:
     """Joins large responses in a thread, because 200 MB would block the event loop for 0.1 s."""
 
@@ -747,11 +741,6 @@ class LargeResponses:
 # Streams ranges that are too large for a single message.
 
 
-class _Page(NamedTuple):
-    revision: int
-    result: RangeResult
-
-
 def _without_totals(result: RangeResult) -> bytes:
     """Returns the encoded response without its trailing `more` and `count` fields."""
     tail = (b"\x18\x01" if result.more else b"") + (
@@ -772,8 +761,8 @@ async def range_chunks(
     COMPACTED if its revision is compacted meanwhile.
     """
     if request.count_only:
-        page = await _page(node, request, caller, linearizable=not request.serializable)
-        yield page.revision, page.result.body, True
+        revision, result = await _page(node, request, caller, linearizable=not request.serializable)
+        yield revision, result.body, True
         return
     part = rpc_pb2.RangeRequest()
     part.CopyFrom(request)
@@ -785,11 +774,11 @@ async def range_chunks(
     while True:
         part.limit = min(size, limit - returned) if limit > 0 else size
         first = total is None
-        page = await _page(node, part, caller, linearizable=first and not request.serializable)
-        result = page.result
+        linearizable = first and not request.serializable
+        read_at, result = await _page(node, part, caller, linearizable=linearizable)
         if first:
             total = result.count
-            revision = page.revision
+            revision = read_at
             part.revision = request.revision if request.revision > 0 else revision
         returned += result.returned
         if not result.more or (limit > 0 and returned >= limit):
@@ -817,11 +806,5 @@ async def _page(
 ) -> _Page:
     frozen = rpc_pb2.RangeRequest()
     frozen.CopyFrom(request)
-
-    def reading(view: StateView) -> Job[_Page]:
-        if caller is not None and view.auth.enabled:
-            view.permit_range(caller.principal, frozen)
-        result = yield from view.range(frozen)
-        return _Page(view.revision, result)
-
+    reading = partial(_read_range, frozen, caller)
     return await node.read_async(reading, linearizable=linearizable, caller=caller)

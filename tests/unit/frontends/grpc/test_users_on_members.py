@@ -135,7 +135,7 @@ async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path
         assert refused.value.code is Code.FAILED_PRECONDITION
         assert f"member {old.config.name} does not report it" in refused.value.message
         assert not leader.machine.features
-        old.register_rpc("features", old.background_tasks.features.rpc_handlers()["features"])
+        old.register_rpc("features", old.background_tasks.features._list_supported)
         await change(old, AuthChange.USER_ADD, name="root")
         await put(leader, b"a")
         assert "auth" in leader.machine.features
@@ -261,7 +261,9 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
             with pytest.raises(EtcdError) as raised:
                 await awaited(lambda done, node=node: node.renew_leases([lease], done))
             assert raised.value == USER_EMPTY
-            found = await awaited(lambda done, node=node: node.lease_keep_alive(lease, done, True))
+            found = await awaited(
+                lambda done, node=node: node.lease_keep_alive(lease, done, permitted=True)
+            )
             assert found == 600, "already authorized by the receiving member"
             assert node.try_renew(lease) == 0
         appliers[1]._paused = False
