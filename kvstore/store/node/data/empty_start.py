@@ -77,6 +77,19 @@ ReportWaiting = Callable[[str], None]
 """Receives a description of what the startup is waiting for, or "" when the wait is over."""
 
 
+async def report_progress(describe: Callable[[], str], report_waiting: ReportWaiting) -> None:
+    """Reports and logs what the startup is waiting for, until it is canceled."""
+    logged, logged_at = "", 0.0
+    while True:
+        await asyncio.sleep(WAITING_LOG_DELAY_S)
+        reason = describe()
+        report_waiting(reason)
+        now = asyncio.get_running_loop().time()
+        if reason != logged or now - logged_at >= WAITING_LOG_INTERVAL_S:
+            logged, logged_at = reason, now
+            _LOG.warning("%s", reason)
+
+
 def has_run(member: Member) -> bool:
     """Returns whether a member has published its client URLs, which it does after joining."""
     return bool(member.client_urls)
@@ -208,7 +221,7 @@ class _PeerSurvey:
         """Polls the other members until the outcome is certain."""
         tasks = [asyncio.ensure_future(self._poll(member)) for member in self._others]
         tasks += [asyncio.ensure_future(self._probe(member)) for member in self._others]
-        tasks.append(asyncio.ensure_future(self._report_progress(report_waiting)))
+        tasks.append(asyncio.ensure_future(report_progress(self._reason, report_waiting)))
         timer = asyncio.get_running_loop().call_later(BOOTSTRAP_WAIT_S, self._on_timeout)
         try:
             return await self._outcome
@@ -376,18 +389,6 @@ class _PeerSurvey:
         return f"{text} To keep that cluster, where this address is member {member.id:x}: {replace}"
 
     # ---- progress messages -----------------------------------------------------------------
-
-    async def _report_progress(self, report_waiting: ReportWaiting) -> None:
-        await asyncio.sleep(WAITING_LOG_DELAY_S)
-        logged, since = "", 0.0
-        while True:
-            reason = self._reason()
-            report_waiting(reason)
-            now = asyncio.get_running_loop().time()
-            if reason != logged or now - since >= WAITING_LOG_INTERVAL_S:
-                logged, since = reason, now
-                _LOG.warning("%s", reason)
-            await asyncio.sleep(WAITING_LOG_DELAY_S)
 
     def _reason(self) -> str:
         statuses = self._statuses()

@@ -13,6 +13,7 @@ import logging
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.node.data.first_member import fetch_from_peer
 from kvstore.store.node.data.recovery import RaftStartState, force_single_member
 from kvstore.store.node.limits import (
     FORCED_ELECTIONS,
@@ -106,12 +107,10 @@ class _LeaderProbe:
     async def _poll(self, member: Member) -> None:
         while True:
             for url in member.peer_urls:
-                try:
-                    cluster = await self._network.fetch_cluster(url, LEADER_QUERY)
-                except (OSError, EOFError, TimeoutError) as error:
-                    _LOG.debug("no response from %s: %s", url, error)
-                    continue
-                if cluster.cluster_id == self._cluster_id:
+                cluster = await fetch_from_peer(
+                    self._network, [url], self._cluster_id, LEADER_QUERY
+                )
+                if cluster is not None:
                     self._responses[member.id] = cluster
                     self._evaluate(cluster)
             await asyncio.sleep(JOIN_RETRY_S)

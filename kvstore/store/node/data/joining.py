@@ -12,14 +12,14 @@ import logging
 from collections.abc import Sequence
 
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.empty_start import ReportWaiting, has_run
+from kvstore.store.node.data.empty_start import ReportWaiting, has_run, report_progress
 from kvstore.store.node.errors import (
     ClusterUnreachableError,
     ConfigurationError,
     NotAMemberError,
     StartupError,
 )
-from kvstore.store.node.limits import JOIN_RETRY_S, WAITING_LOG_DELAY_S, WAITING_LOG_INTERVAL_S
+from kvstore.store.node.limits import JOIN_RETRY_S
 from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
 from kvstore.store.statemachine.membership import Member
 
@@ -51,7 +51,7 @@ class ClusterSearch:
         `timeout_s`.
         """
         tasks = [asyncio.ensure_future(self._poll(url)) for url in self._others]
-        tasks.append(asyncio.ensure_future(self._report(report_waiting)))
+        tasks.append(asyncio.ensure_future(report_progress(self._reason, report_waiting)))
         try:
             await asyncio.wait([self._result], timeout=timeout_s)
             if not self._responses:
@@ -105,21 +105,14 @@ class ClusterSearch:
             )
         return member
 
-    async def _report(self, report_waiting: ReportWaiting) -> None:
-        logged, logged_at = "", 0.0
-        while True:
-            await asyncio.sleep(WAITING_LOG_DELAY_S)
-            reason = "waiting for a peer that lists this member as added"
-            if unresponsive := [url for url in self._others if url not in self._responses]:
-                reason += f"; no response from {', '.join(unresponsive)}"
-            for url, cluster in self._responses.items():
-                if isinstance(outcome := self._own_record(cluster), StartupError):
-                    reason += f"; {url}, which may be out of date, reports: {outcome}"
-                    break
-            report_waiting(reason)
-            if reason != logged or self._loop.time() - logged_at >= WAITING_LOG_INTERVAL_S:
-                logged, logged_at = reason, self._loop.time()
-                _LOG.warning("%s", reason)
+    def _reason(self) -> str:
+        reason = "waiting for a peer that lists this member as added"
+        if unresponsive := [url for url in self._others if url not in self._responses]:
+            reason += f"; no response from {', '.join(unresponsive)}"
+        for url, cluster in self._responses.items():
+            if isinstance(outcome := self._own_record(cluster), StartupError):
+                return f"{reason}; {url}, which may be out of date, reports: {outcome}"
+        return reason
 
 
 def _is_from_leader(url: str, cluster: Cluster) -> bool:
