@@ -79,6 +79,10 @@ class MemberFiles:
         self._host = host
         self._disk = disk
         self._layout = layout
+        self.log_dir = layout.wal
+        self.snapshot_dir = layout.snap
+        """The directory of local and received snapshot files."""
+        self._next_store = layout.store.with_name("next.mdb")
         self._lock = lock
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
@@ -118,16 +122,6 @@ class MemberFiles:
     @property
     def disk(self) -> Disk:
         return self._disk
-
-    @property
-    def log_dir(self) -> Path:
-        """The WAL directory."""
-        return self._layout.wal
-
-    @property
-    def snapshot_dir(self) -> Path:
-        """The directory of local and received snapshot files."""
-        return self._layout.snap
 
     @property
     def fullest_dir(self) -> Path:
@@ -309,10 +303,6 @@ class MemberFiles:
         """Unfreezes `store_sizes`. Call this on the loop once the new store is open."""
         self._sizes_frozen = False
 
-    @property
-    def _next_store(self) -> Path:
-        return self._layout.store.with_name("next.mdb")
-
     @staticmethod
     def _lock_of(store: Path) -> Path:
         return store.with_name(store.name + "-lock")
@@ -448,9 +438,7 @@ class MemberFiles:
                 machine = StateMachine(to, self.machine_config)
                 missing = [entry for entry in entries if entry.index > machine.applied_index]
                 for first in range(0, len(missing), APPLY_BATCH_ENTRIES):
-                    batch = machine.begin(missing[first : first + APPLY_BATCH_ENTRIES], ())
-                    while not batch.step():
-                        pass
+                    apply_entries(machine, missing[first : first + APPLY_BATCH_ENTRIES])
                 to.sync()
         finally:
             self._disk.unlink(self._lock_of(path))
@@ -533,6 +521,17 @@ class MemberFiles:
         Raises StoreCorruptError if the store is corrupt, or CopyCanceledError. `awaited` disables
         I/O throttling, for a snapshot that a peer or client is waiting for.
         """
+        engine = self.store.engine
+
+        def describe(txn: ReadTxn) -> snapshot.SnapshotHeader:
+            state = load_state(txn)
+            return snapshot.SnapshotHeader(
+                index=state.applied_index,
+                term=state.applied_term,
+                conf=conf_state(state.members.values()),
+                cluster_id=cluster_id,
+                engine=engine,
+            )
 
         def check(path: Path) -> None:
             try:
@@ -544,7 +543,7 @@ class MemberFiles:
             self._disk if awaited else self._disk.throttled,
             self.snapshot_dir,
             self.store,
-            self._describing(cluster_id),
+            describe,
             stop=stop or (lambda: False),
             check=check,
         )
@@ -563,21 +562,6 @@ class MemberFiles:
     def spool(self, stream: SnapshotStream) -> None:
         """Spools the rest of a slow client's backup to a file, which releases the store."""
         stream.spill(self._disk.throttled, self.scratch_dir() / f"backup-{id(stream):x}")
-
-    def _describing(self, cluster_id: int) -> Callable[[ReadTxn], snapshot.SnapshotHeader]:
-        engine = self.store.engine
-
-        def describe(txn: ReadTxn) -> snapshot.SnapshotHeader:
-            state = load_state(txn)
-            return snapshot.SnapshotHeader(
-                index=state.applied_index,
-                term=state.applied_term,
-                conf=conf_state(state.members.values()),
-                cluster_id=cluster_id,
-                engine=engine,
-            )
-
-        return describe
 
     def require_snapshot_space(self, segments: int = 1) -> None:
         """Raises StorageError if a snapshot would leave no space for the next WAL segments."""
@@ -612,6 +596,13 @@ class MemberFiles:
             self.forget_crashes()
         self.close_store()
         self._lock.release()
+
+
+def apply_entries(machine: StateMachine, entries: list[Entry]) -> None:
+    """Applies and commits entries as one batch, without yielding."""
+    batch = machine.begin(entries, ())
+    while not batch.step():
+        pass
 
 
 def _snapshot_file(path: Path) -> SnapshotFile:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.directory import MemberFiles, SnapshotFile
+from kvstore.store.node.data.directory import MemberFiles, SnapshotFile, apply_entries
 from kvstore.store.node.data.log_repair import repair_log
 from kvstore.store.node.data.repair_history import LOG
 from kvstore.store.node.errors import DataDirUnusableError
@@ -265,13 +265,7 @@ def apply_log(machine: StateMachine, reader: LogReader, last: int) -> None:
     while machine.applied_index < last:
         entries = reader.read(machine.applied_index + 1, last, APPLY_BATCH_BYTES)
         assert entries, f"entry {machine.applied_index + 1} is not in the log"
-        _apply(machine, entries)
-
-
-def _apply(machine: StateMachine, entries: list[Entry]) -> None:
-    batch = machine.begin(entries, ())
-    while not batch.step():
-        pass
+        apply_entries(machine, entries)
 
 
 def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) -> RaftStartState:
@@ -309,7 +303,7 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
     hard_state = HardState(term, own_id, last + len(appended))
     wal.write(wal.encode(hard_state, appended), True)
     if appended:
-        _apply(machine, appended)
+        apply_entries(machine, appended)
     _LOG.warning("starting as the only member; removed %d other members", len(changes))
     floor, terms, _ = start.unloaded
     unloaded = UnloadedLog(floor, [first for first in terms if first[0] <= last], [])

@@ -6,7 +6,7 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -49,14 +49,12 @@ class RepairHistory:
         """The number of repairs of each kind."""
         self.recent: list[Repair] = []
         """The latest repairs, oldest first."""
-        try:
+        with suppress(OSError, StorageError, ValueError, TypeError, KeyError, AttributeError):
             with closing(disk.open(path)) as file:
                 stored = json.loads(file.read_at(0, file.size()))
             totals = Counter({kind: int(stored["totals"].get(kind, 0)) for kind in KINDS})
             self.recent = [Repair(float(at), *texts) for at, *texts in stored["recent"]]
             self.totals = totals
-        except (OSError, StorageError, ValueError, TypeError, KeyError, AttributeError):
-            pass
 
     def record(self, kind: str, reason: object) -> None:
         """Adds a repair. A failure to save it is only logged, because the repair matters more."""

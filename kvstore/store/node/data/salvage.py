@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from kvstore.store.backup.bbolt_writer import BoltWriter
 from kvstore.store.backup.exporting import exported_buckets
-from kvstore.store.node.data.directory import DAMAGED_SUFFIX
+from kvstore.store.node.data.directory import DAMAGED_SUFFIX, apply_entries
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
@@ -79,9 +79,7 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
             if entries and not (known and entries[-1].term >= known.last_term):
                 entries = committed_entries(disk, segments, entries)
             for start in range(0, len(entries), 1000):
-                batch = machine.begin(entries[start : start + 1000], ())
-                while not batch.step():
-                    pass
+                apply_entries(machine, entries[start : start + 1000])
             _write_backup(store, backup)
         backup.replace(target)
     disk.sync_dir(target.parent)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from typing import Protocol
 
 from kvstore.base import faults
@@ -21,7 +20,6 @@ from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
 from kvstore.store.node.limits import DEFRAG_REPLAY_BYTES, DEFRAG_REPLAY_ENTRIES
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.store import Store
 from raft.node import Persist
 from raft.types import Entry, SnapshotMeta
 
@@ -118,7 +116,6 @@ class StoreSwaps:
             await runtime.backups.wait_opened()
             core.pause()
             await self._quiesce()
-            files = runtime.opened.files
             hard_state = core.hard_state_after_snapshot(persist)
             faults.point("install.before")
             if self._prepared != meta:
@@ -130,7 +127,7 @@ class StoreSwaps:
                     lambda: runtime.opened.wal.reset(meta.index, meta.term, hard_state)
                 )
                 faults.point("install.log_reset")
-                machine = await self._replace(files.take_next_store)
+                machine = await self._take_next_store()
             finally:
                 runtime.snapshots.allow_copies()
             faults.point("install.store_replaced")
@@ -164,7 +161,7 @@ class StoreSwaps:
                     metrics.backend_defrag_seconds.time(),
                 ):
                     await self._copy_and_pause()
-                    machine = await self._replace(files.take_next_store)
+                    machine = await self._take_next_store()
             except StorageError as error:
                 if not files.store_open or files.store is not store:
                     # The old store has been closed, so the swap cannot be rolled back.
@@ -213,17 +210,16 @@ class StoreSwaps:
             await asyncio.sleep(_POLL_S)
         core.hub.restored()  # Makes replaying watchers release their view.
 
-    async def _replace(self, make: Callable[[], Store]) -> StateMachine:
-        """Runs `make`, which closes the store and opens the next one, in the copy thread."""
+    async def _take_next_store(self) -> StateMachine:
+        """Closes the store and opens the next one, in the copy thread."""
         runtime = self._runtime
-
-        def replace() -> tuple[Store, StateMachine]:
-            store = make()
-            return store, StateMachine(store, runtime.opened.files.machine_config)
-
         files = runtime.opened.files
+
+        def replace() -> StateMachine:
+            return StateMachine(files.take_next_store(), files.machine_config)
+
         files.begin_swap()
         # If this fails, the member stops, and reports the old sizes until then.
-        _, machine = await runtime.copies.run(replace)
+        machine = await runtime.copies.run(replace)
         files.end_swap()
         return machine
