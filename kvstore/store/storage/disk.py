@@ -139,10 +139,8 @@ class OsFile:
         self._sync = sync
 
     def size(self) -> int:
-        try:
+        with _as_disk_error("fstat", self.path):
             return os.fstat(self._fd).st_size
-        except OSError as error:
-            raise _failed("fstat", self.path, error) from error
 
     def read_at(self, offset: int, size_bytes: int) -> bytes:
         chunks = []
@@ -258,21 +256,14 @@ class ThrottledFile(OsFile):
 
         If the process exits first, the kernel frees the rest.
         """
-        try:
-            self._shrink()
-        finally:
-            self.close()
-
-    def _shrink(self) -> None:
-        for size in range(self.size() - THROTTLED_FREE_BYTES, 0, -THROTTLED_FREE_BYTES):
-            if self._canceled.is_set():
-                return
-            with sleep_after(self._canceled):
-                try:
-                    os.ftruncate(self._fd, size)
-                except OSError as error:
-                    raise _failed(f"truncating to {size} bytes", self.path, error) from error
-                self.datasync()
+        with contextlib.closing(self):
+            for size in range(self.size() - THROTTLED_FREE_BYTES, 0, -THROTTLED_FREE_BYTES):
+                if self._canceled.is_set():
+                    return
+                with sleep_after(self._canceled):
+                    with _as_disk_error(f"truncating to {size} bytes", self.path):
+                        os.ftruncate(self._fd, size)
+                    self.datasync()
 
 
 class OsDisk:
@@ -335,22 +326,16 @@ class OsDisk:
             raise _failed("listing the directory", directory, error) from error
 
     def make_dir(self, path: Path) -> None:
-        try:
+        with _as_disk_error("creating the directory", path):
             path.mkdir(mode=0o700, exist_ok=True)
-        except OSError as error:
-            raise _failed("creating the directory", path, error) from error
 
     def rename(self, source: Path, target: Path) -> None:
-        try:
+        with _as_disk_error(f"renaming to {target}", source):
             source.replace(target)
-        except OSError as error:
-            raise _failed(f"renaming to {target}", source, error) from error
 
     def unlink(self, path: Path) -> None:
-        try:
+        with _as_disk_error("removing the file", path):
             path.unlink(missing_ok=True)
-        except OSError as error:
-            raise _failed("removing the file", path, error) from error
 
     def detach(self, path: Path) -> Callable[[], None]:
         try:
@@ -373,20 +358,16 @@ class OsDisk:
     def sync_dir(self, path: Path) -> None:
         if not self._sync:
             return
-        try:
+        with _as_disk_error("syncing the directory", path):
             fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
                 os.fsync(fd)
             finally:
                 os.close(fd)
-        except OSError as error:
-            raise _failed("syncing the directory", path, error) from error
 
     def free_bytes(self, path: Path) -> int:
-        try:
+        with _as_disk_error("querying free space", path):
             stats = os.statvfs(path)
-        except OSError as error:
-            raise _failed("querying free space", path, error) from error
         return stats.f_bavail * stats.f_frsize
 
 
@@ -441,6 +422,15 @@ def _write_all(fd: int, data: bytes | memoryview, offset: int) -> None:
         if more == 0:
             raise OSError(errno.EIO, "nothing was written")
         written += more
+
+
+@contextmanager
+def _as_disk_error(action: str, path: Path) -> Iterator[None]:
+    """Converts an OSError in the block. Reads and writes avoid this overhead."""
+    try:
+        yield
+    except OSError as error:
+        raise _failed(action, path, error) from error
 
 
 def _failed(action: str, path: Path, error: OSError) -> DiskError:

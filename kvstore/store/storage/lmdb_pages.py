@@ -202,11 +202,12 @@ class PageVerifier:
         self._seed = table_seed(name)
         self._crc_reset = crc_reset_bytes(self._seed)
         known = len(self.problems)
-        flags = record.flags ^ _INTEGER_KEYS if name == _FREE_LIST else record.flags
         if name == _FREE_LIST:
-            flags &= _KEY_FLAGS  # the others are those of the environment
+            # Its other flags are those of the environment.
+            flags = (record.flags ^ _INTEGER_KEYS) & _KEY_FLAGS
         else:
-            flags |= record.page_bytes  # unused here, but other values keep a store from opening
+            # The page size is unused here, but other values keep a store from opening.
+            flags = record.flags | record.page_bytes
         if flags or record.depth > _DEPTH_MAX or (record.root == _NO_PAGE) != (record.depth == 0):
             self._report(f"the record of table {name}", "invalid flags or depth")
         elif record.depth:

@@ -19,6 +19,7 @@ from typing import Any, Final, NoReturn
 
 import lmdb
 
+from kvstore.base.atomic_files import create_new
 from kvstore.store.storage.checksummed import table_seed
 from kvstore.store.storage.errors import (
     CopyCanceledError,
@@ -252,21 +253,21 @@ class LmdbStore:
 
     def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
         store_point("store.before_copy", path)
-        txn = self.read()
         try:
-            with open(path, "xb", buffering=0, opener=_private) as file:  # noqa: SIM117
-                with contextlib.ExitStack() as undo:
-                    undo.callback(path.unlink, missing_ok=True)
-                    self.copy_into(txn, lambda chunk: _write_all(file.fileno(), chunk), stop=stop)
-                    os.fdatasync(file.fileno())
-                    store_point("store.after_copy", path)
-                    undo.pop_all()
+            with (
+                contextlib.closing(self.read()) as txn,
+                create_new(path, 0o600) as file,
+                contextlib.ExitStack() as undo,
+            ):
+                undo.callback(path.unlink, missing_ok=True)
+                self.copy_into(txn, lambda chunk: _write_all(file.fileno(), chunk), stop=stop)
+                os.fdatasync(file.fileno())
+                store_point("store.after_copy", path)
+                undo.pop_all()
         except CopyCanceledError:
             raise CopyCanceledError(path) from None
         except OSError as error:
             raise StoreFailedError(self._path, f"copying to {path}", str(error)) from error
-        finally:
-            txn.close()
 
     def copy_into(
         self,
@@ -353,10 +354,6 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
 def _free_bytes(path: Path) -> int:
     stats = os.statvfs(path if path.exists() else path.parent)
     return stats.f_bavail * stats.f_frsize
-
-
-def _private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)
 
 
 def _write_all(fd: int, data: bytes) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -52,14 +52,11 @@ _FAILED: Final = "an earlier operation failed: {}"
 
 
 class WalBatch(NamedTuple):
-    """Encoded records and the state of the log before them."""
+    """Encoded records and the state of the log after them."""
 
     records: bytes
     previous_crc: int
     crc: int
-    last_before: tuple[int, int]
-    """The index and term of the last entry before the batch."""
-    hard_state_before: HardState
     positions: Sequence[tuple[int, int, int, int]] = ()
     """For each entries record: first index, last index, offset in `records` and preceding CRC."""
     last: tuple[int, int] = (0, 0)
@@ -85,7 +82,6 @@ class RecoveredLog:
     """The torn write that was truncated, if any. The server should log it."""
     refilled_bytes: int
     """The number of bytes by which the last segment was extended to restore its original size."""
-    batches: int
     bytes_read: int
 
     @property
@@ -250,15 +246,9 @@ class Wal:
             scan.reader,
             scan.torn,
             scan.missing_bytes,
-            scan.batches,
             scan.bytes_read,
         )
         return wal, recovered
-
-    @property
-    def last(self) -> tuple[int, int]:
-        """The index and term of the last encoded entry."""
-        return self._last
 
     def encode(self, hard_state: HardState | None, entries: Sequence[Entry]) -> WalBatch:
         """Encodes a batch. Every batch must then be written, in the order of encoding.
@@ -268,7 +258,6 @@ class Wal:
         no I/O, and takes about 0.2 µs per entry.
         """
         chain = previous = self._chain
-        last_before, hard_state_before = self._last, self._hard_state
         records = b""
         positions: list[tuple[int, int, int, int]] = []
         if hard_state is not None:
@@ -280,7 +269,7 @@ class Wal:
         if entries:
             first, last = entries[0].index, entries[-1].index
             assert last - first + 1 == len(entries), (first, last, len(entries))
-            assert 0 < first <= last_before[0] + 1, (first, last_before)
+            assert 0 < first <= self._last[0] + 1, (first, self._last)
             for group, payload in self._split(entries):
                 first, last = group[0].index, group[-1].index
                 positions.append((first, last, len(records), chain))
@@ -289,16 +278,7 @@ class Wal:
                 self._marks.add(first, len(record))
             self._last = (last, entries[-1].term)
         self._chain = chain
-        return WalBatch(
-            records,
-            previous,
-            chain,
-            last_before,
-            hard_state_before,
-            positions,
-            self._last,
-            self._hard_state,
-        )
+        return WalBatch(records, previous, chain, positions, self._last, self._hard_state)
 
     def _split(self, entries: Sequence[Entry]) -> list[tuple[Sequence[Entry], bytes]]:
         """Splits entries into groups of one record each, and serializes them.
@@ -345,7 +325,6 @@ class Wal:
 
     def update_witness(self, *, sync: bool = False) -> None:
         """Records the end of the log in the witness."""
-        self._check_usable()
         with self._fail_permanently():
             self._write_witness(sync)
 
@@ -374,15 +353,13 @@ class Wal:
         for path in self._writer.paths:
             if path not in found:
                 raise WalCorruptError(path, 0, "the file is missing")
-            file = disk.open(path)
-            size = file.size()
-            file.close()
+            with closing(disk.open(path)) as file:
+                size = file.size()
             if size != found[path].size_bytes:
                 raise WalCorruptError(path, size, "the size of the file has changed")
 
     def start_segment(self) -> int:
         """Starts a new segment, so that all others can be released. Returns their last index."""
-        self._check_usable()
         with self._fail_permanently():
             self._begin_segment(0)
         return self._written_last[0]
@@ -392,7 +369,6 @@ class Wal:
 
         Returns functions that gradually free their space, which may run in any thread.
         """
-        self._check_usable()
         with self._fail_permanently():
             free_space = self._writer.remove_older(index)
         self._index.discard_before(self._writer.oldest)
@@ -440,7 +416,8 @@ class Wal:
 
     @contextmanager
     def _fail_permanently(self) -> Iterator[None]:
-        """Makes all later operations fail if the block raises."""
+        """Requires a usable log, and makes all later operations fail if the block raises."""
+        self._check_usable()
         self._unusable_reason = _INTERRUPTED
         try:
             yield

@@ -231,12 +231,6 @@ class SegmentWriter:
             self.append(b"", crc)
             self.sync()
 
-    def close(self, crc: int) -> None:
-        """Calls `finish`, and closes the files."""
-        if self._file is not None:
-            self.finish(crc)
-            self.abandon()
-
     def abandon(self) -> None:
         """Closes the files without syncing them."""
         for file in (self._file, self._witness_file):

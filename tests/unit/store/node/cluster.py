@@ -146,7 +146,7 @@ class Peer:
     def _encode(self, hard_state: HardState | None, entries: Any) -> WalBatch:
         self._encoded = (hard_state, list(entries))
         records = bytes(sum(len(entry.data) for entry in entries))
-        return WalBatch(records, 0, 0, (0, 0), HardState(0, 0, 0))
+        return WalBatch(records, 0, 0)
 
     def work(self) -> bool:
         """Runs one turn of the driver. Returns whether anything happened."""
