@@ -127,7 +127,7 @@ def _exact(cache: RangeCache) -> None:
     """Checks that the blocks are sorted, disjoint, consistent and correctly accounted for."""
     blocks = [cache._blocks[start] for start in cache._starts]
     assert len(blocks) == len(cache._blocks)
-    assert cache.size_bytes == sum(block.cost for block in blocks) <= cache._max_bytes
+    assert cache._cost == sum(block.cost for block in blocks) <= cache._max_bytes
     for block, after in pairwise(blocks):
         assert block.stop is not None
         assert block.stop <= after.start
@@ -186,7 +186,7 @@ def test_view_may_be_ahead_of_cache() -> None:
         before = RangeReader(view._txn, cached_revision, -1, None, cache)
         for _ in range(2):
             assert _same(_outcome(before.range(request)), _stored(before, request))
-        assert cache.size_bytes
+        assert cache._cost
         cache.committed(changes, view.revision)
         after = RangeReader(view._txn, view.revision, -1, None, cache)
         for _ in range(2):

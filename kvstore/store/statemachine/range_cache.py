@@ -176,11 +176,6 @@ class RangeCache:
         while self._cost > self._max_bytes or len(self._blocks) > RANGE_CACHE_BLOCKS:
             self._evict()
 
-    @property
-    def size_bytes(self) -> int:
-        """The approximate memory use of the blocks."""
-        return self._cost
-
     def _at(self, position: bytes) -> _Block | None:
         at = bisect_right(self._starts, position)
         if not at:

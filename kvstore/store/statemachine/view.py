@@ -198,11 +198,6 @@ class StateView:
         version = newest(self._txn, key, revision)
         return stored(self._txn, version) if version is not None else None
 
-    def last_put(self, key: bytes, revision: int) -> bytes | None:
-        """Like `previous`, but skips deletions."""
-        version = self.last_version(key, revision, None)
-        return stored(self._txn, version) if version is not None else None
-
     def last_version(self, key: bytes, revision: int, sub: int | None) -> Version | None:
         """Finds the last put of `key` up to position `sub` of `revision`, without reading it."""
         return last_put(self._txn, key, revision, sub)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import binascii
 from collections.abc import Callable, Mapping
 from enum import IntEnum
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgpack
 
@@ -273,33 +273,26 @@ def _without(mapping: Mapping[str, Any], name: str) -> dict[str, Any]:
     return {key: value for key, value in mapping.items() if key != name}
 
 
-class _ChangeHandler(NamedTuple):
-    request: Any
-    """The protobuf class of the payload; None for msgpack."""
-    handler: Callable[[AuthState, Any], AuthState]
-
-
-_HANDLERS: Final[Mapping[AuthChange, _ChangeHandler]] = {
-    AuthChange.ENABLE: _ChangeHandler(rpc_pb2.AuthEnableRequest, _enable),
-    AuthChange.DISABLE: _ChangeHandler(rpc_pb2.AuthDisableRequest, _disable),
-    AuthChange.USER_ADD: _ChangeHandler(rpc_pb2.AuthUserAddRequest, _user_add),
-    AuthChange.USER_DELETE: _ChangeHandler(rpc_pb2.AuthUserDeleteRequest, _user_delete),
-    AuthChange.USER_CHANGE_PASSWORD: _ChangeHandler(
-        rpc_pb2.AuthUserChangePasswordRequest, _user_change_password
+_HANDLERS: Final[Mapping[AuthChange, tuple[Any, Callable[[AuthState, Any], AuthState]]]] = {
+    AuthChange.ENABLE: (rpc_pb2.AuthEnableRequest, _enable),
+    AuthChange.DISABLE: (rpc_pb2.AuthDisableRequest, _disable),
+    AuthChange.USER_ADD: (rpc_pb2.AuthUserAddRequest, _user_add),
+    AuthChange.USER_DELETE: (rpc_pb2.AuthUserDeleteRequest, _user_delete),
+    AuthChange.USER_CHANGE_PASSWORD: (rpc_pb2.AuthUserChangePasswordRequest, _user_change_password),
+    AuthChange.USER_GRANT_ROLE: (rpc_pb2.AuthUserGrantRoleRequest, _user_grant_role),
+    AuthChange.USER_REVOKE_ROLE: (rpc_pb2.AuthUserRevokeRoleRequest, _user_revoke_role),
+    AuthChange.ROLE_ADD: (rpc_pb2.AuthRoleAddRequest, _role_add),
+    AuthChange.ROLE_DELETE: (rpc_pb2.AuthRoleDeleteRequest, _role_delete),
+    AuthChange.ROLE_GRANT_PERMISSION: (
+        rpc_pb2.AuthRoleGrantPermissionRequest,
+        _role_grant_permission,
     ),
-    AuthChange.USER_GRANT_ROLE: _ChangeHandler(rpc_pb2.AuthUserGrantRoleRequest, _user_grant_role),
-    AuthChange.USER_REVOKE_ROLE: _ChangeHandler(
-        rpc_pb2.AuthUserRevokeRoleRequest, _user_revoke_role
+    AuthChange.ROLE_REVOKE_PERMISSION: (
+        rpc_pb2.AuthRoleRevokePermissionRequest,
+        _role_revoke_permission,
     ),
-    AuthChange.ROLE_ADD: _ChangeHandler(rpc_pb2.AuthRoleAddRequest, _role_add),
-    AuthChange.ROLE_DELETE: _ChangeHandler(rpc_pb2.AuthRoleDeleteRequest, _role_delete),
-    AuthChange.ROLE_GRANT_PERMISSION: _ChangeHandler(
-        rpc_pb2.AuthRoleGrantPermissionRequest, _role_grant_permission
-    ),
-    AuthChange.ROLE_REVOKE_PERMISSION: _ChangeHandler(
-        rpc_pb2.AuthRoleRevokePermissionRequest, _role_revoke_permission
-    ),
-    AuthChange.TOKEN_CREATE: _ChangeHandler(None, _token_create),
-    AuthChange.TOKEN_REVOKE: _ChangeHandler(None, _token_revoke),
-    AuthChange.ACL: _ChangeHandler(None, _acl_change),
+    AuthChange.TOKEN_CREATE: (None, _token_create),
+    AuthChange.TOKEN_REVOKE: (None, _token_revoke),
+    AuthChange.ACL: (None, _acl_change),
 }
+"""The protobuf class of each payload, or None for msgpack, and its handler."""
