@@ -178,6 +178,30 @@ def test_a_policy_decodes_only_the_hosts_that_it_matches(site: Site) -> None:
         assert received(port, ODD, host) == ODD, host
 
 
+def test_a_condition_on_the_host_header_leaves_other_hosts_alone(site: Site) -> None:
+    policy = json.loads(deny())
+    policy["spec"]["rules"][0]["when"] = [{"key": "request.headers[Host]", "values": ["shop*"]}]
+    expected = {("shop.test", "/v1;x/admin"): 403, ("git.test", "/v1;x/admin"): 200}
+    check_statuses(site, [route("all", EVERYTHING, "*"), json.dumps(policy)], expected)
+    assert received(site.gateway.port, ODD, "shop.test") == DECODED
+    assert received(site.gateway.port, ODD, "git.test") == ODD
+
+
+def test_malformed_escapes_pass_only_where_nothing_depends_on_the_path(site: Site) -> None:
+    resources = (
+        *split("key.test", open="false"),
+        deny(hosts=["deny.test"]),
+        rewriting("rewrite.test", "/public/"),
+        route("all", EVERYTHING, "*"),
+    )
+    expected = {
+        (f"{name}.test", path): 200 if name == "free" or "%25" in path else 403
+        for name in ("key", "deny", "rewrite", "free")
+        for path in ("/v1/%u0061dmin", "/v1/ad%6=in", "/%2>%2>/a", "/v1/%25u0061dmin")
+    }
+    check_statuses(site, resources, expected)
+
+
 def test_a_policy_for_one_gateway_leaves_the_others_alone(site: Site) -> None:
     def api(kind: str, name: str, spec: Any) -> str:
         version = "gateway.networking.k8s.io/v1"
@@ -501,6 +525,8 @@ SPLITTING = (
     ((r"(?i)^/(?P<a>API|[(]|\Q)\E)/V1/*(.*N|.*S)$", r"/public/\2"), "/api/v1admin"),
     ((r"^/old/(.*)|^/api/v\d+(?:[/-]?(.+))?", r"/\1\2"), "/api/v1-admin"),
     ((r"^/api/v\d+/([a-z]+)[0-9]*$", r"/\1"), "/api/v1/admin7"),
+    ((r"^/api/v1(?:x/|)(.*)", r"/\1"), "/api/v1admin"),
+    ((r"^/api/v1(/|$)?(.*)", r"/\2"), "/api/v1admin"),
     ("/", "/api/v1admin"),
 )
 """Rewrites, each with a path that it gives the meaning of `/api/v1/admin`."""
@@ -524,6 +550,40 @@ def test_a_rewrite_cannot_split_off_a_protected_segment(site: Site, guard: str) 
     expected |= {("split-0.test", "/api/v12/items"): 200, ("split-0.test", "//api/v1admin"): 403}
     check_statuses(site, resources, expected)
     assert received(site.gateway.port, "/api/v1admin;" + "a" * 9_000, "split-0.test") == 403
+
+
+def test_no_valid_pattern_makes_envoy_reject_the_routes(site: Site) -> None:
+    def hiding(regex: str) -> Any:
+        return {"match": [{"uri": {"regex": regex}}], "directResponse": {"status": 401}}
+
+    huge, long = "a{1000}" * 32, "/" + "a" * 33_000
+    words = [f"*/{at}-{'x' * 300}" for at in range(120)]
+    resources = (
+        rewriting("route.test", VERSIONED, EVERYTHING, hiding(f"/api/v1/admin|/{huge}a{{745}}")),
+        rewriting("anchor.test", VERSIONED, EVERYTHING, hiding("$?/api/v1/admin")),
+        rewriting("own.test", (f"/api|{huge}a{{759}}", "/"), EVERYTHING, hiding("/api/admin")),
+        rewriting("long.test", "/", {"uri": {"prefix": long}}),
+        rewriting("words.test", "/", {"uri": {"prefix": "/api"}}),
+        deny(hosts=["words.test"], paths=words),
+    )
+    expected = {
+        (f"{name}.test", path): status
+        for name in ("route", "anchor")
+        for path, status in (("/api/v1admin", 403), ("/api/v1/admin", 401), ("/api/v1/a", 200))
+    }
+    expected |= {("words.test", f"/api{it[2:]}"): 403 for it in (min(words), max(words))}
+    expected |= {("words.test", "/apiother"): 200, ("own.test", "/apiadmin"): 403}
+    expected |= {("long.test", f"{long}../a"): 403, ("long.test", f"{long}/a"): 200}
+    check_statuses(site, resources, expected)
+
+
+def test_a_sidecar_protects_a_path_under_every_rewrite(site: Site, sidecar: Sidecar) -> None:
+    """A gateway's rule is for one URL, although another is rewritten to the same path."""
+    site.apply(rewriting("shop.test", (r"^/v[12]/", "/")), deny())
+    sidecar.publish(site.translation(deny(paths=["/admin"])))
+    assert received(site.gateway.port, "/v1/admin") == 403
+    assert received(site.gateway.port, "/v2/admin") == "/admin"
+    until(lambda: received(sidecar.inbound, "/admin") == 403, "the policy applies")
 
 
 def test_a_rewrite_may_split_segments_that_nothing_examines(site: Site) -> None:

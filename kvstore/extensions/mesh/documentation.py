@@ -124,8 +124,8 @@ The default is `BASE`, but `DECODE_AND_MERGE_SLASHES` where a check depends on t
 Unlike in Istio, no type lets another spelling bypass a check. A path gets 403 if an application
 could read it as one that a rule, or any route of a gateway's host, treats differently. That covers
 repeated and escaped slashes, remaining dot segments, escapes such as `%3A`, and path parameters,
-which servlet containers remove. Other paths pass, and so does everything on a host that has no
-such rule or route. With `BASE`:
+which servlet containers remove. Malformed escapes always count: Jetty reads `%u0061` as `a`. Other
+paths pass, and so does everything on a host that has no such rule or route. With `BASE`:
 
 | pattern | forwarded unchanged | denied |
 |---|---|---|
@@ -140,9 +140,13 @@ As in HTTP, `/Files` and `/files/` are other paths than `/files`.
 A gateway also denies a path to which a rewrite would give a dot segment: if `/static` becomes
 `/public/`, it denies `/static../a`. If a prefix or regex rewrite splits a segment where a rule or
 route of the host looks for a slash, that path is denied too: `/staticadmin` would become
-`/public/admin`, and gets 403 if there is a rule for `/static/admin` or `*/admin`. Rules see the
-path before the rewrite, so they must cover every segment that it drops: if `/v1` and `/v2` are both
-removed, protect `/{*}/admin` instead of `/v1/admin`.
+`/public/admin`, and gets 403 if there is a rule for `/static/admin` or `*/admin`. A pattern that is
+too large for this check counts as looking for a slash everywhere.
+
+As in Istio, a gateway's rules protect public URLs, and rewrites may publish one path of a backend
+under several URLs with different rules. If `/v1/` and `/v2/` both become `/`, a rule for
+`/v1/admin` leaves `/v2/admin` open. To protect the backend's `/admin` under every URL, apply the
+rule to its sidecar, which sees the rewritten path.
 
 ## JWT signing keys
 

@@ -35,9 +35,10 @@ _ESCAPED_SLASH: Final = "%2f|%5c"
 _SLASH: Final = f"(/|{_ESCAPED_SLASH})"
 DOTS: Final = rf"(\.|%2e){{1,2}}([/\\;?]|{_ESCAPED_SLASH}|$)"
 """Matches a dot segment and what ends it."""
-_EVASIVE: Final = rf"{_SLASH}{DOTS}|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e)"
-"""Dot segments, backslashes and escaped unreserved characters. After Envoy's basic normalization,
-only dot segments next to an escaped slash remain."""
+_EVASIVE: Final = rf"{_SLASH}{DOTS}|\\|%(2[de]|3[0-9]|[46][1-9a-f]|[57][0-9a]|5f|7e|.?[^0-9a-f])"
+"""Dot segments, backslashes, escaped unreserved characters and malformed escapes: Jetty reads both
+`%u006d` and `%6=` as `m`. After Envoy's basic normalization, only malformed escapes and dot
+segments next to an escaped slash remain."""
 UNNORMALIZED: Final = f"(?i).*(//|{_ESCAPED_SLASH}|{_EVASIVE}).*"
 """Matches every path that the strictest normalization changes."""
 
@@ -53,6 +54,9 @@ _LITERAL: Final = re.compile(
 )
 _FIXED_DEPTH: Final = re.compile(r"(?:[\w/-]|\\\.|\0|(?:\[\w[\w-]*\]|\\[dw])[+*]?)*")
 """Matches a regular expression in which only a slash matches a slash. NUL stands for `[^/]+`."""
+_PUNCTUATION: Final = frozenset(" !\"#$&'()*+,:;<=>@`|")
+_OTHER_CHARACTERS: Final = re.compile(r"[^ -~]|%|\\[][{}^xQ0-7]")
+"""Finds the characters of a regular expression whose escapes `_PUNCTUATION` does not reveal."""
 
 PathScopes: TypeAlias = dict[AuthorizationRule, list[StringMatch]]
 
@@ -76,10 +80,16 @@ def ambiguous_paths(patterns: Iterable[StringMatch]) -> list[str]:
     Other paths can have any spelling: `/files/*` matches `/files/a%2Fb;c` either way, and `/a%2Fb`
     neither way.
     """
-    found = [f"(?i).*({_EVASIVE}).*"]
-    for each in sorted({_ambiguous_for(*split_literal(it.regex)) for it in patterns}):
+    found = {_ambiguous_for(*split_literal(it.regex)) for it in patterns}
+    return [f"(?i){each}" for each in joined(f".*({_EVASIVE}).*", found)]
+
+
+def joined(first: str, others: Iterable[str]) -> list[str]:
+    """Joins alternatives into a few regular expressions, each small enough for Envoy."""
+    found = [first]
+    for each in sorted(others):
         if len(found[-1]) + len(each) > EXPRESSION_CHARS_MAX:
-            found.append(f"(?i){each}")
+            found.append(each)
         else:
             found[-1] += f"|{each}"
     return found
@@ -112,9 +122,9 @@ def _ambiguous_wildcards(regex: str) -> str:
         name = suffix.removeprefix("/")
         slash, hiding = ("", _PARAMETERS) if name == suffix else (_SLASH, _ESCAPED_SLASH)
         return f".*({slash}{_respelled(f'{name}?')}|({hiding}){re.escape(name)})"
-    characters = re.sub(r"(\[[^]]*\]|\\.)|\(\?\w*:|\{[\d,]*\}|[$()*+]", r"\1", regex)
-    escapes = "".join(f"|{quote(it)}" for it in sorted(set(characters) & set("!$&'()*+,:=@")))
-    escapes = "|%" if "%" in regex or not regex.isascii() else escapes
+    characters = re.sub(r"(\[[^]]*\]|\\.)|\(\?\w*:|\{[\d,]*\}|[$()*+|]", r"\1", regex)
+    escapes = "".join(f"|{quote(it)}" for it in sorted(_PUNCTUATION.intersection(characters)))
+    escapes = "|%|[^ -~]" if _OTHER_CHARACTERS.search(regex) else escapes
     body = regex.removesuffix("/.*").removesuffix("(/.*)?").replace("[^/]+", "\0")
     before, parameters = ".*", ";"
     if len(body) <= LITERAL_CHARS_MAX and _FIXED_DEPTH.fullmatch(body):
@@ -138,11 +148,21 @@ def _respelled(text: str) -> str:
 
 
 def _escapes(token: str) -> str:
-    """Returns a regular expression for the other spellings of a character or an escape, if any."""
+    """Returns a regular expression for the other spellings of a character or an escape, if any.
+
+    Jetty reads invalid UTF-8 as Latin-1, so `%FC` is a spelling of `%C3%BC`.
+    """
     if unquote(token) == token:
-        return quote(token) if quote(token) != token else ""
-    cases = (token.upper(), token.lower(), token.title(), token.title().swapcase())
-    return f"(?-i:{'|'.join(map(re.escape, sorted({*cases, unquote(token)} - {token})))})"
+        escapes = {quote(token), quote(token, encoding="latin-1", errors="replace")}
+        return "|".join(sorted(escapes - {token}))
+    cases = {token.upper(), token.lower(), token.title(), token.title().swapcase()}
+    byte = int(token[1:], 16)
+    raw = re.escape(chr(byte)) if byte < 0x80 else "[^ -~]"
+    if byte in (0xC2, 0xC3):
+        raw += "?"
+    elif 0x80 <= byte < 0xC0:
+        raw += f"|(?i:%{byte + 0x40:X})"
+    return f"(?-i:{'|'.join([*sorted(cases - {token}), raw])})"
 
 
 def path_scopes(policies: Iterable[AuthorizationPolicy], ports: Container[int]) -> PathScopes:
@@ -154,9 +174,9 @@ def path_scopes(policies: Iterable[AuthorizationPolicy], ports: Container[int]) 
     found: PathScopes = defaultdict(list)
     for rule in (rule for policy in policies for rule in policy.rules):
         conditions = tuple(
-            it
+            it._replace(names=(":authority",))
             for it in rule.conditions
-            if (it.key, it.names) == ("request.headers", (":authority",))
+            if it.key == "request.headers" and it.names[0] in ("host", ":authority")
         )
         for each in rule.operations:
             is_here = not each.ports or any(port in ports for port in each.ports)

@@ -18,6 +18,7 @@ _SLASHES = (
     *("//", "%2F", "%2f", "%5C", "\\", "/%2F", "%252F", "/./", "/%2e/", "/x/../", "/x/..%2F"),
     *(";/", ";x/", "/;/", "/;x/", ";x%2F", ";x%2Fy/", "%3Bx/", "/x/..;/", "/.;x/", "/;x/../"),
     *("../", "./", "%2e%2E/", "..%2F", "..;x/", "..\\", ""),
+    *("%u002f", "/x/%2>%2>/", "%u002e%u002e/"),
 )
 _ENDINGS = (
     *("/", "//", ";", ";x", "/;x", "/.", "/x/..", "%2F", "%2F.", "%2F..", ".", ".."),
@@ -42,10 +43,14 @@ class _Area(NamedTuple):
 _AREAS = (
     _Area(
         *("/v1/admin.*", {"prefix": "/v1/admin"}, "/v1/admin*", "/v1/admin/a;b", "/v1;x/items"),
-        ("/v1;x/admin", "/v1%2Fadmin", "//v1/admin", "/v1/admin/..%2Fa"),
+        ("/v1;x/admin", "/v1%2Fadmin", "//v1/admin", "/v1/admin/..%2Fa", "/v1/ad%6=in"),
     ),
     _Area("/login", {"exact": "/login"}, "/login", "/login", "/;jsessionid=1", ("/login;x",)),
     _Area("/a:b.*", {"prefix": "/a:b"}, "/a:b*", "/a:b/c", "/a/b%3Ac", ("/a%3Ab",)),
+    _Area(
+        *("/büro", {"exact": "/b%C3%BCro"}, "/b%C3%BCro", "/b%C3%BCro", "/b%C3%A4ro"),
+        ("/b%FCro", "/b%c3%bcro", "/%u0062%C3%BCro"),
+    ),
     _Area(
         *("/users/[^/]+", {"regex": "/users/[^/]+"}, "/users/{*}", "/users/1;2", "/users/1/secret"),
         ("/users/1%2Fsecret", "/users/;x", "/users//1"),

@@ -7,6 +7,7 @@ from urllib.parse import parse_qsl
 
 from kvstore.extensions.mesh.common_types import StringMatch, is_match
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
+    PatternIndex,
     RouteEntry,
     ambiguous_for_host,
     ambiguous_for_prefix,
@@ -20,7 +21,7 @@ from kvstore.extensions.mesh.routing import HttpMatch
 def is_ambiguous_for_routes(
     entries: Sequence[RouteEntry],
     is_gateway_open: bool,
-    patterns: list[StringMatch],
+    patterns: PatternIndex,
     seen: Attributes,
 ) -> bool:
     """Whether the routes of a host deny a request's normalized path. `patterns` are from
@@ -38,7 +39,7 @@ def is_ambiguous_for_routes(
         template = re2.sub(r"(\\\\)|\\(\d)", lambda it: it[1] or rf"\g<{it[2]}>", regex.rewrite)
         if any(is_match(each, re2.sub(regex.match, template, path)) for each in denied):
             return True
-    return is_match(ambiguous_for_prefix(entry.rewrite, match, patterns), path)
+    return any(is_match(it, path) for it in ambiguous_for_prefix(entry.rewrite, match, patterns))
 
 
 def _selects(match: HttpMatch, seen: Attributes) -> bool:

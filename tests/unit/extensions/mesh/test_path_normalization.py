@@ -11,6 +11,11 @@ import re2
 
 from kvstore.extensions.mesh.access import AuthorizationPolicy
 from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.extensions.mesh.envoy.gateway.host_routes import (
+    RouteEntry,
+    paths_for_host,
+    rewrite_probes,
+)
 from kvstore.extensions.mesh.explain.request import Request, normalized_path
 from kvstore.extensions.mesh.explain.rules import Attributes
 from kvstore.extensions.mesh.explain.verdicts import Enforcer, Outcome, decide
@@ -22,6 +27,7 @@ from kvstore.extensions.mesh.path_normalization import (
     ambiguous_paths,
 )
 from kvstore.extensions.mesh.precedence import JwtRules
+from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute, RegexRewrite, Rewrite
 from kvstore.extensions.mesh.settings import MeshSettings
 from tests.unit.extensions.mesh.builders import document
 
@@ -69,6 +75,16 @@ def test_every_reading_of_an_unambiguous_path_matches_alike(parts_max: int) -> N
         (Match.REGEX, "^/a/.*$", "/a/b%2Fc;x", "//a/b"),
         (Match.REGEX, "/v[0-9]+/.*", "/v1/b%2Fc;x", "/v1;x/b"),
         (Match.REGEX, "/a/(b|c)", "/b//c;x", "/a/b;x"),
+        (Match.PREFIX, "/am", "/b%25u0061%E2%82%AC%", "/%u0061m"),
+        (Match.PREFIX, "/am", "/b%3D", "/a%6="),
+        (Match.EXACT, "/b%C3%BCro", "/bro", "/b%FCro"),
+        (Match.EXACT, "/b%C2%A7", "/b%C2%A8", "/b%A7"),
+        (Match.EXACT, "/büro", "/b%C3%A4ro", "/b%FCro"),
+        (Match.EXACT, "/b%C3%BCro", "/b%C3%A4ro", "/büro"),
+        (Match.REGEX, r"/[a-z]+/a\|b", "/x/a%20b", "/x/a%7Cb"),
+        (Match.REGEX, r"/[a-z]+/(a|b)", "/x/a%7Cb", "/x/a;"),
+        (Match.REGEX, r"/[a-z]+/a\x3ab", "/x/a:b", "/x/a%3Ab"),
+        (Match.REGEX, r"/[a-z]+/a\[1\]", "/x/a[1]", "/x/a%5B1%5D"),
     ],
 )
 def test_only_spellings_that_affect_a_pattern_are_ambiguous(
@@ -86,6 +102,27 @@ def test_long_patterns_do_not_exceed_envoys_limit(unit: str) -> None:
     both = unit * sizes[0] + "{**}" + unit * sizes[0]
     for each in ambiguous_paths([*patterns, StringMatch(Match.TEMPLATE, both)]):
         assert re2.compile(each).programsize < 32_768
+
+
+@pytest.mark.parametrize(
+    ("start", "rest", "substitution"),
+    [
+        ("/api/v[0-9]+/team-{}", "/(.*)", r"/\1"),
+        ("/api/v[0-9]+/team-{}", "(/|$)(.*)", r"/\2"),
+        ("/team-{}-api", "/?(.*)", r"/\1"),
+    ],
+)
+def test_the_checks_of_a_rewrite_do_not_grow_with_other_routes(
+    start: str, rest: str, substitution: str
+) -> None:
+    entries = []
+    for regex in (start.format(at) + rest for at in range(100)):
+        rewrite = Rewrite(uri_regex_rewrite=RegexRewrite(f"^{regex}", substitution))
+        match = HttpMatch(uri=StringMatch(Match.REGEX, regex))
+        entries.append(RouteEntry(None, HttpRoute("", match=(match,), rewrite=rewrite)))
+    patterns = paths_for_host(entries, {}, ["shop.test"])
+    probes = rewrite_probes(entries[0].rewrite, entries[0].matches[0], patterns)
+    assert sum(len(denied) for _, denied in probes) == 1
 
 
 def test_many_patterns_stay_exact() -> None:

@@ -9,8 +9,9 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import count
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.mesh.common_types import Match, StringMatch, is_match
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
@@ -21,6 +22,7 @@ from kvstore.extensions.mesh.path_normalization import (
     DOTS,
     PathScopes,
     ambiguous_paths,
+    joined,
     split_literal,
 )
 from kvstore.extensions.mesh.precedence import Routes, bound_to, hosts_of
@@ -32,10 +34,23 @@ from kvstore.extensions.mesh.routing import (
     Rewrite,
     VirtualService,
 )
+from kvstore.extensions.mesh.schema.formats import REGEX_CHARS_MAX, REGEX_STEPS_MAX
 
+PATTERN_CACHE_SIZE: Final = 8_192
+"""Number of path patterns whose analysis is cached."""
+
+_PATTERN_STEPS_MAX: Final = REGEX_STEPS_MAX // 4
+"""Program size above which a pattern counts as one that checks every segment. The rest of Envoy's
+limit is for the expression around it."""
 _DENIALS: Final = range(400, 500)
 _NEXT_SEGMENT: Final = r"(?a)^\\?/((?:(?:[\w-]|\\[.-]|\([\w|-]+\))(?![?*{]))*)"
 """Matches a slash at the start of a regular expression, and the words that must follow it."""
+_AT_SLASH: Final = r"/\(*\0|\0\)*(\\?/(?![?*{])|\$)|(?<!\\)\.\*\)*\0\)*$"
+"""Matches a regular expression without alternatives in which NUL marks a place next to a slash, or
+at the end of the path."""
+
+PatternIndex: TypeAlias = dict[str, list[StringMatch]]
+"""Path patterns by each prefix of their `_letters`, and by all of them followed by `$`."""
 
 
 class RouteEntry(NamedTuple):
@@ -63,6 +78,11 @@ class RouteEntry(NamedTuple):
     def rewrite(self) -> Rewrite:
         """The route's rewrite, which may be empty."""
         return self.route.rewrite or Rewrite()
+
+    @property
+    def rewrites_path(self) -> bool:
+        """Whether the backend gets another path."""
+        return bool(self.rewrite.uri or self.rewrite.uri_regex_rewrite)
 
     def requires_key(self, is_gateway_open: bool) -> bool:
         """Returns whether this route requires an API key."""
@@ -146,15 +166,18 @@ def ambiguous_for_host(entries: Sequence[RouteEntry], is_gateway_open: bool) -> 
         and not is_split(entries, is_gateway_open)
     )
     patterns = [pattern for each in entries for pattern in each.paths]
-    rewrites = any(each.rewrite.uri or each.rewrite.uri_regex_rewrite for each in entries)
+    rewrites = any(each.rewrites_path for each in entries)
     return ambiguous_paths(patterns) if rewrites or (patterns and not is_uniform) else []
 
 
 def paths_for_host(
     entries: Sequence[RouteEntry], scopes: PathScopes, domains: Sequence[str]
-) -> list[StringMatch]:
-    """Returns the path patterns of a host's routes, and of the rules that may apply to it."""
-    return [it for each in entries for it in each.paths] + [
+) -> PatternIndex:
+    """Returns the path patterns that a rewrite could evade: those of a host's routes, and of the
+    rules that may apply to it."""
+    if not any(each.rewrites_path for each in entries):
+        return {}
+    patterns = [it for each in entries for it in each.paths] + [
         pattern
         for scope, patterns in scopes.items()
         if all(
@@ -163,6 +186,17 @@ def paths_for_host(
         )
         for pattern in patterns
     ]
+    found: PatternIndex = defaultdict(list)
+    for pattern in dict.fromkeys(patterns):
+        for start in _prefixes(f"{_letters(pattern)}$"):
+            found[start].append(pattern)
+    return found
+
+
+@lru_cache(maxsize=PATTERN_CACHE_SIZE)
+def _letters(pattern: StringMatch) -> str:
+    """Returns the letters and digits that all matches start with, in lowercase."""
+    return re.sub(r"\W", "", split_literal(pattern.regex)[0]).lower()
 
 
 def _may_match(host: StringMatch, domain: str) -> bool:
@@ -173,22 +207,24 @@ def _may_match(host: StringMatch, domain: str) -> bool:
     return bool(re.search("[*:]", domain)) or is_match(f"(?i){name.regex}", domain)
 
 
-def ambiguous_for_prefix(rewrite: Rewrite, match: HttpMatch, patterns: list[StringMatch]) -> str:
-    """Returns a regular expression for the paths that a prefix rewrite splits within a segment, if
-    that evades one of the patterns; otherwise an empty string.
+def ambiguous_for_prefix(rewrite: Rewrite, match: HttpMatch, patterns: PatternIndex) -> list[str]:
+    """Returns regular expressions for the paths that a prefix rewrite splits within a segment, if
+    that evades one of the patterns.
 
     Replacing `/static` with `/public/` turns `/static../a` into `/public/../a`. It also gives
     `/staticadmin` the meaning of `/static/admin`, without the checks of that path.
     """
     how, start = uri = match.uri or _ANY
     if how is not Match.PREFIX or start.endswith("/") or not rewrite.uri.endswith(("/", "/.")):
-        return ""
+        return []
     rests = {it for before, it in _checked_splits(patterns, uri) if is_match(before, start)}
-    return f"(?i){re.escape(start)}({'|'.join([DOTS, *sorted(rests)])}).*"
+    end = re.escape(start[-REGEX_CHARS_MAX:])
+    prefix = f".*{end}" if len(start) > REGEX_CHARS_MAX else end
+    return [f"(?i){prefix}({each}).*" for each in joined(DOTS, rests)]
 
 
 def rewrite_probes(
-    rewrite: Rewrite, match: HttpMatch, patterns: list[StringMatch]
+    rewrite: Rewrite, match: HttpMatch, patterns: PatternIndex
 ) -> Iterator[tuple[RegexRewrite, list[str]]]:
     """Yields substitutions for the path of a route with a regex rewrite, each with regular
     expressions for the results that must be denied.
@@ -199,36 +235,62 @@ def rewrite_probes(
     regex = rewrite.uri_regex_rewrite
     if regex and (regex.match != "/.*" or r"\0" in regex.rewrite):
         yield regex, [rf"(?i)(.*([/\\]|%2f|%5c))?{DOTS}.*"]
-        splits = _checked_splits(patterns, match.uri or _ANY)
-        if denied := sorted({f"{before} ({after}).*" for before, after in splits}):
-            yield from ((RegexRewrite(it, r"\1 \2"), denied) for it in _at_segment_edges(regex))
+        edges = [*_at_segment_edges(regex)]
+        splits = _checked_splits(patterns, match.uri or _ANY) if edges else ()
+        denied = sorted({f"{before} ({after}).*" for before, after in splits})
+        for edge in edges if denied else ():
+            # If Envoy cannot find the place, any path of the route could evade a pattern.
+            is_usable = _is_within(edge, REGEX_STEPS_MAX)
+            yield (RegexRewrite(edge, r"\1 \2"), denied) if is_usable else (regex, [".*"])
 
 
-def _checked_splits(patterns: list[StringMatch], uri: StringMatch) -> Iterator[tuple[str, str]]:
-    """Yields the places in the paths of a route where a new slash may matter to another pattern, as
-    regular expressions for the text before each place and for the start of the text after it."""
-    for pattern in patterns:
-        starts = (re.sub(r"\W", "", split_literal(it.regex)[0]).lower() for it in (pattern, uri))
-        if pattern == uri or any(one != other for one, other in zip(*starts, strict=False)):
-            continue
-        tokens = [it for it in _tokens(pattern.regex) if it != "$"]
-        for at in (
-            *(at for at, it in enumerate(tokens) if it in ("/", r"\/") and at > 1),
-            len(tokens) - 1,
-        ):
-            before = f"(?i){_halves(tokens, at)[0]}"
-            if re.search(r"((?<!\\)\w|[-~]|\\\.)\)*$", before):  # it ends with plain text
-                yield before, "[^/?]"
-            # A rewrite may also drop text in front of the next segment.
-            for word in re.findall(_NEXT_SEGMENT, "".join(tokens[at:])):
-                yield (
-                    (rf"{before}(\b|[^/]+)", f"{word}|[;%]") if word else (rf"{before}\b", "[^/?]")
-                )
+def _checked_splits(patterns: PatternIndex, uri: StringMatch) -> Iterator[tuple[str, str]]:
+    """Yields the `_splits` of the other patterns that the paths of a route may match."""
+    own = _letters(uri)
+    for start in (own, *(f"{it}$" for it in _prefixes(own) if it != own)):
+        for pattern in patterns.get(start, ()):
+            if pattern != uri:
+                yield from _splits(pattern)
+
+
+@lru_cache(maxsize=PATTERN_CACHE_SIZE)
+def _splits(pattern: StringMatch) -> list[tuple[str, str]]:
+    """Returns the places in a path where a new slash may matter to a pattern, as regular
+    expressions for the text before each place and for the start of the text after it."""
+    found = []
+    tokens = [it for it in _tokens(pattern.regex) if it != "$"]
+    slashes = (at for at, it in enumerate(tokens) if it in ("/", r"\/") and at > 1)
+    for at in (len(tokens) - 1, *slashes):
+        before = f"(?i){_halves(tokens, at)[0]}"
+        if not _is_within(before, _PATTERN_STEPS_MAX):
+            return [(".*[^/]", "[^/?]")]
+        if re.search(r"((?<!\\)\w|[-~]|\\\.)\)*$", before):  # it ends with plain text
+            found.append((before, "[^/?]"))
+        # A rewrite may also drop text in front of the next segment.
+        found += (
+            (rf"{before}(\b|[^/]+)", f"{word}|[;%]") if word else (rf"{before}\b", "[^/?]")
+            for word in re.findall(_NEXT_SEGMENT, "".join(tokens[at:]))
+        )
+    return found
+
+
+def _is_within(regex: str, steps_max: int) -> bool:
+    """Returns whether an expression is valid, and has at most this program size. Envoy rejects a
+    whole route configuration for one that exceeds its limit."""
+    import re2  # imported lazily: only hosts with rewrites need it
+
+    options = re2.Options()
+    options.log_errors = False
+    try:
+        return bool(re2.compile(regex, options).programsize <= steps_max)
+    except re2.error:
+        return False
 
 
 def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
     """Yields the expression as two groups, once for each edge of a group that the substitution puts
-    next to a slash or at the end. A final slash separates the whole match from what follows it."""
+    next to a slash or at the end. A final slash separates the whole match from what follows it.
+    Edges that can only be next to a slash of the original path are omitted."""
     tokens = _tokens(regex.match)
     groups = [at for at, it in enumerate(tokens) if it == "("]
     text = regex.rewrite.replace("\\\\", "/")
@@ -236,7 +298,10 @@ def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
     for group in re.findall(r"\\(\d)(?=(?:\\\d)*(?:/|$))", re.sub(r"/(\\\d)*$", r"\g<0>\\0", text)):
         start = groups[int(group)]
         edges.add(next(at for at in count(start) if not _depth(tokens[start : at + 1])))
-    return ("({})({})".format(*_halves(tokens, at)) for at in sorted(edges))
+    for at in sorted(edges):
+        marked = "".join([*tokens[:at], "\0", *tokens[at:]]).replace("(/|$)", "/")
+        if re.search(r"\||\)[?*{]|\(\?\w*U", marked) or not re.search(_AT_SLASH, marked):
+            yield "({})({})".format(*_halves(tokens, at))
 
 
 def _tokens(regex: str) -> list[str]:

@@ -110,7 +110,7 @@ class GatewayRoutes:
                 self._certificates.add_to_route(resource, built)
                 checks = rewrite_checks(rewrite_probes(entry.rewrite, match, patterns))
                 finished = [*self._finished(entry, built, checks)]
-                if paths := ambiguous_for_prefix(entry.rewrite, match, patterns):
+                for paths in ambiguous_for_prefix(entry.rewrite, match, patterns):
                     guard = _ambiguous(built.match)
                     guard.match.headers.append(
                         header_match(":path", StringMatch(Match.REGEX, paths))
