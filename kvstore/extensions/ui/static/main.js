@@ -219,7 +219,8 @@ function dialog({ title, text, fields, yes, isDanger }) {
     "aria-labelledby": "dialog-title",
     ref: (el) => queueMicrotask(() => el.showModal()),
     oncancel: () => closeDialog(null),
-    onclick: (event) => event.target === event.currentTarget && closeDialog(null),
+    // A text selection that is dragged out of the dialog ends with a click on its backdrop.
+    onmousedown: (event) => event.target === event.currentTarget && closeDialog(null),
   }, h("form", {
     method: "dialog",
     onsubmit: (event) => {

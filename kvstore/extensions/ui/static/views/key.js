@@ -34,6 +34,10 @@ export class KeyPanel {
     return decode(this.path);
   }
 
+  get isEditing() {
+    return this.#draft !== null;
+  }
+
   show(path) {
     this.close();
     this.#stop = new AbortController();
@@ -116,6 +120,7 @@ export class KeyPanel {
     // While the dialog is open, the key may change, and the user may navigate to another one.
     const [path, base] = [this.path, this.#base];
     const after = withLineEnds(base.text, this.#draft);
+    if (after === base.text) return this.#cancel(); // a write would notify watchers
     const ok = await this.#page.confirm({
       title: `Save ${this.name}?`,
       text: "Clients that watch this key are notified immediately.",
@@ -130,6 +135,11 @@ export class KeyPanel {
   #edit(entry) {
     this.#base = entry;
     this.#draft = entry.text.replace(/\r\n?/g, "\n"); // as the textarea reports it
+    this.#page.draw();
+  }
+
+  #cancel() {
+    this.#draft = null;
     this.#page.draw();
   }
 
@@ -218,8 +228,7 @@ export class KeyPanel {
         oninput: (event) => { this.#draft = event.target.value; } }),
       h("div", { class: "actions" },
         h("button", { class: "main" }, "Save…"),
-        h("button", { type: "button", onclick: () => { this.#draft = null; this.#page.draw(); } },
-          "Cancel")));
+        h("button", { type: "button", onclick: () => this.#cancel() }, "Cancel")));
   }
 
   #history() {

@@ -81,7 +81,7 @@ export function keys(page) {
     },
     pressed(event) {
       const line = event.target.closest?.("li")?.dataset;
-      if (event.key === "Escape" && panel.path) panel.leave();
+      if (event.key === "Escape" && panel.path && !panel.isEditing) panel.leave();
       if (!line?.folder) return;
       if (event.key === "ArrowRight" && !tree.isOpen(line.folder)) tree.open(line.folder);
       if (event.key === "ArrowLeft" && tree.isOpen(line.folder)) tree.close(line.folder);
