@@ -191,7 +191,8 @@ def _grpc_match(
     if how is Match.REGEX or (name and not service):
         escape = re.escape if how is Match.EXACT else str
         parts = (escape(service) or "[^/]+", escape(name) or "[^/]+")
-        uri = StringMatch(Match.REGEX, f"/{parts[0]}/{parts[1]}")
+        grouped = (f"(?:{each})" if "|" in each else each for each in parts)
+        uri = StringMatch(Match.REGEX, "/{}/{}".format(*grouped))
     elif name:
         uri = StringMatch(Match.EXACT, f"/{service}/{name}")
     else:

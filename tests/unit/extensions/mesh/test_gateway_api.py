@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.extensions.mesh.common_types import is_match
 from kvstore.extensions.mesh.lint import check
 from kvstore.extensions.mesh.manifest_parser import ParseResult, decode, encode, read
 from kvstore.extensions.mesh.names import Host, Scope
@@ -117,6 +118,16 @@ def test_validation_errors(kind: str, spec: str, expected: str) -> None:
     found = reading((kind, "a", spec))
     assert not found.resources
     assert expected in "\n".join(map(str, found.errors))
+
+
+def test_alternatives_of_a_grpc_match_apply_to_their_own_part() -> None:
+    method = "{type: RegularExpression, service: 'a|b', method: 'Pay|Refund'}"
+    (route,) = reading(
+        ("GRPCRoute", "a", rules(f"matches: [{{method: {method}}}], {TO}"))
+    ).resources
+    regex = route.spec.rules[0].matches[0].match.uri.regex
+    paths = ("/a/Pay", "/a/Refund", "/b/Pay", "/b/Refund", "/a", "/c/Pay", "/a/List")
+    assert [each for each in paths if is_match(regex, each)] == [*paths[:4]]
 
 
 WEB = ("Gateway", "web", listeners(f"{HTTP}, hostname: '*.example.com'"))
