@@ -339,17 +339,6 @@ async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
             await tab.until("!document.querySelector('textarea')")
             assert (await get(node, b"a")).kvs[0].version == 2
 
-            await edit("mine")
-            await put(node, b"a", b"theirs")
-            await tab.until("document.querySelector('.key-panel').innerText.includes('theirs')")
-            await fails("Save a?", "modified")
-            for _ in range(2):
-                await tab.press("Escape")
-            assert await tab.run("location.hash") == "#/keys/a"
-            assert "mine" in await tab.run("document.querySelector('textarea').value")
-            assert await stored() == (b"theirs", 0)
-            await tab.click(".key-panel form [type=button]")
-
             await tab.click(".tools > button")
             await tab.until("document.activeElement?.name == 'key'")
             await tab.type("a")
@@ -359,11 +348,24 @@ async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
             await tab.mouse("mousePressed", x, y)
             await tab.mouse("mouseReleased", 1, y)  # a selection that ends outside the dialog
             await tab.click("dialog .main")
-            await until_async(lambda: len(tab.console_errors) == 2)  # both are 412 responses
+            await tab.until("document.querySelector('.notice.bad')")
             await tab.until("document.querySelector('dialog textarea')?.value == 'new'")
             await tab.mouse("mousePressed", 1, y)
             await tab.mouse("mouseReleased", 1, y)
             await tab.until("!document.querySelector('dialog')")
+
+            await edit("mine")
+            await put(node, b"a", b"theirs")
+            await tab.until("document.querySelector('.key-panel').innerText.includes('theirs')")
+            await fails("Save a?", "modified")
+            await until_async(lambda: len(tab.console_errors) == 2)  # both are 412 responses
+            await tab.until("!document.querySelector('dialog')")
+            for _ in range(2):
+                await tab.press("Escape")
+            assert await tab.run("location.hash") == "#/keys/a"
+            assert "mine" in await tab.run("document.querySelector('textarea').value")
+            assert await stored() == (b"theirs", 0)
+            await tab.click(".key-panel form [type=button]")
 
             await tab.click("[aria-label=Delete]")
             await put(node, b"a", b"newer")
