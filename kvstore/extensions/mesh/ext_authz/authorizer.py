@@ -198,9 +198,7 @@ class Authorizer:
             if account.needs:
                 self._ensure_grant_request(account)
             return
-        waiting = [each for each in account.waiting if not each.finished]
-        self.waiting -= len(account.waiting)
-        account.waiting = []
+        waiting = [each for each in self._take_waiting(account) if not each.finished]
         passing = account.apply_grant(grant, len(waiting), requested_at)
         now = self._clock()
         for each in waiting[:passing]:
@@ -217,11 +215,8 @@ class Authorizer:
 
     def on_unknown_client(self, account: Account) -> None:
         """Handles the leader's response that the client does not exist or no longer has a quota."""
-        account.pending_plan = None
-        self.waiting -= len(account.waiting)
-        waiting, account.waiting = account.waiting, []
         exists = account.client in self.index.clients
-        for each in waiting:
+        for each in self._take_waiting(account):
             if exists and not account.plan.limits:
                 each.reply(account.allow_unlimited())
             elif exists:
@@ -233,12 +228,16 @@ class Authorizer:
     def on_no_leader(self, account: Account) -> None:
         """Fails the account's waiting requests because there is no leader."""
         self._no_leader_until = self._clock() + FAIL_FAST_S
+        account.failed += len(account.waiting)
+        for each in self._take_waiting(account):
+            each.fail(_NO_LEADER)
+
+    def _take_waiting(self, account: Account) -> list[Call]:
+        """Ends an account's grant request, and returns the requests that waited for it."""
         account.pending_plan = None
         self.waiting -= len(account.waiting)
         waiting, account.waiting = account.waiting, []
-        account.failed += len(waiting)
-        for each in waiting:
-            each.fail(_NO_LEADER)
+        return waiting
 
     @property
     def has_no_leader(self) -> bool:

@@ -73,14 +73,11 @@ class Translated(NamedTuple):
     """The accepted routes, by the name of the listener."""
 
 
-_NOTHING: Final = Translated()
-
-
 def translated(resources: Iterable[AnyResource]) -> Translated:
     """Translates the Gateway API resources among `resources`, which must be sorted oldest first."""
     resources = list(resources)
     if not any(each.kind in _KINDS for each in resources):
-        return _NOTHING
+        return Translated()
     return _Translator(resources).translated()
 
 
@@ -128,7 +125,7 @@ class _Translator:
                 elif parent.to.group == GROUP:
                     self._attach_to_listeners(route, parent, field)
         inside = tuple(self._for_callers())
-        encryption, conditions = encryption_of(self._resources)
+        encryption, conditions = encryption_of(self._resources, self._grants)
         invalid = invalid_settings(self._resources, self._grants)
         attached: dict[ResourceName, list[MeshResource[Route]]] = {}
         for (name, _), routes in self._at.items():

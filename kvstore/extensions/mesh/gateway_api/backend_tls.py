@@ -25,18 +25,17 @@ from kvstore.extensions.mesh.names import ResourceName
 
 _UNRESOLVED: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")
 """Represents a reference that is not permitted. It has no name, so it resolves to nothing."""
-_CA_KINDS: Final = (("", "ConfigMap"), ("", "Secret"))
 
 Encryption: TypeAlias = Mapping[str, Mapping[str, MeshResource[BackendTlsPolicy]]]
 """Policies by host and port name. An empty name means all ports."""
 
 
-def encryption_of(resources: Iterable[AnyResource]) -> tuple[Encryption, list[ResourceCondition]]:
+def encryption_of(
+    resources: Iterable[AnyResource], grants: Grants
+) -> tuple[Encryption, list[ResourceCondition]]:
     """Indexes the policies, which must be sorted oldest first, and returns their conditions."""
     found: dict[str, dict[str, MeshResource[BackendTlsPolicy]]] = {}
     conditions: list[ResourceCondition] = []
-    resources = list(resources)
-    grants = Grants(resources)
     for resource in of_kind(resources, BackendTlsPolicy):
         conditions += _add_policy(_restricted(resource, grants, conditions), found)
     return found, conditions
@@ -49,7 +48,7 @@ def _restricted(
     tls = resource.spec.tls
     grantee = Grantee(GROUP, "BackendTLSPolicy", resource.name.namespace)
     for each in resource.spec.authorities:
-        if (each.group, each.kind) not in _CA_KINDS:
+        if each.kind_error("ConfigMap", "Secret"):
             tls = replace(tls, is_unresolved=True)
         elif not grants.allow(grantee, each):
             tls = replace(tls, namespace="")
@@ -73,9 +72,7 @@ def client_certificates_of(
         (gateway,) = of_kind(listener.parts, KubernetesGateway)
         if secret := gateway.spec.client_certificate:
             grantee = Grantee(GROUP, "Gateway", gateway.name.namespace)
-            is_usable = (secret.group, secret.kind) == ("", "Secret") and grants.allow(
-                grantee, secret
-            )
+            is_usable = not secret.kind_error("Secret") and grants.allow(grantee, secret)
             credential = _UNRESOLVED._replace(namespace=secret.namespace, name=secret.name)
             found[listener.name] = credential if is_usable else _UNRESOLVED
     return found

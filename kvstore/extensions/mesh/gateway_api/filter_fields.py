@@ -9,7 +9,9 @@ from typing import Any, Final, NamedTuple
 from kvstore.base.strict_yaml import SourceNode
 from kvstore.extensions.mesh.common_types import ONE_MILLION, Match, StringMatch
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
+    ANY_TEXT,
     BACKEND_FIELDS,
+    ONE_LINE,
     PRECISE_HOSTNAME,
     WEIGHT,
     backend,
@@ -63,17 +65,13 @@ class Filters(NamedTuple):
 # ---- headers ------------------------------------------------------------------------------------
 
 
-def _value(node: SourceNode, _reader: Reader) -> str:
-    return one_line(node.text())
-
-
 _HEADER_VALUE: Final = Message(
     "HTTPHeader",
     "",
     lambda name, value="": (name, value),
     (
         Field("name", HEADER, "", required=True),
-        Field("value", Scalar("string", _value), "literal value", required=True),
+        Field("value", ONE_LINE, "literal value", required=True),
     ),
 )
 
@@ -348,7 +346,7 @@ _EXTENSION: Final = Message(
     (
         Field("name", TEXT, "", required=True),
         Field("kind", TEXT, "", required=True),
-        Field("group", Scalar("string", lambda node, _: node.text()), "API group"),
+        Field("group", ANY_TEXT, "API group"),
     ),
     is_scoped=True,
 )

@@ -6,14 +6,16 @@ from typing import Annotated, Final, NamedTuple
 from kvstore.extensions.mesh.common_types import Protocol
 from kvstore.extensions.mesh.gateway import ServerTls, ServerTlsMode
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
+    ANY_TEXT,
     HOSTNAME,
     OBJECT_NAME,
     PARAMETERS,
-    referent_fields,
+    reference,
 )
 from kvstore.extensions.mesh.gateway_api.values import (
     GROUP,
     NO_NAMESPACES,
+    NO_VALIDATION,
     SAME,
     ClientValidation,
     Expression,
@@ -24,7 +26,6 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Namespaces,
     Referent,
 )
-from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -32,7 +33,6 @@ from kvstore.extensions.mesh.schema.fields import (
     MapOf,
     Message,
     PresentFields,
-    Scalar,
     fields_of,
 )
 from kvstore.extensions.mesh.schema.scalars import LABELS, PORT, TEXT, choice
@@ -60,13 +60,12 @@ def _selector(
     return (*own, *expressions)
 
 
-_LABEL_VALUE: Final = Scalar("string", lambda node, _: node.text())
 _SELECTOR: Final = Message(
     "LabelSelector",
     "Selects namespaces by [their labels](#namespace-selectors).",
     _selector,
     (
-        Field("matchLabels", MapOf(_LABEL_VALUE, str, "label"), "required labels"),
+        Field("matchLabels", MapOf(ANY_TEXT, str, "label"), "required labels"),
         Field(
             "matchExpressions",
             ListOf(
@@ -82,7 +81,7 @@ _SELECTOR: Final = Message(
                             "comparison",
                             required=True,
                         ),
-                        Field("values", ListOf(_LABEL_VALUE), "for `In` and `NotIn`"),
+                        Field("values", ListOf(ANY_TEXT), "for `In` and `NotIn`"),
                     ),
                 )
             ),
@@ -115,18 +114,10 @@ def namespaces_message(title: str, default: From) -> Message:
 # ---- listeners ----------------------------------------------------------------------------------
 
 
-def _secret(
-    scope: Scope, name: str, namespace: str = "", kind: str = "Secret", group: str = ""
-) -> Referent:
-    return Referent(group, kind, namespace or scope.namespace, name)
-
-
-_SECRET: Final = Message(
+_SECRET: Final = reference(
     "SecretObjectReference",
     "The directory `NAMESPACE/NAME` under `--credentials`, with `tls.crt` and `tls.key`.",
-    _secret,
-    referent_fields("Secret"),
-    is_scoped=True,
+    "Secret",
 )
 
 
@@ -282,8 +273,8 @@ _LISTENER: Final = Message(
 )
 
 
-def _check_names(listeners: tuple[Listener, ...]) -> None:
-    names = [each.name for each in listeners]
+def _check_names(owner: KubernetesGateway | ListenerSet, _present: PresentFields) -> None:
+    names = [each.name for each in owner.listeners]
     if duplicate := next((name for name in names if names.count(name) > 1), ""):
         raise FieldError("listeners", f"duplicate listener name {duplicate}")
 
@@ -291,27 +282,18 @@ def _check_names(listeners: tuple[Listener, ...]) -> None:
 # ---- Gateway ------------------------------------------------------------------------------------
 
 
-def _ca_reference(
-    scope: Scope, name: str, namespace: str = "", kind: str = "ConfigMap", group: str = ""
-) -> Referent:
-    return Referent(group, kind, namespace or scope.namespace, name)
-
-
-CA_REFERENCE: Final = Message(
+CA_REFERENCE: Final = reference(
     "ObjectReference",
     "The directory `NAMESPACE/NAME` under `--credentials`, with `ca.crt`.",
-    _ca_reference,
-    referent_fields("ConfigMap"),
-    is_scoped=True,
+    "ConfigMap",
 )
 
 
-_NO_VALIDATION: Final = ClientValidation()
-_NO_CLIENTS: Final[tuple[ClientValidation, Mapping[int, ClientValidation]]] = (_NO_VALIDATION, {})
+_NO_CLIENTS: Final[tuple[ClientValidation, Mapping[int, ClientValidation]]] = (NO_VALIDATION, {})
 _VALIDATION: Final = Message(
     "TLSConfig",
     "Client certificate validation.",
-    lambda validation=_NO_VALIDATION: validation,
+    lambda validation=NO_VALIDATION: validation,
     (
         Field(
             "validation",
@@ -342,7 +324,7 @@ _VALIDATION: Final = Message(
 
 
 def _frontend(
-    default: ClientValidation = _NO_VALIDATION,
+    default: ClientValidation = NO_VALIDATION,
     per_port: tuple[tuple[int, ClientValidation], ...] = (),
 ) -> tuple[ClientValidation, dict[int, ClientValidation]]:
     return default, dict(per_port)
@@ -373,12 +355,10 @@ _BACKEND_TLS: Final = Message(
     (
         Field(
             "clientCertificateRef",
-            Message(
+            reference(
                 "ClientCertificateReference",
                 "A Secret: the directory `NAMESPACE/NAME` under `--credentials`.",
-                _secret,
-                referent_fields("Secret"),
-                is_scoped=True,
+                "Secret",
             ),
             "presented to backends that the gateway connects to with TLS",
             "certificate",
@@ -408,7 +388,6 @@ def _gateway(
     tls: _GatewayTls = _NO_TLS,
     addresses: tuple[tuple[str, str], ...] = (),
 ) -> KubernetesGateway:
-    _check_names(listeners)
     default, per_port = tls.frontend
     labels, parameters = infrastructure
     return KubernetesGateway(
@@ -480,20 +459,10 @@ KUBERNETES_GATEWAY: Final = Message(
         ),
         Field("defaultScope", TEXT, "", unsupported="list the Gateways in each route's parentRefs"),
     ),
+    check=_check_names,
 )
 
 # ---- ListenerSet --------------------------------------------------------------------------------
-
-
-def _listener_set(parent_ref: Referent, listeners: tuple[Listener, ...]) -> ListenerSet:
-    _check_names(listeners)
-    return ListenerSet(parent_ref, listeners)
-
-
-def _parent(
-    scope: Scope, name: str, namespace: str = "", kind: str = "Gateway", group: str = GROUP
-) -> Referent:
-    return Referent(group, kind, namespace or scope.namespace, name)
 
 
 def _check_parent(parent: Referent, _present: PresentFields) -> None:
@@ -506,21 +475,22 @@ def _check_parent(parent: Referent, _present: PresentFields) -> None:
 LISTENER_SET: Final = Message(
     "ListenerSet",
     "Adds listeners to a Gateway that allows it (`allowedListeners`).",
-    _listener_set,
+    ListenerSet,
     (
         Field(
             "parentRef",
-            Message(
+            reference(
                 "ParentGatewayReference",
                 "",
-                _parent,
-                referent_fields("Gateway", GROUP),
-                is_scoped=True,
+                "Gateway",
+                GROUP,
                 check=_check_parent,
             ),
             "the Gateway",
+            "parent",
             required=True,
         ),
         Field("listeners", ListOf(_LISTENER, 1), "ports and hostnames", required=True),
     ),
+    check=_check_names,
 )

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
+    ANY_TEXT,
     HOSTNAME,
     OBJECT_NAME,
+    ONE_LINE,
     PARAMETERS,
     PRECISE_HOSTNAME,
     parent,
-    referent_fields,
+    reference,
 )
 from kvstore.extensions.mesh.gateway_api.values import (
     GROUP,
@@ -21,19 +23,15 @@ from kvstore.extensions.mesh.gateway_api.values import (
     ReferenceGrant,
     Referent,
 )
-from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
     ListOf,
     Message,
     PresentFields,
-    Scalar,
 )
-from kvstore.extensions.mesh.schema.scalars import NAMESPACE, TEXT, choice, one_line
+from kvstore.extensions.mesh.schema.scalars import NAMESPACE, TEXT, choice
 from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
-
-_ANY_GROUP: Final = Scalar("string", lambda node, _: node.text())
 
 GATEWAY_CLASS: Final = Message(
     "GatewayClass",
@@ -81,7 +79,7 @@ REFERENCE_GRANT: Final = Message(
                     "",
                     lambda group, kind, name="": (group, kind, name),
                     (
-                        Field("group", _ANY_GROUP, '`""` for Services and Secrets', required=True),
+                        Field("group", ANY_TEXT, '`""` for Services and Secrets', required=True),
                         Field("kind", TEXT, "`Service`, `Secret`", required=True),
                         Field("name", OBJECT_NAME, "default: all"),
                     ),
@@ -108,18 +106,10 @@ def _alt_name(kind: str, hostname: str = "", uri: str = "") -> str:
     return hostname or uri
 
 
-def _ca_reference(
-    scope: Scope, name: str, namespace: str = "", kind: str = "ConfigMap", group: str = ""
-) -> Referent:
-    return Referent(group, kind, namespace or scope.namespace, name)
-
-
-_CA_REFERENCE: Final = Message(
+_CA_REFERENCE: Final = reference(
     "CACertificateReference",
     "A ConfigMap or Secret: the directory `NAMESPACE/NAME` under `--credentials`, with `ca.crt`.",
-    _ca_reference,
-    referent_fields("ConfigMap"),
-    is_scoped=True,
+    "ConfigMap",
 )
 
 
@@ -168,11 +158,7 @@ _VALIDATION: Final = Message(
                             required=True,
                         ),
                         Field("hostname", HOSTNAME, "a host"),
-                        Field(
-                            "uri",
-                            Scalar("string", lambda it, _: one_line(it.text())),
-                            "`spiffe://…`",
-                        ),
+                        Field("uri", ONE_LINE, "`spiffe://…`"),
                     ),
                 )
             ),
@@ -199,7 +185,7 @@ BACKEND_TLS_POLICY: Final = Message(
                     (
                         Field("name", OBJECT_NAME, "Service name", required=True),
                         Field("kind", TEXT, "`Service`", required=True),
-                        Field("group", _ANY_GROUP, '`""`', required=True),
+                        Field("group", ANY_TEXT, '`""`', required=True),
                         Field("sectionName", OBJECT_NAME, "port name", "section"),
                     ),
                     is_scoped=True,

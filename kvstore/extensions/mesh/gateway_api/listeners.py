@@ -10,7 +10,7 @@ then that of the oldest ListenerSet.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.common_types import Protocol
@@ -89,13 +89,12 @@ _KIND_NAMES: Final = {Kind.KUBERNETES_GATEWAY: "Gateway", Kind.LISTENER_SET: "Li
 class ListenerIndex:
     """An index of all listeners."""
 
-    def __init__(self, resources: Iterable[AnyResource], grants: Grants) -> None:
+    def __init__(self, resources: Sequence[AnyResource], grants: Grants) -> None:
         self._grants = grants
         self.conditions: list[ResourceCondition] = []
         self.all: list[BoundListener] = []
         self._by_gateway: dict[ResourceName, list[BoundListener]] = defaultdict(list)
         self._by_owner: dict[tuple[str, ResourceName], list[BoundListener]] = defaultdict(list)
-        resources = list(resources)
         self._labels = {it.name.name: it.spec.labels for it in of_kind(resources, Namespace)}
         sets = of_kind(resources, ListenerSet)
         for gateway in of_kind(resources, KubernetesGateway):

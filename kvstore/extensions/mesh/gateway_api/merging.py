@@ -8,7 +8,7 @@ the same rule are regrouped.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -44,17 +44,13 @@ class BackendValidator:
     resource: MeshResource[Route]
     grants: Grants | None = None
     """None if no grant is needed, as for mesh routes."""
-    grantee: Grantee = field(init=False)
-
-    def __post_init__(self) -> None:
-        kind, name = self.resource.kind, self.resource.name
-        object.__setattr__(self, "grantee", Grantee(GROUP, kind, name.namespace))
 
     def problem(self, backend: Backend) -> str:
         """Returns why a backend is invalid, or an empty string."""
         if backend.problem:
             return backend.problem
-        if self.grants and not self.grants.allow(self.grantee, backend.to):
+        grantee = Grantee(GROUP, self.resource.kind, self.resource.name.namespace)
+        if self.grants and not self.grants.allow(grantee, backend.to):
             return f"no ReferenceGrant in {backend.to.namespace} permits the use of {backend.to}"
         return ""
 

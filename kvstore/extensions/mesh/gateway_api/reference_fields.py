@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from kvstore.base.strict_yaml import SourceNode
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Backend, Parent, Referent
@@ -16,7 +17,7 @@ from kvstore.extensions.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.extensions.mesh.schema.scalars import NAMESPACE, PORT, TEXT, number
+from kvstore.extensions.mesh.schema.scalars import NAMESPACE, PORT, TEXT, number, one_line
 from kvstore.model.names import ServiceName, ValidationError, check_label
 
 _WEIGHT_MAX: Final = 1_000_000
@@ -24,6 +25,9 @@ _ISTIO: Final = "networking.istio.io"
 _NO_HEADERS: Final = Headers()
 
 OBJECT_NAME: Final = Scalar("name", lambda node, _: check_resource_name(node.text()))
+ANY_TEXT: Final = Scalar("string", lambda node, _: node.text())
+"""A string that may be empty."""
+ONE_LINE: Final = Scalar("string", lambda node, _: one_line(node.text()))
 
 
 def hostname(text: str, *, may_be_pattern: bool = True) -> str:
@@ -58,10 +62,16 @@ def referent_fields(kind: str, group: str = "") -> tuple[Field, ...]:
     )
 
 
-def _parameters(
-    scope: Scope, name: str, kind: str, group: str = "", namespace: str = ""
-) -> Referent:
+def _referent(scope: Scope, name: str, kind: str, group: str = "", namespace: str = "") -> Referent:
     return Referent(group, kind, namespace or scope.namespace, name)
+
+
+def reference(title: str, description: str, kind: str, group: str = "", **options: Any) -> Message:
+    """Returns the schema of an object reference, with `kind` and `group` as defaults."""
+    build = partial(_referent, kind=kind, group=group)
+    return Message(
+        title, description, build, referent_fields(kind, group), is_scoped=True, **options
+    )
 
 
 PARAMETERS: Final = Field(
@@ -69,11 +79,11 @@ PARAMETERS: Final = Field(
     Message(
         "ParametersReference",
         "",
-        _parameters,
+        _referent,
         (
             Field("name", TEXT, "", required=True),
             Field("kind", TEXT, "", required=True),
-            Field("group", Scalar("string", lambda node, _: node.text()), "API group"),
+            Field("group", ANY_TEXT, "API group"),
             Field("namespace", NAMESPACE, ""),
         ),
         is_scoped=True,

@@ -15,6 +15,7 @@ from kvstore.extensions.mesh.gateway_api.filter_fields import (
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
     HOSTNAME,
     OBJECT_NAME,
+    ONE_LINE,
     PARENT,
     STREAM_BACKEND,
 )
@@ -36,7 +37,6 @@ from kvstore.extensions.mesh.schema.scalars import (
     TEXT,
     choice,
     number,
-    one_line,
 )
 
 _PERSISTENCE: Final = "use a DestinationRule with loadBalancer.consistentHash.httpCookie"
@@ -75,18 +75,13 @@ def _first(pairs: tuple[tuple[str, StringMatch], ...]) -> dict[str, StringMatch]
     return dict(reversed(pairs))
 
 
-class _Path(NamedTuple):
-    how: Match = Match.PREFIX
-    text: str = "/"
+_ALL_PATHS: Final = StringMatch(Match.PREFIX, "/")
 
 
-_ALL_PATHS: Final = _Path()
-
-
-def _path(how: Match = Match.PATH, value: str = "/") -> _Path:
+def _path(how: Match = Match.PATH, value: str = "/") -> StringMatch:
     if how is Match.REGEX:
         check_regex(value)
-        return _Path(how, value)
+        return StringMatch(how, value)
     if not value.startswith("/") or set(value) & {"?", "#"}:
         raise FieldError(
             "value", f"invalid path {value:.60}: must start with a slash and contain no ? or #"
@@ -94,8 +89,8 @@ def _path(how: Match = Match.PATH, value: str = "/") -> _Path:
     if how is Match.PATH:
         # A trailing slash is ignored.
         value = value.rstrip("/")
-        return _Path(Match.PATH, value) if value else _ALL_PATHS
-    return _Path(how, value)
+        return StringMatch(Match.PATH, value) if value else _ALL_PATHS
+    return StringMatch(how, value)
 
 
 _PATH: Final = Message(
@@ -115,7 +110,7 @@ _PATH: Final = Message(
             "default `PathPrefix`: `/api` matches `/api/x` but not `/apix`",
             "how",
         ),
-        Field("value", Scalar("string", lambda node, _: one_line(node.text())), "the path"),
+        Field("value", ONE_LINE, "the path"),
     ),
 )
 _ORDER: Final = {Match.EXACT: 0, Match.REGEX: 1, Match.PATH: 2, Match.PREFIX: 2}
@@ -124,13 +119,13 @@ implementation."""
 
 
 def _http_match(
-    path: _Path = _ALL_PATHS,
+    path: StringMatch = _ALL_PATHS,
     headers: tuple[tuple[str, StringMatch], ...] = (),
     query_params: tuple[tuple[str, StringMatch], ...] = (),
     method: str = "",
 ) -> RankedMatch:
     found = HttpMatch(
-        uri=StringMatch(path.how, path.text),
+        uri=path,
         headers=_first(headers),
         query_params=_first(query_params),
         method=StringMatch(Match.EXACT, method) if method else None,
@@ -162,25 +157,25 @@ class _Call(NamedTuple):
 _ALL_CALLS: Final = _Call()
 
 
-def _call(how: Match = Match.EXACT, service: str = "", method: str = "") -> _Call:
-    if how is Match.REGEX:
-        for text in filter(None, (service, method)):
+def _check_call(call: _Call, _present: PresentFields) -> None:
+    if call.how is Match.REGEX:
+        for text in filter(None, (call.service, call.method)):
             check_regex(text)
-    elif "/" in service + method:
+    elif "/" in call.service + call.method:
         raise ValueError("service and method names must not contain a slash")
-    return _Call(how, service, method)
 
 
 _CALL: Final = Message(
     "GRPCMethodMatch",
     "",
-    _call,
+    _Call,
     (
         Field("type", _HOW, "default `Exact`", "how"),
         Field("service", TEXT, "`shop.Payment`; default: any"),
         Field("method", TEXT, "`Pay`; default: any"),
     ),
     some_of=(("service", "method"),),
+    check=_check_call,
 )
 
 
@@ -196,7 +191,7 @@ def _grpc_match(
     elif name:
         uri = StringMatch(Match.EXACT, f"/{service}/{name}")
     else:
-        uri = StringMatch(Match.PATH, f"/{service}") if service else StringMatch(Match.PREFIX, "/")
+        uri = StringMatch(Match.PATH, f"/{service}") if service else _ALL_PATHS
     found = HttpMatch(uri=uri, headers=_first(headers))
     order = 0 if how is Match.EXACT else 1
     return RankedMatch(found, (order, -len(service), -len(name), -len(found.headers)))

@@ -234,7 +234,7 @@ class ClientValidation(NamedTuple):
         return replace(listener, tls=checked, certificates=(*listener.certificates, authority))
 
 
-_NO_VALIDATION: Final = ClientValidation()
+NO_VALIDATION: Final = ClientValidation()
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +253,7 @@ class KubernetesGateway:
     """The type and value of each requested address. An empty value means any."""
     parameters: Referent | None = None
     """`infrastructure.parametersRef`, which is reported as invalid."""
-    validation: ClientValidation = _NO_VALIDATION
+    validation: ClientValidation = NO_VALIDATION
     validation_by_port: Mapping[int, ClientValidation] = field(default_factory=dict)
     """`tls.frontend`. It is already part of `listeners`, and also applies to ListenerSets."""
 

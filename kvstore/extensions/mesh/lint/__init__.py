@@ -7,6 +7,7 @@ that were found while parsing each resource (`MeshResource.remarks`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 from kvstore.extensions.mesh.lint.access import check_access
 from kvstore.extensions.mesh.lint.authorizers import check_authorizers
@@ -27,6 +28,18 @@ from kvstore.extensions.mesh.workloads import ServiceView
 
 __all__ = ("LintWarning", "ClientType", "check", "unsupported")
 
+_CHECKS: Final = (
+    check_routes,
+    check_rules,
+    check_entries,
+    check_endpoint_slices,
+    check_access,
+    check_authorizers,
+    check_gateways,
+    check_gateway_api,
+    check_credentials,
+)
+
 
 def check(
     resources: Iterable[AnyResource], services: Iterable[ServiceView], domain: str = DOMAIN
@@ -46,12 +59,5 @@ def _all(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
             yield LintWarning(resource, *remark)
     for resource, remark in policies.notes:
         yield LintWarning(resource, *remark)
-    yield from check_routes(policies, directory)
-    yield from check_rules(policies, directory)
-    yield from check_entries(policies, directory)
-    yield from check_endpoint_slices(policies, directory)
-    yield from check_access(policies, directory)
-    yield from check_authorizers(policies, directory)
-    yield from check_gateways(policies, directory)
-    yield from check_gateway_api(policies, directory)
-    yield from check_credentials(policies, directory)
+    for check_kind in _CHECKS:
+        yield from check_kind(policies, directory)

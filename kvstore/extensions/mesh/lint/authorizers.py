@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, Operation
 from kvstore.extensions.mesh.common_types import Protocol, protocol_of
-from kvstore.extensions.mesh.gateway import Server, ServerTlsMode
+from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
 from kvstore.extensions.mesh.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
@@ -60,7 +60,7 @@ def _unusable_provider(
         "" if namespace == ROOT_NAMESPACE else namespace, resource.spec.selector
     )
     ports = {port for each in found for port in each.ports if not protocol_of(port).is_http}
-    if not ports or all(_names_ports(rule.operations) for rule in resource.spec.rules):
+    if not ports or all(each.ports for each in _operations(resource.spec)):
         return ""
     return (
         f"{name} is an HTTP authorizer and cannot check TCP connections, so connections to port "
@@ -81,24 +81,25 @@ def _greeting_ports(
         ports.update(it for it in each.ports.items() if protocol_of(it[0]) is Protocol.TCP)
         served = (it for it in policies.gateways if serves_listeners(each.labels, it))
         for gateway in served if each.labels.get("app") == "gateway" else ():
-            streams = (it for it in gateway.spec.servers if _is_visible_tcp(it))
+            streams = (
+                it for it in gateway.spec.servers if _is_visible_tcp(BoundServer(gateway, it))
+            )
             ports.update((it.port_name, it.port) for it in streams)
-    operations = [it for rule in spec.rules for it in rule.operations or (Operation(),)]
     return sorted(
         number
         for number in {number for name, number in ports if sends_greeting(name, number)}
         if any(
-            number in (it.ports or (number,)) and number not in it.not_ports for it in operations
+            number in (it.ports or (number,)) and number not in it.not_ports
+            for it in _operations(spec)
         )
     )
 
 
-def _is_visible_tcp(server: Server) -> bool:
+def _is_visible_tcp(bound: BoundServer) -> bool:
     """Returns whether the server proxies TCP, excluding TLS passthrough."""
-    if server.protocol is Protocol.TLS:
-        return server.tls is not None and server.tls.mode is not ServerTlsMode.PASSTHROUGH
-    return server.protocol is Protocol.TCP
+    return bound.server.protocol is Protocol.TCP or (bound.decrypts and not bound.is_http)
 
 
-def _names_ports(operations: tuple[object, ...]) -> bool:
-    return bool(operations) and all(getattr(each, "ports", ()) for each in operations)
+def _operations(policy: AuthorizationPolicy) -> list[Operation]:
+    """Returns the operations of all rules. A rule without any matches all."""
+    return [it for rule in policy.rules for it in rule.operations or (Operation(),)]

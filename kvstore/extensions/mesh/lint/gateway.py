@@ -13,6 +13,7 @@ from kvstore.extensions.mesh.common_types import (
     Protocol,
     matches_labels,
 )
+from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
 from kvstore.extensions.mesh.envoy.node_metadata import GATEWAY_LABELS
 from kvstore.extensions.mesh.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
 from kvstore.extensions.mesh.gateway_selection import (
@@ -22,11 +23,11 @@ from kvstore.extensions.mesh.gateway_selection import (
 )
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
-from kvstore.extensions.mesh.model import MeshResource, SpecT, qualified_name
+from kvstore.extensions.mesh.model import AnyResource, MeshResource, SpecT, qualified_name
 from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import hosts_of
-from kvstore.extensions.mesh.routing import HttpMatch, VirtualService
+from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute, VirtualService
 
 _SERVICE: Final = "gateway"
 """The service name under which gateways register."""
@@ -97,7 +98,7 @@ def _unserved(
     """Yields the hosts that have no routes of the type that the port needs."""
     if server.tls and server.tls.https_redirect:
         return
-    kind, effect = _route_type(server)
+    kind, effect = _route_type(BoundServer(gateway, server))
     services = [
         each
         for each in policies.virtual_services
@@ -112,12 +113,11 @@ def _unserved(
             )
 
 
-def _route_type(server: Server) -> tuple[str, str]:
+def _route_type(bound: BoundServer) -> tuple[str, str]:
     """Returns the route type that applies to a server, and the effect of having no such route."""
-    passes = server.tls is None or server.tls.mode is ServerTlsMode.PASSTHROUGH
-    if server.protocol.is_encrypted and passes:
+    if bound.server.protocol.is_encrypted and not bound.decrypts:
         return "tls", "connections are closed"
-    if server.protocol.is_http or server.protocol is Protocol.HTTPS:
+    if bound.is_http:
         return "http", "requests get a 404"
     return "tcp", "connections are closed"
 
@@ -196,14 +196,8 @@ def _check_annotations(service: MeshResource[VirtualService]) -> Iterator[LintWa
         text = "annotations are ignored on a VirtualService without hosts; set them on the one that"
         yield LintWarning(service, "metadata.annotations", f"{text} delegates to it")
         return
-    route_names = [route.name for route in service.spec.http if route.name]
-    for name in service.spec.annotations.open_routes:
-        if name not in route_names:
-            text = (
-                f"kvstore/open: unknown route {name:.60}; named routes: {format_list(route_names)}"
-            )
-            yield LintWarning(service, "metadata.annotations", text)
     annotations = service.spec.annotations
+    yield from check_open_routes(service, annotations.open_routes, service.spec.http, "route")
     if (annotations.limit or annotations.limit_by_address) and not (
         annotations.is_open or annotations.open_routes
     ):
@@ -212,6 +206,17 @@ def _check_annotations(service: MeshResource[VirtualService]) -> Iterator[LintWa
             "kvstore/open"
         )
         yield LintWarning(service, "metadata.annotations", text)
+
+
+def check_open_routes(
+    resource: AnyResource, open_routes: Iterable[str], routes: Iterable[HttpRoute], noun: str
+) -> Iterator[LintWarning]:
+    """Warns about unknown names in `kvstore/open`. `noun` is the resource's word for a route."""
+    names = [route.name for route in routes if route.name]
+    for name in open_routes:
+        if name not in names:
+            text = f"kvstore/open: unknown {noun} {name:.60}; named {noun}s: {format_list(names)}"
+            yield LintWarning(resource, "metadata.annotations", text)
 
 
 def _check_served(

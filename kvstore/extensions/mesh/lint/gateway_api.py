@@ -11,7 +11,12 @@ from kvstore.extensions.mesh.gateway_api.conditions import PROGRAMMED, ResourceC
 from kvstore.extensions.mesh.gateway_api.descriptions import failure_of
 from kvstore.extensions.mesh.gateway_api.values import KubernetesGateway, ListenerSet, Route
 from kvstore.extensions.mesh.gateway_selection import why_unserved
-from kvstore.extensions.mesh.lint.gateway import running_gateways, serving, why_no_credentials
+from kvstore.extensions.mesh.lint.gateway import (
+    check_open_routes,
+    running_gateways,
+    serving,
+    why_no_credentials,
+)
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
 from kvstore.extensions.mesh.model import AnyResource, MeshResource, by_age, of_kind
@@ -40,7 +45,8 @@ def check_gateway_api(policies: Policies, directory: HostDirectory) -> Iterator[
     for route in of_kind(policies.resources, Route):
         yield from _check_parents(route, directory)
         yield from _check_backends(route, directory)
-        yield from _check_annotations(route)
+        rules = (rule.http for rule in route.spec.rules)
+        yield from check_open_routes(route, route.spec.annotations.open_routes, rules, "rule")
     yield from _check_listeners(policies, directory)
 
 
@@ -155,14 +161,6 @@ def _missing(destination: Destination, directory: HostDirectory, failure: str) -
         yield f"{host} has no port {port}; available ports: {format_list(numbers)}"
 
 
-def _check_annotations(route: MeshResource[Route]) -> Iterator[LintWarning]:
-    names = [rule.http.name for rule in route.spec.rules if rule.http.name]
-    for name in route.spec.annotations.open_routes:
-        if name not in names:
-            text = f"kvstore/open: unknown rule {name:.60}; named rules: {format_list(names)}"
-            yield LintWarning(route, "metadata.annotations", text)
-
-
 def _check_listeners(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Warns about listeners that no gateway serves and certificates that gateways cannot find."""
     proxies = running_gateways(directory)
@@ -178,6 +176,6 @@ def _check_listeners(policies: Policies, directory: HostDirectory) -> Iterator[L
             if server.protocol is Protocol.UDP and rules:
                 text = (
                     f"UDP port {server.port} is disabled because datagrams cannot be checked "
-                    "against  "
+                    f"against {rules[0]}"
                 )
-                yield LintWarning(owner, "spec.listeners", f"{text}{rules[0]}")
+                yield LintWarning(owner, "spec.listeners", text)

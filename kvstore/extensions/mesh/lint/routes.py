@@ -121,9 +121,9 @@ def _check_route(
     if retried and route.retries.attempts and not _is_safe(route):
         text = (
             "POST requests are also retried, although they may already have been processed; match "
-            "only  "
+            "only idempotent methods, or remove retryOn"
         )
-        yield "retries", f"{text}idempotent methods, or remove retryOn"
+        yield "retries", text
     targets = weighted_targets(route.route)
     caller = Caller(resource.name.namespace, {})
     for target, _ in targets if len(targets) > 1 else ():

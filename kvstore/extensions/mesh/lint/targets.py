@@ -32,10 +32,9 @@ def unsupported(resource: AnyResource, target: ClientType) -> list[Remark]:
     """Returns a remark for each part of a resource that a client type does not support."""
     if isinstance(resource.spec, Route) and not any(it.host for it in resource.spec.parents):
         return []  # applies only at gateways
-    by_kind = UNSUPPORTED_FIELDS[target]
     if resource.kind in UNSUPPORTED_KINDS[target]:
         return [Remark("", UNSUPPORTED_KINDS[target][resource.kind])]
-    limitations = by_kind.get(resource.kind, {})
+    limitations = UNSUPPORTED_FIELDS[target].get(resource.kind, {})
     spec = resource.written.get("spec", {})
     return [Remark(f"spec.{path}", text) for path, text in _find_unsupported(spec, "", limitations)]
 

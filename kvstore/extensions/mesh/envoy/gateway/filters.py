@@ -133,6 +133,12 @@ def retry_filter() -> http.HttpFilter:
 # ---- local replies ------------------------------------------------------------------------------
 
 
+def error_body(error: str, message: str, remedy: str) -> SubstitutionFormatString:
+    """Builds the JSON body of the gateway's own error responses."""
+    body = {"error": error, "message": message, "do": remedy}
+    return SubstitutionFormatString(json_format=struct(body), content_type="application/json")
+
+
 def _reply(
     flags: str,
     error: str,
@@ -143,7 +149,6 @@ def _reply(
 ) -> http.ResponseMapper:
     """Builds a mapper for local replies with this status and one of these response flags. `more`
     adds conditions."""
-    body = {"error": error, "message": message, "do": remedy}
     retry_after = HeaderValueOption(header=HeaderValue(key="retry-after", value="1"))
     same = ComparisonFilter(
         op=ComparisonFilter.EQ,
@@ -154,15 +159,12 @@ def _reply(
     return http.ResponseMapper(
         filter=AccessLogFilter(and_filter=AndFilter(filters=[why, has_status, *more])),
         headers_to_add=[] if status == _NOT_FOUND else [retry_after],
-        body_format_override=SubstitutionFormatString(
-            json_format=struct(body), content_type="application/json"
-        ),
+        body_format_override=error_body(error, message, remedy),
     )
 
 
 def _reply_by_details(details: str, error: str, message: str, remedy: str) -> http.ResponseMapper:
     """Builds a mapper for the local replies of a filter that has set no response flag."""
-    body = {"error": error, "message": message, "do": remedy}
     is_match = ExpressionFilter(expression=f'response.code_details == "{details}"')
     return http.ResponseMapper(
         filter=AccessLogFilter(
@@ -170,9 +172,7 @@ def _reply_by_details(details: str, error: str, message: str, remedy: str) -> ht
                 name="envoy.access_loggers.extension_filters.cel", typed_config=packed(is_match)
             )
         ),
-        body_format_override=SubstitutionFormatString(
-            json_format=struct(body), content_type="application/json"
-        ),
+        body_format_override=error_body(error, message, remedy),
     )
 
 

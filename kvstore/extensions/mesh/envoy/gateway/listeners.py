@@ -37,7 +37,7 @@ from envoy.extensions.matching.input_matchers.consistent_hashing.v3.consistent_h
 from xds.core.v3.extension_pb2 import TypedExtensionConfig
 from xds.type.matcher.v3.matcher_pb2 import Matcher
 
-from kvstore.extensions.mesh.envoy.access import InboundPolicies, connection_rules
+from kvstore.extensions.mesh.envoy.access import connection_rules
 from kvstore.extensions.mesh.envoy.authorizers import network_authz_filters
 from kvstore.extensions.mesh.envoy.backends import port_of
 from kvstore.extensions.mesh.envoy.filters import PATH_OPTIONS, outbound_filters
@@ -57,7 +57,7 @@ from kvstore.extensions.mesh.envoy.handshake_authorization import allowed_identi
 from kvstore.extensions.mesh.envoy.listeners import TcpChainBuilder, after_providers
 from kvstore.extensions.mesh.envoy.messages import packed, socket_address
 from kvstore.extensions.mesh.envoy.names import ClusterName
-from kvstore.extensions.mesh.envoy.node_metadata import Inbound, ListenAddress
+from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.request_rules import mark
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
@@ -284,8 +284,7 @@ def datagram_listener(
 ) -> tuple[Listener | None, list[Reference]]:
     """Builds a port's UDP listener and returns its dependencies. The listener is None if no traffic
     is allowed or routed."""
-    at = gateway_port.at[0]
-    policies = InboundPolicies(context, Inbound(gateway_port.called, at, at))
+    policies = policies_of(context, gateway_port)
     if policies.rules(sees_requests=False) or policies.external_checks(sees_requests=False):
         return None, []
     routes = (routes.tcp for it in gateway_port.servers for _, routes in services_of(context, it))
@@ -298,7 +297,7 @@ def datagram_listener(
         weights[cluster] = weights.get(cluster, 0) + weight
     if not weights:
         return None, []
-    address = socket_address(at)
+    address = socket_address(gateway_port.at[0])
     address.socket_address.protocol = SocketAddress.UDP
     proxy = packed(UdpProxyConfig(stat_prefix="udp", matcher=_split(weights)))
     listener = Listener(

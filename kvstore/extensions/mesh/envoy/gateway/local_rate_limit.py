@@ -40,6 +40,10 @@ _ADDRESS: Final = "masked_remote_address"
 _ALWAYS: Final = RuntimeFractionalPercent(default_value=FractionalPercent(numerator=100))
 _MANY: Final = 2**32 - 1
 _SECOND_MS: Final = 1_000
+_ONE_CLIENT: Final = RateLimit.Action.MaskedRemoteAddress(
+    v4_prefix_mask_len=number(32), v6_prefix_mask_len=number(64)
+)
+"""The address mask for one client. An IPv6 client typically has a whole /64."""
 
 
 def rate_limit_filter() -> http.HttpFilter:
@@ -55,7 +59,7 @@ def add_rate_limits(
         name = {"descriptor_key": key, "descriptor_value": _owner(resource, annotations)}
         actions = [RateLimit.Action(generic_key=name)]
         if key == _EACH:
-            actions.append(RateLimit.Action(masked_remote_address=_one_caller()))
+            actions.append(RateLimit.Action(masked_remote_address=_ONE_CLIENT))
         route.route.rate_limits.add(actions=actions)
 
 
@@ -68,13 +72,6 @@ def _limits(annotations: GatewayAnnotations) -> Iterator[tuple[str, Rate]]:
 
 def _owner(resource: MeshResource[VirtualService], annotations: GatewayAnnotations) -> str:
     return annotations.owner or resource.key.decode()
-
-
-def _one_caller() -> RateLimit.Action.MaskedRemoteAddress:
-    """Returns the address mask for one client. An IPv6 client typically has a whole /64."""
-    return RateLimit.Action.MaskedRemoteAddress(
-        v4_prefix_mask_len=number(32), v6_prefix_mask_len=number(64)
-    )
 
 
 def add_token_buckets(

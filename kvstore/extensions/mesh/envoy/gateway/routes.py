@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
-from envoy.config.core.v3.substitution_format_string_pb2 import SubstitutionFormatString
 from envoy.config.route.v3.route_components_pb2 import (
     DirectResponseAction,
     HeaderMatcher,
@@ -26,6 +25,7 @@ from kvstore.extensions.mesh.envoy.gateway.filters import (
     NO_ROUTE,
     RETRY_HEADER,
     body_counter,
+    error_body,
     set_last_filters,
 )
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
@@ -42,7 +42,7 @@ from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key, 
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_rate_limits
 from kvstore.extensions.mesh.envoy.gateway.paths import normalize_route, rewrite_checks
 from kvstore.extensions.mesh.envoy.matching import header_match
-from kvstore.extensions.mesh.envoy.messages import Message, struct
+from kvstore.extensions.mesh.envoy.messages import Message
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, by_grpc
 from kvstore.extensions.mesh.envoy.principals import claim
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
@@ -219,7 +219,7 @@ def _match_claims(built: Route, match: HttpMatch) -> None:
             built.match.dynamic_metadata.append(matcher)
 
 
-_ANYTHING: Final = RouteMatch(prefix="/")
+ANY_REQUEST: Final = RouteMatch(prefix="/")
 _HAS_PORT: Final = header_match(":authority", StringMatch(Match.REGEX, ".*:[0-9]+"))
 
 
@@ -293,11 +293,15 @@ def _ambiguous(match: RouteMatch) -> Route:
 def to_https(port: int, *, is_default_port: bool) -> list[Route]:
     """Builds the routes that redirect to HTTPS. With `is_default_port`, the new URL has a port only
     if the request had one."""
-    with_port = Route(name="https", match=RouteMatch(prefix="/", headers=[_HAS_PORT]))
-    with_port.redirect.CopyFrom(RedirectAction(https_redirect=True, port_redirect=port))
-    without = Route(name="https", match=_ANYTHING)
-    without.redirect.CopyFrom(
-        RedirectAction(https_redirect=True, port_redirect=0 if is_default_port else port)
+    with_port = Route(
+        name="https",
+        match=RouteMatch(prefix="/", headers=[_HAS_PORT]),
+        redirect=RedirectAction(https_redirect=True, port_redirect=port),
+    )
+    without = Route(
+        name="https",
+        match=ANY_REQUEST,
+        redirect=RedirectAction(https_redirect=True, port_redirect=0 if is_default_port else port),
     )
     for each in (with_port, without):
         require_no_key(each)
@@ -305,17 +309,15 @@ def to_https(port: int, *, is_default_port: bool) -> list[Route]:
 
 
 def _error_route(
-    status: int, error: str, message: str, remedy: str, match: RouteMatch = _ANYTHING
+    status: int, error: str, message: str, remedy: str, match: RouteMatch = ANY_REQUEST
 ) -> Route:
     """Builds a route with a JSON error response that requires no API key."""
-    body = {"error": error, "message": message, "do": remedy}
-    body_format = SubstitutionFormatString(
-        json_format=struct(body), content_type="application/json"
-    )
     found = Route(
         name=error,
         match=match,
-        direct_response=DirectResponseAction(status=status, body_format=body_format),
+        direct_response=DirectResponseAction(
+            status=status, body_format=error_body(error, message, remedy)
+        ),
     )
     require_no_key(found)
     return found

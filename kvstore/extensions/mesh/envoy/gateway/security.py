@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from envoy.config.route.v3.route_components_pb2 import RouteMatch
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.extensions.filters.common.matcher.action.v3.skip_action_pb2 import SkipFilter
 from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import JwtAuthentication
@@ -33,7 +32,7 @@ from kvstore.extensions.mesh.envoy.gateway.keys import NO_KEY, key_check_filters
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import rate_limit_filter
 from kvstore.extensions.mesh.envoy.gateway.paths import normalize_hosts
 from kvstore.extensions.mesh.envoy.gateway.ports import GatewayPort
-from kvstore.extensions.mesh.envoy.gateway.routes import no_route, no_route_for_head
+from kvstore.extensions.mesh.envoy.gateway.routes import ANY_REQUEST, no_route, no_route_for_head
 from kvstore.extensions.mesh.envoy.messages import packed
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER
 from kvstore.extensions.mesh.envoy.node_metadata import GatewaySettings, Inbound
@@ -51,7 +50,6 @@ from kvstore.extensions.mesh.envoy.request_rules import (
 from kvstore.extensions.mesh.gateway import ServerTlsMode
 from kvstore.extensions.mesh.path_normalization import PathNormalization
 
-_ANY_REQUEST: Final = RouteMatch(prefix="/")
 _NO_ROUTE: Final = (no_route_for_head(), no_route())
 
 
@@ -79,7 +77,7 @@ def secure_table(
     """Configures those filters in a table that has all its routes. Returns the clusters that the
     filters call."""
     for host in table.virtual_hosts:
-        if not host.routes or host.routes[-1].match != _ANY_REQUEST:
+        if not host.routes or host.routes[-1].match != ANY_REQUEST:
             host.routes.extend(_NO_ROUTE)
     _enable_route_filters(table, context)
     policies = policies_of(context, port)

@@ -130,18 +130,15 @@ def secret_of(name: str) -> Secret | None:
     if len(files) != 2:
         return None
     first, second = files
-    message = Secret(name=name)
     if kind == _CERTIFICATE:
-        message.tls_certificate.CopyFrom(
-            TlsCertificate(
-                certificate_chain=DataSource(filename=first),
-                private_key=DataSource(filename=second),
-            )
+        pair = TlsCertificate(
+            certificate_chain=DataSource(filename=first), private_key=DataSource(filename=second)
         )
-        return message
+        return Secret(name=name, tls_certificate=pair)
     if kind == AUTHORITIES:
-        message.validation_context.trusted_ca.filename = first
-        if second:
-            message.validation_context.crl.filename = second
-        return message
+        bundle = CertificateValidationContext(
+            trusted_ca=DataSource(filename=first),
+            crl=DataSource(filename=second) if second else None,
+        )
+        return Secret(name=name, validation_context=bundle)
     return None
