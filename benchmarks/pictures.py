@@ -92,7 +92,7 @@ def _pictures() -> tuple[Picture, ...]:
             height=620,
         ),
         Picture(
-            "cluster", "cluster", "document.querySelector('.curve .line')", dark=True, height=460
+            "cluster", "cluster", "document.querySelector('.curve .line')", dark=True, height=486
         ),
     )
 
