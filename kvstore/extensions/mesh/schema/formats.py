@@ -87,9 +87,11 @@ def check_regex(pattern: str) -> int:
         )
     import re2  # imported lazily: most resources have no regular expression
 
-    options = re2.Options()
-    options.log_errors = False
+    options, latin1 = re2.Options(), re2.Options()
+    options.log_errors = latin1.log_errors = False
+    latin1.encoding = re2.Options.Encoding.LATIN1
     try:
+        re2.compile(pattern.encode(), latin1)  # Envoy matches bytes, so it rejects \x{100}.
         compiled = re2.compile(pattern, options)
     except re2.error as error:
         message = error.args[0].decode(errors="replace")

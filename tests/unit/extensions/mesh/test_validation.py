@@ -37,6 +37,7 @@ ERRORS = [
         "'soon' is not a duration; use a value such as 100ms, 5s or 1h30m",
     ),
     ("vs", route("match: [{uri: {regex: '/a(?=b)'}}]"), "RE2 does not support lookahead"),
+    ("vs", route(r"match: [{uri: {regex: '/\x{100}'}}]"), "invalid escape sequence"),
     ("vs", route("match: [{uri: {regex: '(a)\\1'}}]"), "RE2 does not support backreferences"),
     ("vs", route("match: [{headers: {x-user: {prefix: ''}}}]"), "prefix must not be empty"),
     (
