@@ -1,10 +1,12 @@
-"""What both directions of the registry bridge share: access to the tree, and batch sizes."""
+"""What both directions of the registry bridge share: tree access, scheduling and batch sizes."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
+from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.statemachine import MEMBER, CommandKind
@@ -14,6 +16,7 @@ from kvstore.store.statemachine.znodes.paths import Keys
 if TYPE_CHECKING:
     from kvstore.extensions.zookeeper.bridge_access import BridgeAccess
     from kvstore.extensions.zookeeper.tree import Tree
+    from kvstore.model.names import InstanceName
     from kvstore.registry.catalog import Catalog, CatalogEntry
     from kvstore.store.node.node import Node
     from kvstore.store.statemachine import Job
@@ -71,6 +74,32 @@ class BridgeContext(NamedTuple):
             return paths
 
         return await self.tree.scan(reading)
+
+
+class Reconciler:
+    """The scheduling state of one direction of the bridge."""
+
+    def __init__(self, context: BridgeContext) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self.wakeup = asyncio.Event()
+        self._stale = True
+        self._dirty_paths: set[str] = set()
+        self._dirty_names: set[InstanceName] = set()
+
+    def reload(self) -> None:
+        """Schedules a comparison of all nodes and instances."""
+        self._stale = True
+        self.wakeup.set()
+
+    async def _scan_nodes(self, *, dubbo: bool) -> None:
+        """Begins that comparison by scheduling all nodes."""
+        self._stale = False
+        try:
+            self._dirty_paths.update(await self._context.instance_paths(dubbo=dubbo))
+        except EtcdError:
+            self._stale = True
+            raise
 
 
 def _children(tree: TreeView, path: str) -> Job[list[str]]:

@@ -16,6 +16,7 @@ from kvstore.errors import NO_SPACE, EtcdError
 from kvstore.extensions.zookeeper.bridge_nodes import (
     BATCH_BYTES,
     BridgeContext,
+    Reconciler,
     is_published,
     take,
 )
@@ -75,7 +76,7 @@ class _HealthyInstances:
         return is_compatible and instance.port != 0 and not self.rule.excludes(instance)
 
 
-class Publisher:
+class Publisher(Reconciler):
     """Makes the nodes under the services path match the registry."""
 
     def __init__(
@@ -85,15 +86,10 @@ class Publisher:
         ownership: Ownership | None = None,
     ) -> None:
         """`has_node` identifies the instances that were registered from nodes."""
-        self._context = context
-        self._catalog = context.catalog
+        super().__init__(context)
         self._has_node = has_node
         self._ownership = ownership or Ownership(context, has_node)
         self._base = context.services_path.rstrip("/") + "/"
-        self.wakeup = asyncio.Event()
-        self._stale = True
-        self._dirty_names: set[InstanceName] = set()
-        self._dirty_paths: set[str] = set()
         self._dirty_directories: set[str] = set()
         """The directories that have changed or come into use, whose nodes must be checked."""
         self._dotted_names: dict[ServiceName, dict[str, ServiceName | None]] = {}
@@ -104,11 +100,6 @@ class Publisher:
         """The instances to publish by path. If several have the same path, the first wins."""
         self._rejected: set[str] = set()
         """The paths that cannot be written, such as those below an ephemeral node."""
-
-    def reload(self) -> None:
-        """Schedules a comparison of all instances and nodes."""
-        self._stale = True
-        self.wakeup.set()
 
     def check_names(self) -> None:
         """Schedules a reload if a namespace has taken or released the name of a directory."""
@@ -160,12 +151,7 @@ class Publisher:
                     raise
 
     async def _scan(self) -> None:
-        self._stale = False
-        try:
-            self._dirty_paths.update(await self._context.instance_paths(dubbo=False))
-        except EtcdError:
-            self._stale = True
-            raise
+        await self._scan_nodes(dubbo=False)
         self._dotted_names.clear()
         for service in {*self._catalog.services, *self._services}:
             self._dirty_names.update(each.name for each in self._catalog.entries(service))

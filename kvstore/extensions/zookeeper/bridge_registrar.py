@@ -16,6 +16,7 @@ from kvstore.errors import NO_SPACE, EtcdError
 from kvstore.extensions.zookeeper.bridge_nodes import (
     BATCH_BYTES,
     BridgeContext,
+    Reconciler,
     is_imported,
     is_published,
     take,
@@ -39,20 +40,15 @@ _FIELD_BYTES: Final = f'"{_FIELD}"'.encode()
 _NODE_DELETED: Final = deregistered("its ZooKeeper node was deleted, or its session ended").line
 
 
-class Registrar:
+class Registrar(Reconciler):
     """Makes the registry match the clients' nodes."""
 
     def __init__(self, context: BridgeContext) -> None:
-        self._context = context
-        self._catalog = context.catalog
+        super().__init__(context)
         prefix = context.tree.prefix.decode(errors="replace")
         self._markers = [
             {"prefix": prefix, "path": base} for base in (context.services_path, DUBBO_PATH)
         ]
-        self.wakeup = asyncio.Event()
-        self._stale = True
-        self._dirty_paths: set[str] = set()
-        self._dirty_names: set[InstanceName] = set()
         self._names: dict[str, InstanceName] = {}
         self._requested: dict[InstanceName, dict[str, Instance]] = {}
         """The valid nodes by instance and path. Several nodes can describe one instance."""
@@ -64,11 +60,6 @@ class Registrar:
         if entry.lease or _FIELD_BYTES not in entry.value or entry.instance is None:
             return False
         return entry.instance.extra.get(_FIELD) in self._markers
-
-    def reload(self) -> None:
-        """Schedules a comparison of all nodes and instances."""
-        self._stale = True
-        self.wakeup.set()
 
     def nodes_changed(self, events: Sequence[NodeEvent]) -> None:
         """Schedules the changed nodes."""
@@ -112,13 +103,8 @@ class Registrar:
         await self._submit([each for each in items if each.value])
 
     async def _scan(self) -> None:
-        self._stale = False
-        try:
-            paths = await self._context.instance_paths(dubbo=True)
-        except EtcdError:
-            self._stale = True
-            raise
-        self._dirty_paths.update(paths, self._names, self._logged)
+        await self._scan_nodes(dubbo=True)
+        self._dirty_paths.update(self._names, self._logged)
         for service in list(self._catalog.services):
             entries = self._catalog.entries(service)
             self._dirty_names.update(each.name for each in entries if _FIELD_BYTES in each.value)

@@ -13,8 +13,6 @@ from kvstore import __version__
 from kvstore.extensions.zookeeper.connection import Listener
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.store.node.node import Node
-from kvstore.store.statemachine import Job, StateView
-from kvstore.store.statemachine.znodes import TreeView
 
 _VERSION: Final = f"3.9.0-kvstore-{__version__}, built on 01/01/1970 00:00 UTC"
 """Clients choose features by the number, and some parsers require a date."""
@@ -130,10 +128,7 @@ class FourLetterCommands:
         return await asyncio.shield(self._counting)
 
     async def _scan(self) -> int:
-        def count(view: StateView) -> Job[int]:
-            return TreeView(view, self._settings.prefix).count_descendants("/")
-
         started = monotonic()
-        nodes = 1 + await self._node.read_async(count, linearizable=False)
+        nodes = 1 + await self._listener.server.tree.scan(lambda tree: tree.count_descendants("/"))
         self._count_valid_until = started + _COUNTING_SHARE * (monotonic() - started)
         return nodes
