@@ -91,8 +91,7 @@ class StateMachine:
         """While keys are being counted, a list of (revision, `keys_change` at that revision)."""
 
         # The state and the progress of the sweep.
-        txn = store.read()
-        try:
+        with closing(store.read()) as txn:
             self._state = self._stored = load_state(txn)
             self._leases = {lease.id: lease for lease in load_leases(txn)}
             self._sweep = load_sweep(txn)
@@ -100,8 +99,6 @@ class StateMachine:
             """The key-order sweep in progress, if it is used instead of the one in `compaction`."""
             self._strategy_chosen_for = NEVER_COMPACTED
             """The last compaction for which a sweep strategy was chosen."""
-        finally:
-            txn.close()
         self._swept_for: int | None = None
         """The last compaction that is known to be swept. It is cached, because every turn asks."""
         self._swept_bytes = 0
@@ -276,14 +273,11 @@ class StateMachine:
         assert self._open_batch is None, "cannot bootstrap while a batch is open"
         by_id = {member.id: member for member in members}
         after = self._state._replace(members=by_id, applied_index=index, applied_term=term)
-        txn = self._store.write()
-        try:
+        with closing(self._store.write()) as txn:
             for member in by_id.values():
                 put_member(txn, member.id, member)
             save_state(txn, self._state, after)
             txn.commit()
-        finally:
-            txn.close()
         self._state = self._stored = after
 
     def begin(
@@ -428,8 +422,7 @@ class StateMachine:
             return False
 
         # Find versions to delete, using the cheaper strategy for this compaction.
-        view = self._store.read()
-        try:
+        with closing(self._store.read()) as view:
             if self._key_sweep is None and self._strategy_chosen_for != self._sweep.target:
                 self._strategy_chosen_for = self._sweep.target
                 if is_key_sweep_cheaper(view, self._sweep, self._overwritten):
@@ -441,8 +434,6 @@ class StateMachine:
                 work, progress = [], self._sweep
                 if not key_sweep.scan(view, max_revisions):
                     return False
-        finally:
-            view.close()
 
         # Progress alone does not justify a transaction.
         if work or progress.done or key_sweep is not None:
@@ -459,8 +450,7 @@ class StateMachine:
         """
         if self._stored.compact_revision < self._state.compact_revision:
             self.settle()
-        view = self._store.read()
-        try:
+        with closing(self._store.read()) as view:
             hashing = self._hashing or next_hash(view, self._sweep)
             if hashing is None:
                 self._sweep = retarget(self._sweep, self._state.compact_revision)
@@ -470,8 +460,6 @@ class StateMachine:
             self._hashing = hashing
             if not hashing.step(view, SWEEP_HASHED_RECORDS, SWEEP_HASHED_BYTES):
                 return False
-        finally:
-            view.close()
         self._write(lambda txn: save_compaction(txn, hashing.result()))
         self._hashing = None
         self._sweep = retarget(self._sweep, hashing.revision)
@@ -503,9 +491,6 @@ class StateMachine:
     def _write(self, change: Callable[[WriteTxn], None]) -> None:
         """Commits a store update that does not affect the logical state."""
         self.settle()
-        txn = self._store.write()
-        try:
+        with closing(self._store.write()) as txn:
             change(txn)
             txn.commit()
-        finally:
-            txn.close()

@@ -7,6 +7,7 @@ snapshot zero-padded to a sector boundary, which `unwrap` can still extract.
 from __future__ import annotations
 
 import hashlib
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -45,11 +46,8 @@ def unwrap(
 
 def is_wrapped(disk: Disk, backup: Path) -> bool:
     """Returns whether the file's length indicates a trailing SHA-256."""
-    file = disk.open(backup)
-    try:
+    with closing(disk.open(backup)) as file:
         return _ends_with_hash(file.size())
-    finally:
-        file.close()
 
 
 def _ends_with_hash(size: int) -> bool:
@@ -61,8 +59,7 @@ def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[i
 
     If `check_hash` is false, the trailing hash is optional. Raises SnapshotCorruptError.
     """
-    file = disk.open(backup)
-    try:
+    with closing(disk.open(backup)) as file:
         end = file.size()
         wrapped = _ends_with_hash(end)
         if wrapped:
@@ -78,8 +75,6 @@ def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[i
         if wrapped and file.read_at(end, _HASH_BYTES) != digest.digest():
             raise SnapshotCorruptError(backup, end, "the SHA-256 does not match")
         return end, digest.digest()
-    finally:
-        file.close()
 
 
 def _copy(disk: Disk, source: Path, target: Path, length: int) -> None:

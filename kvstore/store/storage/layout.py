@@ -25,6 +25,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+from contextlib import closing
 from enum import Enum
 from pathlib import Path
 from typing import Final
@@ -191,12 +192,9 @@ class StoreMark:
         body: bytes = msgpack.packb([state, self._cache])
         temp_path = self._path.with_name(self._path.name + ".tmp")
         self._disk.unlink(temp_path)
-        file = self._disk.create(temp_path)
-        try:
+        with closing(self._disk.create(temp_path)) as file:
             file.write_at(0, google_crc32c.value(body).to_bytes(4, "big") + body)
             file.datasync()
-        finally:
-            file.close()
         self._disk.rename(temp_path, self._path)
         self._disk.sync_dir(self._path.parent)
         disk_point("store.after_mark", self._path)

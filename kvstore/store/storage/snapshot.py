@@ -18,9 +18,10 @@ import re
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, Self
 
 import google_crc32c
 import msgpack
@@ -100,16 +101,12 @@ def write_snapshot(
     always match the image. `check` verifies the content of the temporary file. Raises
     CopyCanceledError, DiskError or a store error, leaving no file behind.
     """
-    txn = store.read()
-    try:
-        with SnapshotWriter(disk, directory, describe(txn)) as writer:
-            store.copy_into(txn, writer.write, stop=stop)
-            # Close early: while the transaction is open, the store cannot reuse pages that puts
-            # replace, so its file grows.
-            txn.close()
-            return writer.finish(check)
-    finally:
+    with closing(store.read()) as txn, SnapshotWriter(disk, directory, describe(txn)) as writer:
+        store.copy_into(txn, writer.write, stop=stop)
+        # Close early: while the transaction is open, the store cannot reuse pages that puts
+        # replace, so its file grows.
         txn.close()
+        return writer.finish(check)
 
 
 class _Frames:
@@ -169,7 +166,7 @@ class _TempSnapshot:
         self._published = False
         disk_point("snapshot.begun", self._temp_path)
 
-    def __enter__(self) -> _TempSnapshot:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *failure: object) -> None:
@@ -230,9 +227,6 @@ class SnapshotWriter(_TempSnapshot):
         self._frames = _Frames()
         self._append(self._frames.begin(header))
 
-    def __enter__(self) -> SnapshotWriter:
-        return self
-
     def write(self, chunk: bytes) -> None:
         """Appends to the image as one frame, or several if the data exceeds the chunk size."""
         for start in range(0, len(chunk), SNAPSHOT_CHUNK_BYTES):
@@ -270,9 +264,6 @@ class SnapshotReceiver(_TempSnapshot):
     def __init__(self, disk: Disk, directory: Path, *, index: int, term: int) -> None:
         super().__init__(disk, directory, snapshot_name(index, term))
 
-    def __enter__(self) -> SnapshotReceiver:
-        return self
-
     def write(self, raw: bytes) -> None:
         """Appends raw bytes to the file."""
         self._append(raw)
@@ -285,14 +276,11 @@ class SnapshotReceiver(_TempSnapshot):
 
 def raw_chunks(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:
     """Yields the raw bytes of a snapshot file in chunks, for sending."""
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         offset = 0
         while chunk := file.read_at(offset, size_bytes):
             yield chunk
             offset += len(chunk)
-    finally:
-        file.close()
 
 
 def verify(disk: Disk, path: Path) -> SnapshotHeader:
@@ -307,24 +295,18 @@ def verify(disk: Disk, path: Path) -> SnapshotHeader:
 
 def read_header(disk: Disk, path: Path) -> SnapshotHeader:
     """Returns a snapshot's header without verifying the rest of the file."""
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         return _header(path, next(_read_frames(file, path)))
-    finally:
-        file.close()
 
 
 def quick_check(disk: Disk, path: Path) -> None:
     """Raises SnapshotCorruptError if the file is truncated or not a snapshot. Reads only its
     ends."""
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         frames = _read_frames(file, path)
         header_bytes = len(next(frames))
         size = file.size()
         end = file.read_at(max(0, size - _TRAILER_BYTES_MAX), _TRAILER_BYTES_MAX)
-    finally:
-        file.close()
     # The trailer determines the expected file size. Its own length varies, so search for it.
     for start in range(len(end) - _FRAME.size):
         kind, length, _ = _FRAME.unpack_from(end, start)
@@ -345,8 +327,7 @@ def content_bytes(disk: Disk, path: Path) -> int:
     Reads only the frame headers. Raises SnapshotCorruptError if they point past the end of the
     file.
     """
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         if file.read_at(0, len(_MAGIC)) != _MAGIC:
             raise SnapshotCorruptError(path, 0, "not a snapshot file")
         position, kind = len(_MAGIC), _HEADER
@@ -357,8 +338,6 @@ def content_bytes(disk: Disk, path: Path) -> int:
             kind, length, _ = _FRAME.unpack(start)
             position += _FRAME.size + length
         return position
-    finally:
-        file.close()
 
 
 def image(disk: Disk, path: Path) -> Iterator[bytes]:
@@ -464,12 +443,9 @@ def remove_unfinished(disk: Disk, directory: Path) -> None:
 
 def _frames(disk: Disk, path: Path) -> Iterator[bytes]:
     """Yields the verified payloads: the header, then the image chunks."""
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         file.drop_cache()
         yield from _read_frames(file, path)
-    finally:
-        file.close()
 
 
 def _read_frames(file: File, path: Path) -> Iterator[bytes]:

@@ -8,6 +8,7 @@ therefore spilled to a file.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from contextlib import closing
 from pathlib import Path
 from threading import Event
 from typing import Protocol
@@ -76,8 +77,7 @@ class SnapshotStream:
         self, disk: Disk, path: Path, remainder: Generator[bytes, None, None]
     ) -> Generator[bytes, None, None]:
         """Writes the remainder to the file, yields an empty chunk, and then reads the file back."""
-        file = disk.create(path)
-        try:
+        with closing(disk.create(path)) as file:
             self.free_space = disk.detach(path)
             position = 0
             for chunk in remainder:
@@ -90,8 +90,6 @@ class SnapshotStream:
             while chunk := file.read_at(position, THROTTLED_READ_BYTES):
                 yield chunk
                 position += len(chunk)
-        finally:
-            file.close()
 
     def stop(self) -> None:
         """Cancels any work in progress. Thread-safe."""

@@ -229,12 +229,9 @@ def write_replacement(
     batch = build_batch(content, crc=chain, seed=seed, position=HEADER_BYTES, synced=HEADER_BYTES)
     temp_path = path.with_name(path.name + ".tmp")
     disk.unlink(temp_path)
-    file = disk.create(temp_path, header.size_bytes)
-    try:
+    with closing(disk.create(temp_path, header.size_bytes)) as file:
         file.write_at(0, sector + batch)
         file.datasync()
-    finally:
-        file.close()
     disk.rename(temp_path, path)
     disk.sync_dir(directory)
 

@@ -24,6 +24,7 @@ after the last recorded sync offset (see docs/internals/repair.md).
 from __future__ import annotations
 
 import sys
+from contextlib import closing
 from dataclasses import dataclass
 from operator import itemgetter
 from pathlib import Path
@@ -228,8 +229,7 @@ def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> t
 
     Most of the trailing zeros are omitted, and those that a short file lacks are added.
     """
-    file = disk.open(segment.path)
-    try:
+    with closing(disk.open(segment.path)) as file:
         if settle:
             file.datasync()
             file.drop_cache()
@@ -244,8 +244,6 @@ def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> t
         while used > chunk and file.read_at(used - chunk, chunk) == _ZERO_CHUNK:
             used -= chunk
         return file.read_at(0, used).ljust(min(padded(used) + chunk, allocated), b"\0"), size
-    finally:
-        file.close()
 
 
 def _check_continuity(segment: SegmentInfo, replay: Replay, chain: int) -> None:

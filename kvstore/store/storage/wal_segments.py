@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -43,11 +44,8 @@ def segments_of(disk: Disk, directory: Path) -> tuple[list[SegmentInfo], list[Pa
             continue
         if segments and segments[0].header.sequence != sequence + 1:
             raise WalCorruptError(path, 0, f"the next log segment, {sequence + 1}, is missing")
-        file = disk.open(path)
-        try:
+        with closing(disk.open(path)) as file:
             header, crc = decode_header(path, file.read_at(0, HEADER_BYTES))
-        finally:
-            file.close()
         if (header.sequence, header.first_index) != (sequence, first_index):
             raise WalCorruptError(path, 0, "the segment header does not match the file name")
         segments.insert(0, SegmentInfo(path, header, crc))
@@ -79,13 +77,10 @@ def first_record(disk: Disk, segment: SegmentInfo) -> RecordMark | None:
     Returns None if the file does not have its allocated size or does not start with a valid batch.
     """
     path, header, seed = segment
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         if file.size() != header.size_bytes:
             return None
         head = read_head(file.read_at(HEADER_BYTES, HEAD.size), HEADER_BYTES, seed, at=0)
-    finally:
-        file.close()
     if head is None:
         return None
     start = HEADER_BYTES + HEAD.size
