@@ -18,6 +18,7 @@
 from __future__ import annotations
 
 import re
+from binascii import a2b_qp
 from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, unquote
@@ -199,9 +200,15 @@ def node_key(name: str) -> bytes:
     return NODES_PREFIX + quote(name, safe="", errors="surrogateescape").encode()
 
 
+_QUOTED: Final = re.compile(r"(?:%[0-9A-F][0-9A-F]|[A-Za-z0-9_.~-]+)*+")
+
+
 def node_of_key(key: bytes) -> str:
     """Returns the node name in a node record's key."""
     name = key.removeprefix(NODES_PREFIX).decode("ascii", "replace")
+    if "%" in name and _QUOTED.fullmatch(name):
+        # Quoted-printable differs only in its escape character, and is decoded in C.
+        return a2b_qp(name.replace("%", "=")).decode(errors="surrogateescape")
     return unquote(name, errors="surrogateescape")
 
 

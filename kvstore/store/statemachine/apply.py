@@ -35,6 +35,8 @@ from kvstore.store.statemachine.write_txn import Lease, PendingState
 from raft.types import Entry, EntryKind
 
 _AS_USER: Final = int(CommandKind.AS_USER)
+_LARGE_ENTRY_BYTES: Final = 512 * 1024
+"""A larger entry does not share a time slice with the commit."""
 
 
 class BatchOwner(Protocol):
@@ -178,11 +180,13 @@ class ApplyBatch:
     def _work(self, max_ops: int) -> bool:
         pending, results = self._pending, self.results
         entries = self._entries
+        is_large = False
         while len(results) < len(entries):
             if max_ops <= 0 or (self._job is None and pending.index_passed_keys()):
                 return False
             entry = entries[len(results)]
             max_ops -= 1
+            is_large = len(entry.data) > _LARGE_ENTRY_BYTES
             result = self._open(entry) if self._job is None else self._resume(self._job)
             if result is None:
                 # The job yielded, which ends this time slice.
@@ -191,7 +195,7 @@ class ApplyBatch:
             max_ops -= pending.sub
             pending.finish_entry(entry.index, entry.term)
             results.append(result)
-        return not pending.index_passed_keys()
+        return not (is_large or pending.index_passed_keys())
 
     def _open(self, entry: Entry) -> ApplyResult | None:
         """Starts applying an entry. Returns None if it yielded."""

@@ -23,6 +23,7 @@ from kvstore.store.statemachine.limits import LOOK_BYTES, SWEPT_BYTES_PER_REVISI
 from kvstore.store.statemachine.meta import SweepState
 from kvstore.store.statemachine.overwritten import Overwritten
 from kvstore.store.statemachine.tables import (
+    AFTER_ALL_STAMPS,
     KEYS,
     REVISIONS,
     STAMP_BYTES,
@@ -108,8 +109,8 @@ def remove(txn: WriteTxn, work: list[Superseding], target: int) -> None:
     for record_key, key in work:
         ordered = ordered_key(key)
         stamp = stamp_of(record_key[:_REVISION_END])
-        older = txn.seek(KEYS, ordered + stamp + b"\x00")
-        if older is not None and older[0].startswith(ordered):
+        older = txn.seek(KEYS, ordered + stamp + b"\x00", ordered + AFTER_ALL_STAMPS)
+        if older is not None:
             version_key, record = older
             at = stamp_of(version_key[-STAMP_BYTES:])
             if at < retained_from:

@@ -34,6 +34,7 @@ from kvstore.store.statemachine.meta import (
 )
 from kvstore.store.statemachine.mvcc import walk
 from kvstore.store.statemachine.tables import (
+    AFTER_ALL_STAMPS,
     ALARMS,
     JOURNAL,
     KEYS,
@@ -191,7 +192,7 @@ def _is_retained(txn: ReadTxn, record_key: bytes, kv: bytes, keep_at: int) -> bo
         return False
     begin, end = key_span(kv)
     ordered = ordered_key(kv[begin:end])
-    newest = txn.seek(KEYS, ordered + floor_of(keep_at))
+    newest = txn.seek(KEYS, ordered + floor_of(keep_at), ordered + AFTER_ALL_STAMPS)
     return newest is not None and newest[0] == ordered + stamp_of(record_key)
 
 

@@ -42,10 +42,9 @@ def newest_any(txn: ReadTxn, key: bytes, revision: int | None = None) -> Version
     """Returns the latest version of `key` at `revision`, even a tombstone; None if there is
     none."""
     ordered = ordered_key(key)
-    found = txn.seek(KEYS, ordered if revision is None else ordered + floor_of(revision))
-    if found is None or len(found[0]) != len(ordered) + STAMP_BYTES:
-        return None
-    return read_version(found[0], found[1]) if found[0].startswith(ordered) else None
+    start = ordered if revision is None else ordered + floor_of(revision)
+    found = txn.seek(KEYS, start, ordered + AFTER_ALL_STAMPS)
+    return None if found is None else read_version(found[0], found[1])
 
 
 def newest(txn: ReadTxn, key: bytes, revision: int | None = None) -> Version | None:
@@ -113,6 +112,7 @@ def _scan_run(
             if record_key[-STAMP_BYTES:] >= floor:
                 # The key's latest version at the revision. It is live unless it is a tombstone.
                 seen = ordered
+                left -= len(ordered) >> 9  # A long key takes many lookups.
                 stale = 0
                 dead = 0 if record else dead + 1
                 if record:

@@ -130,13 +130,8 @@ class RangeReader(NamedTuple):
 
     def _point(self, key: bytes, revision: int) -> RangeResult:
         ordered = ordered_key(key)
-        found = self.txn.seek(KEYS, ordered + floor_of(revision))
-        if (
-            found is None
-            or not found[1]
-            or len(found[0]) != len(ordered) + STAMP_BYTES
-            or not found[0].startswith(ordered)
-        ):
+        found = self.txn.seek(KEYS, ordered + floor_of(revision), ordered + AFTER_ALL_STAMPS)
+        if found is None or not found[1]:
             return _NOTHING
         revision_key = stamp_of(found[0][-STAMP_BYTES:])
         kv = self.txn.get(REVISIONS, revision_key)

@@ -53,8 +53,9 @@ MAP_QUOTA_FACTOR: Final = 4
 """The map size as a multiple of the quota, if that exceeds the minimum."""
 
 PREALLOCATE_BYTES_MIN: Final = 1024**2
-PREALLOCATE_BYTES_MAX: Final = 32 * 1024**2
-"""The minimum and maximum space preallocated at the end of the store file."""
+PREALLOCATE_BYTES_MAX: Final = 8 * 1024**2
+"""The minimum and maximum space preallocated at the end of the store file. It is written on the
+event loop, at about 1 ms per MiB."""
 
 READERS_MAX: Final = 1024
 """The maximum number of concurrent read transactions."""

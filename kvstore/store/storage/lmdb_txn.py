@@ -24,6 +24,7 @@ from kvstore.store.storage.long_keys import LongKeys, pointer_of
 
 _extend: Final = google_crc32c.extend
 _PAYLOAD_END: Final = -CRC_BYTES
+_AFTER_ALL_KEYS: Final = b"\xff" * 511
 _LONG_KEYS_BYTES: Final = 64 * 1024
 """The approximate total size of the long keys returned in one batch."""
 
@@ -113,10 +114,10 @@ class LmdbReadTxn:
             self._fail(f"reading table {table}", error)
         return values
 
-    def seek(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
+    def seek(self, table: str, key: bytes, stop: bytes | None = None) -> tuple[bytes, bytes] | None:
         spec = self._tables[table]
         if len(key) > KEY_BYTES_MAX:
-            return next(self.scan(table, key), None)
+            return next(self.scan(table, key, stop), None)
         try:
             item = _check_around(spec, spec.seed, self._cursor(spec), key)
         except lmdb.Error as error:
@@ -125,8 +126,8 @@ class LmdbReadTxn:
             return None
         found, stored = item
         if len(found) > KEY_BYTES_MAX:
-            return next(self.scan(table, key), None)
-        return found, stored[:_PAYLOAD_END]
+            return next(self.scan(table, key, stop), None)
+        return (found, stored[:_PAYLOAD_END]) if stop is None or found < stop else None
 
     def seek_last(self, table: str, below: bytes | None = None) -> tuple[bytes, bytes] | None:
         return next(self.scan(table, stop=below, reverse=True), None)
@@ -453,60 +454,53 @@ class LmdbLongTxn(LmdbWriteTxn):
 class _Databases:
     """A table's two databases, in the interface that `LongKeys` needs."""
 
-    __slots__ = ("_raw", "_spec")
+    __slots__ = ("_raw", "_spec", "_tail_cursor")
 
     def __init__(self, raw: Any, spec: LmdbTable) -> None:
         self._raw = raw
         self._spec = spec
+        self._tail_cursor = raw.cursor(spec.tail)
 
     def get(self, tail: bool, key: bytes) -> bytes | None:
         database, seed = self._choose(tail)
         stored: bytes | None = self._raw.get(key, None, database)
         if stored is None:
-            with self._raw.cursor(database) as cursor:
-                _check_miss(self._spec, seed, cursor, key)
+            _check_miss(self._spec, seed, self._cursor(tail), key)
             return None
         if _extend(seed, key + stored) != RESIDUE:
             _raise_corrupt(self._spec, key)
         return stored[:_PAYLOAD_END]
 
     def at_or_after(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
-        item = self._around(tail, key)
+        item = _check_around(self._spec, self._choose(tail)[1], self._cursor(tail), key)
         return None if item is None else (item[0], item[1][:_PAYLOAD_END])
 
     def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
-        database, seed = self._choose(tail)
-        if key is not None:
-            self._around(tail, key)
-        with self._raw.cursor(database) as cursor:
-            if key is not None and cursor.set_range(key):
-                inside = cursor.prev()
-            else:
-                inside = cursor.last()
-            if not inside:
-                return None
-            found, stored = cursor.item()
-        if _extend(seed, found + stored) != RESIDUE:
-            _raise_corrupt(self._spec, found)
-        return found, stored[:_PAYLOAD_END]
+        cursor = self._cursor(tail)
+        _check_around(self._spec, self._choose(tail)[1], cursor, key or _AFTER_ALL_KEYS)
+        found, stored = cursor.item()
+        return (found, stored[:_PAYLOAD_END]) if found else None
 
     def put(self, tail: bool, key: bytes, value: bytes) -> None:
         database, seed = self._choose(tail)
-        self._around(tail, key)
-        self._raw.put(key, append_checksum(seed, key, value), db=database)
+        stored = append_checksum(seed, key, value)
+        # New nodes have the highest IDs, so most of a long key is appended.
+        if not tail or not self._raw.put(key, stored, True, True, True, database):
+            self.at_or_after(tail, key)
+            self._raw.put(key, stored, db=database)
 
     def delete(self, tail: bool, key: bytes) -> bool:
-        self._around(tail, key)
-        return bool(self._raw.delete(key, db=self._choose(tail)[0]))
+        if self._raw.delete(key, b"", self._choose(tail)[0]):
+            return True
+        _check_miss(self._spec, self._choose(tail)[1], self._cursor(tail), key)
+        return False
 
     def _choose(self, tail: bool) -> tuple[Any, int]:
         spec = self._spec
         return (spec.tail, spec.tail_seed) if tail else (spec.root, spec.seed)
 
-    def _around(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
-        database, seed = self._choose(tail)
-        with self._raw.cursor(database) as cursor:
-            return _check_around(self._spec, seed, cursor, key)
+    def _cursor(self, tail: bool) -> Any:
+        return self._tail_cursor if tail else self._raw.cursor(self._spec.root)
 
 
 def _check_long(spec: LmdbTable, key: bytes) -> None:
@@ -527,6 +521,8 @@ def _check_around(
     A record's checksum cannot reveal records that a search missed. A corrupt key in a leaf or
     branch page misdirects the search, which then ends next to the corrupt record or between two
     records that do not bracket `key`. Checking both neighbors detects this.
+
+    The cursor is left at the predecessor, or without a position if there is none.
     """
     item: tuple[bytes, bytes] | None = None
     pair: tuple[bytes, bytes]  # The annotation lets the compiled build unpack it unchecked.

@@ -76,15 +76,9 @@ class _Bound(NamedTuple):
         return _Bound(self.key, self.at + KEY_BYTES_MAX)
 
 
-class _Level(NamedTuple):
-    """A parent level saved while the scan descends into a child node.
-
-    The scan later resumes in `node`, from `at` to `bound`.
-    """
-
-    node: bytes
-    at: bytes
-    bound: _Bound | None
+_Level = tuple[bytes, bytes, _Bound | None, int]
+"""A parent level saved while the scan descends into a child node: its node, the key at which to
+resume, the bound to scan to, and its depth."""
 
 
 class LongKeys:
@@ -161,9 +155,22 @@ class LongKeys:
         stack: list[_Level] = []
         heads = [head]
         lower, upper = _bounds(head, start, stop)
+        if lower is not None and upper is not None:
+            # While both bounds pass through one segment, nothing else at its level is in range.
+            end = min(len(start), len(upper.key)) - KEY_BYTES_MAX
+            for offset in range(KEY_BYTES_MAX, end, KEY_BYTES_MAX):
+                segment = start[offset : offset + KEY_BYTES_MAX]
+                if not upper.key.startswith(segment, offset):
+                    break
+                if (child := engine.get(True, node + segment + _MARK)) is None:
+                    return
+                node = child
+                heads.append(segment)
+            offset = len(heads) * KEY_BYTES_MAX
+            lower, upper = _Bound(start, offset), _Bound(upper.key, offset)
         at, bound_pointer = _first_at(node, lower)
+        found = engine.at_or_after(True, at)
         while True:
-            found = engine.at_or_after(True, at)
             if found is not None and found[0].startswith(node):
                 key, value = found
                 rest = key[ID_BYTES:]
@@ -173,23 +180,28 @@ class LongKeys:
                     # less.)
                     segment = rest[:KEY_BYTES_MAX]
                     if upper is None or segment < upper.fragment:
-                        stack.append(_Level(node, key + _MARK, upper))
+                        found = engine.at_or_after(True, key + _MARK)
+                        if found is not None and found[0].startswith(node):
+                            stack.append((node, found[0], upper, len(heads)))
                         heads.append(segment)
                         upper = upper and upper.below(segment)
                         lower = lower.below(segment) if lower and key == bound_pointer else None
                         node = value
                         at, bound_pointer = _first_at(node, lower)
+                        # The nodes of one key are usually adjacent, which saves a search.
+                        if lower is not None or found is None or not found[0].startswith(node):
+                            found = engine.at_or_after(True, at)
                         continue
                 elif upper is None or rest < upper.fragment:
                     yield b"".join(heads) + rest, value
-                    at = key + _MARK
+                    found = engine.at_or_after(True, key + _MARK)
                     continue
-            # This node is exhausted. Resume in the parent, after the pointer.
+            # This node is exhausted. Resume in the nearest parent that has more records.
             if not stack:
                 return
-            node, at, upper = stack.pop()
-            heads.pop()
-            bound_pointer = None
+            node, at, upper, depth = stack.pop()
+            del heads[depth:]
+            found, bound_pointer = engine.at_or_after(True, at), None
 
     def descend(
         self, node: bytes, head: bytes, start: bytes, stop: bytes | None
@@ -209,7 +221,7 @@ class LongKeys:
                     # A pointer: descend if the range extends into its node.
                     segment = rest[:KEY_BYTES_MAX]
                     if lower is None or segment >= lower.fragment[:KEY_BYTES_MAX]:
-                        stack.append(_Level(node, key, lower))
+                        stack.append((node, key, lower, len(heads)))
                         heads.append(segment)
                         lower = lower and lower.below(segment)
                         upper = upper.below(segment) if upper and key == bound_pointer else None
@@ -223,8 +235,8 @@ class LongKeys:
             # This node is exhausted. Resume in the parent, before the pointer.
             if not stack:
                 return
-            node, at, lower = stack.pop()
-            heads.pop()
+            node, at, lower, depth = stack.pop()
+            del heads[depth:]
             bound_pointer = None
 
     def _unused_id(self) -> int:

@@ -61,8 +61,11 @@ class ReadTxn(Protocol):
         """Returns the result of `get` for each key, in order, with as few engine calls as
         possible."""
 
-    def seek(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
-        """Returns the first record with a key >= `key`, or None."""
+    def seek(self, table: str, key: bytes, stop: bytes | None = None) -> tuple[bytes, bytes] | None:
+        """Returns the first record with `key` <= its key < `stop`, or None.
+
+        With a `stop`, a long key beyond it is not read.
+        """
 
     def seek_last(self, table: str, below: bytes | None = None) -> tuple[bytes, bytes] | None:
         """Returns the last record with a key < `below` (unbounded if None), or None."""

@@ -25,8 +25,8 @@ class DictTxn:
     def get_many(self, table: str, keys: Sequence[bytes]) -> list[bytes | None]:
         return [self.get(table, key) for key in keys]
 
-    def seek(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
-        return next(self.scan(table, key), None)
+    def seek(self, table: str, key: bytes, stop: bytes | None = None) -> tuple[bytes, bytes] | None:
+        return next(self.scan(table, key, stop), None)
 
     def seek_last(self, table: str, below: bytes | None = None) -> tuple[bytes, bytes] | None:
         return next(self.scan(table, b"", below, reverse=True), None)

@@ -95,7 +95,8 @@ def test_seek_finds_neighbors(store: Store, table: str) -> None:
     txn = store.read()
     assert txn.seek(table, b"") == (b"b", b"value of b")
     assert txn.seek(table, b"b") == (b"b", b"value of b")
-    assert txn.seek(table, b"b\0") == (b"d", b"value of d")
+    assert txn.seek(table, b"b\0") == txn.seek(table, b"b\0", b"d\0") == (b"d", b"value of d")
+    assert txn.seek(table, b"b\0", b"d") is None
     assert txn.seek(table, b"e") is None
     assert txn.seek_last(table) == (b"d", b"value of d")
     assert txn.seek_last(table, b"d") == (b"b", b"value of b")
