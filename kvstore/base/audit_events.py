@@ -7,6 +7,7 @@ of HTTP requests, see `audit_notes`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import islice
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
@@ -23,6 +24,8 @@ DENIED: Final = "denied"
 OK: Final = "ok"
 FAILED: Final = "failed"
 UNKNOWN: Final = "unknown"
+ITEMS_MAX: Final = 256
+"""The items of a list that are recorded. The others are only counted."""
 
 Actor = tuple[str, str, str, str]
 """The API, the client's address in gRPC's format, the user, and the authentication method."""
@@ -119,13 +122,16 @@ def set_fields(message: Any, omit: str = "") -> Fields:
             return getattr(field.enum_type.values_by_number.get(value), "name", value)
         return value if field.message_type is None else set_fields(value)
 
-    return {
-        field.name: [convert(field, each) for each in value]
-        if field.is_repeated
-        else convert(field, value)
-        for field, value in message.ListFields()
-        if field.name not in omit.split()
-    }
+    fields: Fields = {}
+    for field, value in message.ListFields():
+        if field.name in omit.split():
+            continue
+        if field.is_repeated:
+            fields[field.name] = [convert(field, each) for each in islice(value, ITEMS_MAX)]
+            fields[field.name] += [{}] * (len(value) - ITEMS_MAX)  # only counted
+        else:
+            fields[field.name] = convert(field, value)
+    return fields
 
 
 def listed(request: str = "", response: str = "", /, **formats: Callable[[Any], Any]) -> Describe:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.audit_events import CHANGE, DENIED, FAILED, LOGIN, Actor, Fields
+from kvstore.base.audit_events import CHANGE, DENIED, FAILED, ITEMS_MAX, LOGIN, Actor, Fields
 from kvstore.extensions.audit.file import AuditFile
 from kvstore.extensions.audit.flags import AuditSettings
 from kvstore.model.names import SERVICES_PREFIX
@@ -342,7 +342,6 @@ class AuditWriter:
 
 
 _TEXT_MAX: Final = 2048
-_ITEMS_MAX: Final = 256
 
 
 def encode_fields(fields: Fields) -> str:
@@ -351,9 +350,9 @@ def encode_fields(fields: Fields) -> str:
     for name, value in fields.items():
         if type(value) is int:
             text += f',"{name}":{value}'
-        elif type(value) is list and len(value) > _ITEMS_MAX:
-            omitted = len(value) - _ITEMS_MAX
-            text += f',"{name}":{_encode(value[:_ITEMS_MAX])},"{name}_omitted":{omitted}'
+        elif type(value) is list and len(value) > ITEMS_MAX:
+            omitted = len(value) - ITEMS_MAX
+            text += f',"{name}":{_encode(value[:ITEMS_MAX])},"{name}_omitted":{omitted}'
         else:
             text += f',"{name}":{_encode(value)}'
     return text

@@ -7,6 +7,10 @@ from typing import Any, Final
 
 from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, is_real_run, listed, set_fields
 
+_LETTERS: Final = [
+    "".join(letter for bit, letter in enumerate("rwcda") if perms >> bit & 1) for perms in range(32)
+]
+
 
 def without_secrets(path: str) -> str:
     """Dubbo names nodes with percent-encoded URLs. Omits their credentials and parameters."""
@@ -17,15 +21,16 @@ def without_secrets(path: str) -> str:
 def acl_entries(acl: Iterable[Any]) -> list[str]:
     """Formats entries as SCHEME:ID:PERMISSIONS. Omits the password or hash after a user name."""
     return [
-        f"{each.scheme}:{_subject(each.scheme, each.id)}:"
-        + "".join(letter for bit, letter in enumerate("rwcda") if each.perms >> bit & 1)
+        f"{each.scheme}:{_subject(each.scheme, each.id)}:{_LETTERS[each.perms & 31]}"
         for each in acl
     ]
 
 
 def _subject(scheme: str, id_: str) -> str:
     """ZooKeeper ignores the ID of `auth`, but users often put their credentials there."""
-    return {"auth": "", "digest": id_.partition(":")[0]}.get(scheme, id_)
+    if scheme == "digest":
+        return id_.partition(":")[0]
+    return "" if scheme == "auth" else id_
 
 
 _IMPORTED: Final = listed(

@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from kvstore.base.audit_events import CHANGE, DENIED, FAILED, OK, UNKNOWN, Actor, AuditSink, Fields
+from kvstore.base.audit_events import (
+    CHANGE,
+    DENIED,
+    FAILED,
+    ITEMS_MAX,
+    OK,
+    UNKNOWN,
+    Actor,
+    AuditSink,
+    Fields,
+)
 from kvstore.extensions.zookeeper.audit_rules import acl_entries, without_secrets
 from kvstore.extensions.zookeeper.messages import Multi, Request, Write
 from kvstore.store.statemachine.znodes.types import (
@@ -43,11 +53,14 @@ def record(
     fields: Fields = {"key": prefix, "prefix": True}
     subject: Request | Operation = request
     if isinstance(request, Multi):
+        writes = [at for at, each in enumerate(request.operations) if type(each) is not Check]
+        listed = [(at, request.operations[at]) for at in writes[:ITEMS_MAX]]
         fields["nodes"] = [
-            {"operation": _name(each), "path": _path(each, paths, index), **_details(each, code)}
-            for index, each in enumerate(request.operations)
-            if not isinstance(each, Check)
+            {"operation": _name(each), "path": _path(each, paths, at), **_details(each, code)}
+            for at, each in listed
         ]
+        if len(writes) > ITEMS_MAX:
+            fields["nodes_omitted"] = len(writes) - ITEMS_MAX
     elif isinstance(request, Write):
         subject = request.operation
         fields["path"] = _path(subject, paths, 0)
