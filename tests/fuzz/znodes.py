@@ -21,7 +21,7 @@ from kvstore.store.statemachine.znodes import (
     SetData,
     records,
 )
-from kvstore.store.statemachine.znodes.payloads import read_payload
+from kvstore.store.statemachine.znodes.payloads import decode_payload
 from tests.fuzz.registry import Target, stateless
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.znode_kit import PREFIX, TreeBench
@@ -54,7 +54,7 @@ def _read(bench: TreeBench) -> None:
 
 def _feed_command(data: bytes) -> None:
     """A payload that can be decoded must never stop the member that applies it."""
-    read_payload(data)
+    run(decode_payload(data))
     bench = _bench()
     bench.command(data)
     _read(bench)

@@ -9,13 +9,14 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.extensions.zookeeper.identities import SaslError, SaslExchange, jaas_users, x509_id
-from kvstore.extensions.zookeeper.jute import JuteError, decode_connect, decode_request
+from kvstore.extensions.zookeeper.jute import JuteError, decode_connect
 from kvstore.store.statemachine.znodes import Acl, ZnodeError
 from kvstore.store.statemachine.znodes.acls import resolved
 from tests.fuzz.registry import Target, stateless
 from tests.support import zookeeper_frames as frames
 from tests.support.certificates import CertificateAuthority
 from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.zookeeper_decoding import decode_request
 from tests.support.zookeeper_security import PASSWORDS, SERVER_JAAS, SUBJECTS, sasl_response
 
 __all__ = ("TARGETS",)

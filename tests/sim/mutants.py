@@ -504,8 +504,8 @@ def _expiry_skips_parents() -> Patches:
 
 @_mutant("M47", "a ZooKeeper session's earlier connection can still write", "zookeeper")
 def _moves_do_not_fence() -> Patches:
-    encode = zookeeper.writes_payload
-    return [patch.object(zookeeper, "writes_payload", lambda *fields: encode(*fields[:-1]))]
+    encode = zookeeper.encode_writes
+    return [patch.object(zookeeper, "encode_writes", lambda each: encode(each._replace(epoch=0)))]
 
 
 @_mutant("M48", "ZooKeeper requests do not renew their session", "zookeeper")
@@ -552,7 +552,7 @@ def _multi_is_not_atomic() -> Patches:
 def _multi_blames_the_first() -> Patches:
     encode = zookeeper.jute.multi_body
 
-    def body(opcodes: Sequence[int], results: Sequence[OpResult]) -> bytes:
+    def body(opcodes: Sequence[int], results: Sequence[OpResult]) -> Any:
         return encode(opcodes, sorted(results, key=lambda result: result.code))
 
     return [patch.object(zookeeper.jute, "multi_body", body)]

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.extensions.zookeeper import jute
 from tests.sim.client_network import ClientNetwork
+from tests.support.zookeeper_decoding import decode_request
 
 if TYPE_CHECKING:
     from kvstore.extensions.zookeeper.session import Session
@@ -84,7 +85,7 @@ class Connection:
             self._session = server.connection(_Client(self))
             self._session.connect(jute.decode_connect(frame))
         else:
-            self._session.request(*jute.decode_request(frame), len(frame))
+            self._session.request(*decode_request(frame), len(frame))
             self._session.process()
 
     def _lost(self) -> None:

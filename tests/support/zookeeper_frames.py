@@ -105,6 +105,10 @@ def multi(requests: Iterable[bytes]) -> bytes:
     return _INT.pack(14) + parts + struct.pack(">i?i", -1, True, -1)
 
 
+def multi_read(requests: Iterable[bytes]) -> bytes:
+    return _INT.pack(22) + multi(requests)[4:]
+
+
 def set_watches(zxid: int, data: Sequence[str], children: Sequence[str]) -> bytes:
     lists = (_INT.pack(len(each)) + b"".join(map(_text, each)) for each in (data, (), children))
     return struct.pack(">iq", 101, zxid) + b"".join(lists)

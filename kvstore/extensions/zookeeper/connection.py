@@ -13,7 +13,7 @@ from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper import auditing
 from kvstore.extensions.zookeeper.access import AccessPolicy, ConnectionAccess
 from kvstore.extensions.zookeeper.identities import x509_id
-from kvstore.extensions.zookeeper.jute import JuteError, decode_connect, decode_request
+from kvstore.extensions.zookeeper.jute import JuteError, RequestDecoder, decode_connect
 from kvstore.extensions.zookeeper.messages import AddAuth, OpCode, Request, Unsupported
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
@@ -29,6 +29,7 @@ _CREDENTIALS_GAP_S: Final = 0.5
 """The time after a client's credentials in which more of them may follow."""
 _FLUSH_BYTES: Final = 64 * 1024
 _FRAMES_PER_SLICE: Final = 512
+_BYTES_PER_SLICE: Final = 64 * 1024
 _REMEDIES: Final[dict[int, str]] = {
     OpCode.RECONFIG: "reconfig is not supported; use `kvstore member add` and `member remove`",
 }
@@ -66,6 +67,8 @@ class Connection(asyncio.Protocol):
         self._logging_in = False
         self._credentials_at = 0.0
         self._input = bytearray()
+        self._decoder: RequestDecoder | None = None
+        """The state of the first frame in `_input`, if it is partly decoded."""
         self._reservation = BufferReservation()
         self._output: list[bytes] = []
         self._output_bytes = 0
@@ -116,6 +119,7 @@ class Connection(asyncio.Protocol):
         self._closed = True
         self._listener.connections.pop(self, None)
         self._input.clear()
+        self._decoder = None
         self._output.clear()
         self._reservation.release()
         if self._task is not None:
@@ -193,12 +197,12 @@ class Connection(asyncio.Protocol):
             end = at + 4 + length
             if end > size:
                 break
-            if self._held or count == _FRAMES_PER_SLICE:
+            is_spent = count == _FRAMES_PER_SLICE or at > _BYTES_PER_SLICE
+            if self._held or is_spent or not self._dispatch(at + 4, end):
                 wants_more = False
                 if not self._held:
                     self._schedule()
                 break
-            self._dispatch(bytes(buffer[at + 4 : end]))
             at = end
             count += 1
         del buffer[:at]
@@ -227,16 +231,23 @@ class Connection(asyncio.Protocol):
             return False
         return self.may_read
 
-    def _dispatch(self, frame: bytes) -> None:
+    def _dispatch(self, start: int, end: int) -> bool:
+        """Passes a frame to the session. Returns false if decoding it needs another time slice."""
+        decoder = self._decoder or RequestDecoder(bytes(self._input[start:end]))
+        frame = decoder.frame
         if self._session is None:
             connect = decode_connect(frame)
             if self._listener.policy.stale:
                 self.abort()
-                return
-            self._session = self._listener.server.connection(self)
-            self._session.connect(connect)
-            return
-        xid, request = decode_request(frame)
+            else:
+                self._session = self._listener.server.connection(self)
+                self._session.connect(connect)
+            return True
+        if (decoded := decoder.step()) is None:
+            self._decoder, self._session.active = decoder, True
+            return False
+        self._decoder = None
+        xid, request = decoded
         if type(request) is AddAuth and request.scheme == "digest":
             self._access.add_credentials(request[1])
             self._credentials_at = monotonic()
@@ -245,6 +256,7 @@ class Connection(asyncio.Protocol):
         elif not self._sampled_xid and xid > 0:
             self._sampled_xid, self._sampled_at = frame[:4], monotonic()
         self._session.request(xid, request, len(frame))
+        return True
 
     def _schedule(self) -> None:
         if not self._scheduled:

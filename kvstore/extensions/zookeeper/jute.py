@@ -8,8 +8,9 @@ last field are ignored.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final, cast
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Any, Final, cast
 
 from kvstore.extensions.zookeeper.messages import (
     AddAuth,
@@ -35,6 +36,8 @@ from kvstore.extensions.zookeeper.messages import (
     WhoAmI,
     Write,
 )
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX
 from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
@@ -59,27 +62,48 @@ _MULTI_HEADER: Final = struct.Struct(">i?i")
 _CONNECT_REQUEST: Final = struct.Struct(">iqiq")
 _STAT: Final = struct.Struct(">qqqqiiiqiiq")
 _NULL: Final = _INT.pack(-1)
-_MULTI_END: Final = _MULTI_HEADER.pack(-1, True, -1)
+MULTI_END: Final = _MULTI_HEADER.pack(-1, True, -1)
 _EVENT_XID: Final = -1
 _SYNC_CONNECTED: Final = 3
 _CREATES_WITH_STAT: Final = frozenset((OpCode.CREATE2, OpCode.CREATE_CONTAINER, OpCode.CREATE_TTL))
 _SETS: Final = frozenset((OpCode.SET_DATA, OpCode.SET_ACL))
 _OPEN_ACL: Final = struct.pack(">iii5si6s", 1, 31, 5, b"world", 6, b"anyone")
 _CREATE: Final = int(OpCode.CREATE)
+_SLICE_BYTES: Final = 16 * 1024
+_SLICE_RESULTS: Final = 1024
 
 
 class JuteError(Exception):
     """A frame is malformed."""
 
 
+class _SliceEndedError(Exception):
+    """The reader has stopped in a list, and can resume there."""
+
+
 class _Reader:
     """Reads the fields of one frame. Raises struct.error or JuteError at its end."""
 
-    __slots__ = ("at", "frame")
+    __slots__ = ("_lists", "_slice_end", "at", "frame")
 
-    def __init__(self, frame: bytes, at: int) -> None:
+    def __init__(self, frame: bytes, at: int = 0) -> None:
         self.frame = frame
         self.at = at
+        self._slice_end = _SLICE_BYTES
+        self._lists: dict[int, tuple[list[Any], int]] = {}
+        """By the offset of each list, the items that have been read and the offset after them."""
+
+    def items(self, count: int, read: Callable[[_Reader], Any]) -> tuple[Any, ...]:
+        """Reads `count` items, or until `read` returns None. Skips what earlier slices read."""
+        start = self.at
+        found, self.at = self._lists.get(start, ([], start))
+        while len(found) < count and (item := read(self)) is not None:
+            found.append(item)
+            self._lists[start] = found, self.at
+            if self.at > self._slice_end:
+                self._slice_end = self.at + _SLICE_BYTES
+                raise _SliceEndedError
+        return tuple(found)
 
     def integer(self) -> int:
         value: int = _INT.unpack_from(self.frame, self.at)[0]
@@ -113,14 +137,21 @@ class _Reader:
         return (self.buffer() or b"").decode("utf-8", "replace")
 
     def strings(self) -> tuple[str, ...]:
-        return tuple([self.string() for _ in range(self.integer())])
+        return self.items(self.integer(), _Reader.string)
 
     def acl(self) -> tuple[Acl, ...]:
         if self.frame.startswith(_OPEN_ACL, self.at):
             self.at += len(_OPEN_ACL)
             return OPEN_ACL
-        count = self.integer()
-        return tuple([Acl(self.integer(), self.string(), self.string()) for _ in range(count)])
+        entries = self.items(self.integer(), _acl_entry)
+        if len(entries) > ACL_ENTRIES_MAX:
+            # Duplicates do not count, and one entry too many is as invalid as any number.
+            return tuple(islice(dict.fromkeys(entries), ACL_ENTRIES_MAX + 1))
+        return entries
+
+
+def _acl_entry(r: _Reader) -> Acl:
+    return Acl(r.integer(), r.string(), r.string())
 
 
 # ---- requests ----------------------------------------------------------------------------
@@ -149,24 +180,26 @@ def _next_opcode(r: _Reader) -> int | None:
     return None if done else int(opcode)
 
 
+def _next_write(r: _Reader) -> tuple[int, Operation] | None:
+    if (opcode := _next_opcode(r)) is None:
+        return None
+    if opcode not in _OPERATIONS:
+        raise JuteError(f"a multi cannot contain a request of type {opcode}")
+    return opcode, _OPERATIONS[opcode](r)
+
+
 def _multi(r: _Reader) -> Multi:
-    opcodes, operations = [], []
-    while (opcode := _next_opcode(r)) is not None:
-        if opcode not in _OPERATIONS:
-            raise JuteError(f"a multi cannot contain a request of type {opcode}")
-        opcodes.append(opcode)
-        operations.append(_OPERATIONS[opcode](r))
-    return Multi(tuple(opcodes), tuple(operations))
+    writes = r.items(len(r.frame), _next_write)
+    return Multi(tuple([each[0] for each in writes]), tuple([each[1] for each in writes]))
 
 
-def _multi_read(r: _Reader) -> MultiRead:
-    reads: list[GetData | GetChildren] = []
-    while (opcode := _next_opcode(r)) is not None:
-        if opcode not in (OpCode.GET_DATA, OpCode.GET_CHILDREN):
-            raise JuteError(f"a read-only multi cannot contain a request of type {opcode}")
-        kind = GetData if opcode == OpCode.GET_DATA else GetChildren
-        reads.append(kind(r.string(), r.boolean()))
-    return MultiRead(tuple(reads))
+def _next_read(r: _Reader) -> GetData | GetChildren | None:
+    if (opcode := _next_opcode(r)) is None:
+        return None
+    if opcode not in (OpCode.GET_DATA, OpCode.GET_CHILDREN):
+        raise JuteError(f"a read-only multi cannot contain a request of type {opcode}")
+    kind = GetData if opcode == OpCode.GET_DATA else GetChildren
+    return kind(r.string(), r.boolean())
 
 
 def _add_auth(r: _Reader) -> AddAuth:
@@ -183,7 +216,7 @@ _REQUESTS: Final[dict[int, Callable[[_Reader], Request]]] = {
     **{opcode: _write(opcode) for opcode in _OPERATIONS if opcode != OpCode.CHECK},
     OpCode.SET_ACL: lambda r: Write(OpCode.SET_ACL, SetAcl(r.string(), r.acl(), r.integer())),
     OpCode.MULTI: _multi,
-    OpCode.MULTI_READ: _multi_read,
+    OpCode.MULTI_READ: lambda r: MultiRead(r.items(len(r.frame), _next_read)),
     OpCode.EXISTS: lambda r: new_tuple(Exists, (r.string(), r.boolean())),
     OpCode.GET_DATA: lambda r: new_tuple(GetData, (r.string(), r.boolean())),
     OpCode.GET_CHILDREN: lambda r: new_tuple(GetChildren, (r.string(), r.boolean(), False)),
@@ -217,14 +250,22 @@ def decode_connect(frame: bytes) -> ConnectRequest:
     return ConnectRequest(last_zxid, timeout_ms, session_id, password, read_only)
 
 
-def decode_request(frame: bytes) -> tuple[int, Request]:
-    """Decodes any later frame into its xid and request. Raises JuteError."""
-    try:
-        xid, opcode = _REQUEST_HEADER.unpack_from(frame)
-        decode = _REQUESTS.get(opcode)
-        return xid, Unsupported(opcode) if decode is None else decode(_Reader(frame, 8))
-    except struct.error:
-        raise JuteError("frame ends before its last field") from None
+class RequestDecoder(_Reader):
+    """Decodes any later frame, in slices if it has long lists."""
+
+    __slots__ = ()
+
+    def step(self) -> tuple[int, Request] | None:
+        """Returns the xid and the request, or None if it must be called again. Raises JuteError."""
+        self.at = _REQUEST_HEADER.size
+        try:
+            xid, opcode = _REQUEST_HEADER.unpack_from(self.frame)
+            decode = _REQUESTS.get(opcode)
+            return xid, Unsupported(opcode) if decode is None else decode(self)
+        except struct.error:
+            raise JuteError("frame ends before its last field") from None
+        except _SliceEndedError:
+            return None
 
 
 # ---- frames ------------------------------------------------------------------------------
@@ -327,21 +368,22 @@ def _failure(code: int) -> bytes:
     return _MULTI_HEADER.pack(-1, False, code) + _INT.pack(code)
 
 
-def multi_body(opcodes: Sequence[int], results: Sequence[OpResult]) -> bytes:
+def multi_body(opcodes: Sequence[int], results: Sequence[OpResult]) -> Job[bytes]:
     """For a multi, whether or not it succeeded. The code of the response is OK in both cases."""
-    if any(result.code for result in results):
-        return b"".join(_failure(result.code) for result in results) + _MULTI_END
+    failed = any(result.code for result in results)
     parts: list[bytes] = []
-    for opcode, result in zip(opcodes, results, strict=True):
-        kind = OpCode.CREATE2 if opcode in _CREATES_WITH_STAT else opcode
-        parts += (_MULTI_HEADER.pack(kind, False, 0), write_body(opcode, result))
-    return b"".join(parts) + _MULTI_END
+    for at, opcode in enumerate(opcodes):
+        if failed:
+            parts.append(_failure(results[at].code))
+        else:
+            kind = OpCode.CREATE2 if opcode in _CREATES_WITH_STAT else opcode
+            parts.append(_MULTI_HEADER.pack(kind, False, 0) + write_body(opcode, results[at]))
+        if len(parts) % _SLICE_RESULTS == 0:
+            yield
+    return b"".join(parts) + MULTI_END
 
 
-def multi_read_body(results: Iterable[tuple[GetData | GetChildren, int, bytes]]) -> bytes:
-    """For a read-only multi. Each result is the read, its error code and its body."""
-    parts = []
-    for read, code, body in results:
-        opcode = OpCode.GET_DATA if isinstance(read, GetData) else OpCode.GET_CHILDREN
-        parts.append(_failure(code) if code else _MULTI_HEADER.pack(opcode, False, 0) + body)
-    return b"".join(parts) + _MULTI_END
+def multi_read_result(read: GetData | GetChildren, code: int, body: bytes) -> bytes:
+    """For one read of a read-only multi. MULTI_END follows the last one."""
+    opcode = OpCode.GET_DATA if isinstance(read, GetData) else OpCode.GET_CHILDREN
+    return _failure(code) if code else _MULTI_HEADER.pack(opcode, False, 0) + body

@@ -14,7 +14,7 @@ from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.messages import Ping, Request
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.store.statemachine import Principal
+from kvstore.store.statemachine import Job, Principal
 from kvstore.store.statemachine.znodes import Code
 
 _LOG = logging.getLogger(__name__)
@@ -97,7 +97,7 @@ class Pipeline(ABC):
         self._ordering = False
         """Whether the step's responses may be older than the events that arrive during it."""
         self._scanning = False
-        """Whether the step is reading a state that later changes do not affect."""
+        """Whether the step is preparing responses that later changes do not affect."""
         self._held_events: deque[tuple[int, bytes]] = deque()
         self._held_bytes = 0
         self._held_responses: deque[tuple[int, Callable[[], None]]] = deque()
@@ -206,7 +206,7 @@ class Pipeline(ABC):
         self._held_events.append((zxid, frame))
         self._held_bytes += len(frame)
         if self._scanning and self._held_bytes > MAX_UNREAD_EVENT_BYTES:
-            self.close("too many watch events wait for a long read", logging.WARNING)
+            self.close("too many watch events wait for a long request", logging.WARNING)
 
     def _release_events(self) -> None:
         responses = self._held_responses
@@ -278,6 +278,15 @@ class Pipeline(ABC):
         self._complete(finish)
         # While the tree is behind, the step does not finish, but its events must not pile up.
         self._release_events()
+
+    def _run(self, job: Job[None]) -> None:
+        """Runs a slice of a job now, and each further one in a later event loop iteration."""
+        try:
+            for _ in job:
+                asyncio.get_running_loop().call_soon(self._run, job)
+                return
+        except Exception:
+            self._crashed()
 
     def _spawn(self, step: Coroutine[Any, Any, None]) -> None:
         """Runs an infrequent step as a task."""

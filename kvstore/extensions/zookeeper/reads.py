@@ -22,6 +22,7 @@ from kvstore.store.statemachine.znodes import (
 MAX_MULTI_READ_BYTES: Final = 16 * 1024 * 1024
 _SLICE_PATHS: Final = 64
 _SLICE_NAMES: Final = 4096
+_SLICE_WORK: Final = 1024 * 1024
 _SHORT_READ_SLICES: Final = 2
 
 
@@ -102,8 +103,10 @@ def _multi_read(reader: Reader, tree: TreeView, request: messages.MultiRead) -> 
     results = []
     size = 0
     for at, read in enumerate(request.reads, 1):
-        if at % _SLICE_PATHS == 0:
+        if at % _SLICE_PATHS == 0 or tree.work > _SLICE_WORK:
+            tree.work = 0
             yield
+        code, body = 0, b""
         try:
             if isinstance(read, messages.GetChildren):
                 body = yield from list_children(reader, tree, read)
@@ -111,13 +114,12 @@ def _multi_read(reader: Reader, tree: TreeView, request: messages.MultiRead) -> 
             else:
                 body = _get_data(reader, tree, read._replace(watch=False))
         except ZnodeError as error:
-            results.append((read, int(error.code), b""))
-            continue
-        results.append((read, 0, body))
+            code = int(error.code)
+        results.append(jute.multi_read_result(read, code, body))
         size += len(body)
         if size > MAX_MULTI_READ_BYTES:
             raise ZnodeError(Code.MARSHALLING_ERROR)
-    return jute.multi_read_body(results)
+    return b"".join([*results, jute.MULTI_END])
 
 
 def _sync(_reader: Reader, _tree: TreeView, request: messages.Sync) -> bytes:

@@ -19,6 +19,7 @@ import secrets
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final, Protocol
 
 from kvstore import errors
@@ -70,11 +71,10 @@ from kvstore.store.statemachine.znodes import (
     open_session_payload,
     parent_of,
     read_outcome,
-    read_outcomes,
     write_cost,
-    writes_payload,
 )
 from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
+from kvstore.store.statemachine.znodes.payloads import Writes, decode_outcomes, encode_writes
 
 MAX_STEP_REQUESTS: Final = 256
 MAX_STEP_BYTES: Final = 128 * 1024
@@ -83,6 +83,7 @@ MAX_WATCH_BYTES: Final = 128 * 1024 * 1024
 MAX_IDENTITIES: Final = 32
 MAX_CREDENTIAL_BYTES: Final = 4096
 _SLICE_PATHS: Final = 64
+_SLICE_OPERATIONS: Final = 512
 _PASSWORD_BYTES: Final = 16
 _RENEWAL_DELAY_S: Final = 0.5
 """The time that a request may take to renew the lease, by which the TTL exceeds the timeout."""
@@ -190,7 +191,7 @@ class Session(Pipeline):
         """Discards the connection's requests and watches. The session lives until its timeout."""
         super().connection_lost()
         host = self._host
-        host.watches.remove_watcher(self)
+        self._run(host.watches.remove_watcher(self))
         host.connections.pop(self, None)
         if host.sessions.get(self.id) is self:
             del host.sessions[self.id]
@@ -360,10 +361,8 @@ class Session(Pipeline):
         elif kind is Write or kind is Multi:
             if not (client.may_write and self.epoch):
                 self._spawn(self._deny(self._node.users.state))
-            elif self._is_forbidden(request):
-                self._spawn(self._deny_write(request))
             else:
-                self._write()
+                self._run(self._write())
         elif kind is Ping:
             self._respond()
         elif kind is WhoAmI:
@@ -388,18 +387,24 @@ class Session(Pipeline):
         outdated = await self._node.users.is_outdated(auth)
         self._complete(lambda: None if outdated else self._respond(Code.NO_AUTH))
 
-    def _is_forbidden(self, request: Request) -> bool:
+    def _is_forbidden(self, request: Request) -> Job[bool]:
         policy, principal = self._host.write_policy, self.client.principal
         if policy is None or principal is None:
             return False
-        return policy.forbids(principal.user, _operations(request))
+        operations = _operations(request)
+        for at in range(0, len(operations), _SLICE_OPERATIONS):
+            if at:
+                yield
+            if policy.forbids(principal.user, operations[at : at + _SLICE_OPERATIONS]):
+                return True
+        return False
 
     async def _deny_write(self, request: Request) -> None:
         """Like `_deny`, for a write that the policy forbids."""
         assert self._host.write_policy is not None
         await self._host.write_policy.catch_up()
-        allowed = not self._is_forbidden(request)
-        self._complete(lambda: None if allowed else self._respond(Code.NO_AUTH))
+        forbidden = await self._tree.scan(lambda _: self._is_forbidden(request))
+        self._complete(lambda: self._respond(Code.NO_AUTH) if forbidden else None)
 
     def _reject(self, opcode: int) -> None:
         if opcode == OpCode.RECONFIG:
@@ -492,27 +497,34 @@ class Session(Pipeline):
         else:
             self.watch(path, CHILDREN)
 
-    def _write(self) -> None:
-        node = self._node
+    def _write(self) -> Job[None]:
+        self._busy = True
         writes: list[Request] = []
-        total_bytes = cost = 0
-        max_bytes = min(MAX_STEP_BYTES, node.config.max_request_bytes // 4)
-        for _, request, size, _ in self._queue:
+        total_bytes = count = cost = 0
+        max_bytes = min(MAX_STEP_BYTES, self._node.config.max_request_bytes // 4)
+        for _, request, size, _ in list(islice(self._queue, MAX_STEP_REQUESTS)):
             total_bytes += size
             if type(request) is not Write and type(request) is not Multi:
                 break
-            if writes and (total_bytes > max_bytes or len(writes) == MAX_STEP_REQUESTS):
+            # Only the last write of an entry is stored in slices.
+            if writes and (total_bytes > max_bytes or count >= MAX_STEP_REQUESTS):
                 break
-            if writes and self._is_forbidden(request):
-                break
-            own_cost = write_cost(_operations(request))
+            if self.client.principal and (yield from self._is_forbidden(request)):
+                if writes:
+                    break
+                self._spawn(self._deny_write(request))
+                return
+            count += len(operations := _operations(request))
+            own_cost = 0
+            for at in range(0, len(operations), _SLICE_OPERATIONS):
+                if at:
+                    yield
+                own_cost += write_cost(operations[at : at + _SLICE_OPERATIONS])
             if own_cost and not cost and self._is_full(own_cost):
                 # Deletes must still succeed, so they do not share an entry with this write.
                 if writes:
                     break
-                full = Outcome(Code.QUOTA_EXCEEDED, [])
-                self._audit([request], [full])
-                self._respond_to_write(full)
+                yield from self._finish_writes([request], [Outcome(Code.QUOTA_EXCEEDED, [])])
                 return
             cost += own_cost
             writes.append(request)
@@ -523,10 +535,10 @@ class Session(Pipeline):
                 is_gated = not schemes.isdisjoint(("auth", *GATED_SCHEMES))
                 self._spawn(self._negotiate(writes, operations, is_gated))
                 return
-        self._propose(writes)
+        yield from self._propose(writes)
 
     async def _negotiate(
-        self, writes: list[Request], operations: list[Operation], is_gated: bool
+        self, writes: list[Request], operations: Sequence[Operation], is_gated: bool
     ) -> None:
         """Enables the `sasl` and `x509` schemes before writes that need them. If that fails, the
         writes have the results that they have in older versions."""
@@ -534,35 +546,49 @@ class Session(Pipeline):
             is_gated = await self._tree.scan(partial(_has_x509_acl, operations))
         if is_gated and (problem := await self._tree.enable_security()):
             self.client.warn(f"ACL schemes sasl and x509 are not available yet: {problem}")
-        self._complete(lambda: self._propose(writes))
+        self._run(self._propose(writes))
 
-    def _propose(self, writes: list[Request]) -> None:
+    def _propose(self, writes: list[Request]) -> Job[None]:
         node = self._node
-
-        def done(result: ApplyResult | None, error: EtcdError | None) -> None:
-            if result is not None:
-                outcomes = read_outcomes(result.body)
-            elif error is not None and error.message in _REJECTIONS:
-                outcomes = [Outcome(_REJECTIONS[error.message], [])] * len(writes)
-            else:
-                self._audit(writes, [Outcome(Code.CONNECTION_LOSS, [])] * len(writes))
-                self.close(f"cannot replicate a write: {error}")
-                return
-            # Writes without an outcome were not executed, and stay in the queue.
-            self._audit(writes[: len(outcomes)], outcomes)
-            self._complete_in_order(
-                [
-                    (each.zxid or sys.maxsize, partial(self._respond_to_write, each))
-                    for each in outcomes
-                ]
-            )
-
         operations = [_operations(request) for request in writes]
-        payload = writes_payload(
-            self._tree.prefix, node.wall_ms(), self.id, self.identities, operations, self.epoch
+        payload = yield from encode_writes(
+            Writes(
+                self._tree.prefix, self.id, self.epoch, node.wall_ms(), self.identities, operations
+            )
         )
-        self._busy = self._ordering = True
-        node.write(CommandKind.ZNODES, payload, done, self.client.principal)
+        if not self.closed:
+            self._ordering = True
+            done = partial(self._applied, writes)
+            node.write(CommandKind.ZNODES, payload, done, self.client.principal)
+
+    def _applied(
+        self, writes: list[Request], result: ApplyResult | None, error: EtcdError | None
+    ) -> None:
+        if result is not None:
+            self._run(self._finish_writes(writes, result.body))
+        elif error is not None and error.message in _REJECTIONS:
+            outcomes = [Outcome(_REJECTIONS[error.message], [])] * len(writes)
+            self._run(self._finish_writes(writes, outcomes))
+        else:
+            self._audit(writes, [Outcome(Code.CONNECTION_LOSS, [])] * len(writes))
+            self.close(f"cannot replicate a write: {error}")
+
+    def _finish_writes(self, writes: list[Any], result: bytes | list[Outcome]) -> Job[None]:
+        """Responds to writes, given their outcomes or the body that encodes them."""
+        self._scanning = True
+        outcomes = (yield from decode_outcomes(result)) if isinstance(result, bytes) else result
+        # Writes without an outcome were not executed, and stay in the queue.
+        self._audit(writes[: len(outcomes)], outcomes)
+        responses: list[tuple[int, Callable[[], None]]] = []
+        for request, (code, results, zxid) in zip(writes, outcomes, strict=False):
+            if type(request) is Multi and (results or not code):
+                body = yield from jute.multi_body(request.opcodes, results)
+                code = 0
+            else:
+                body = b"" if code else jute.write_body(request.opcode, results[0])
+            respond = partial(self._respond_to_write, code, body, zxid)
+            responses.append((zxid or sys.maxsize, respond))
+        self._complete_in_order(responses)
 
     def _audit(self, writes: Sequence[Request], outcomes: Sequence[Outcome]) -> None:
         """Records writes, also if their client has disconnected meanwhile."""
@@ -578,18 +604,10 @@ class Session(Pipeline):
             errors.detach(error)
             return True
 
-    def _respond_to_write(self, outcome: Outcome) -> None:
+    def _respond_to_write(self, code: int, body: bytes, zxid: int) -> None:
         if self.closed:
             return
-        xid, request, _, _ = self._queue[0]
-        code, results, zxid = outcome
-        zxid = zxid or self._tree.revision
-        if type(request) is Multi and (results or not code):
-            frame = jute.response(xid, zxid, 0, jute.multi_body(request.opcodes, results))
-        else:
-            body = b"" if code else jute.write_body(request.opcode, results[0])
-            frame = jute.response(xid, zxid, code, body)
-        self._dequeue(frame)
+        self._dequeue(jute.response(self._queue[0][0], zxid or self._tree.revision, code, body))
         if code and code in (Code.SESSION_EXPIRED, Code.SESSION_MOVED):
             self.close("the session has expired or moved")
 

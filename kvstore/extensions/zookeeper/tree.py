@@ -1,8 +1,8 @@
 """Reads, writes and watches ZooKeeper's tree on the local member.
 
 Changes are published as they are applied, before any client gets a response. After a commit with
-too many changes to list, or after a snapshot, they are replayed from the store's history instead.
-The tree is `behind` meanwhile, and sessions hold their responses.
+too many changes for one time slice, or after a snapshot, they are replayed from the store's history
+instead. The tree is `behind` meanwhile, and sessions hold their responses.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ from kvstore.store.statemachine.znodes.paths import Keys
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
 
-_REPLAY_SLICE_CHANGES: Final = 500
+_REPLAY_SLICE_CHANGES: Final = 128
+_WATCHED_CHANGES_MAX: Final = 256
+"""The most changes with a subscriber that are published as part of their commit."""
 _RETRY_S: Final = 0.5
 _WARNING_INTERVAL_S: Final = 30.0
 _STARTUP_GRACE_S: Final = 3.0
@@ -212,32 +214,39 @@ class Tree:
     def _changed(self, changes: Sequence[Change] | None) -> None:
         if self.behind:
             return
-        if changes is None:
-            self.behind = True
-            if not self._catching_up:
-                self._catching_up = True
-                task = asyncio.create_task(self._catch_up())
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
-        else:
-            self._publish(changes)
+        if changes is not None and self._publish(changes):
             self.revision = changes[-1].revision
+            return
+        self.behind = True
+        if not self._catching_up:
+            self._catching_up = True
+            task = asyncio.create_task(self._catch_up())
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
 
-    def _publish(self, changes: Sequence[Change]) -> None:
+    def _publish(self, changes: Sequence[Change]) -> bool:
+        """Publishes changes. Does nothing and returns false if too many have a subscriber."""
         prefix, nodes, sessions = self.prefix, self._keys.nodes, self._keys.sessions
-        events: list[NodeEvent] = []
+        watched: list[Change] = []
+        of_sessions: list[Change] = []
         for change in changes:
             key = change.key
             if key.startswith(nodes):
                 path = key[key.find(b"/", len(nodes)) :].decode("utf-8", "replace")
                 for _, matches in self._subscribers:
                     if matches(path):
-                        events += node_events(prefix, change)
+                        watched.append(change)
                         break
-            elif key.startswith(sessions) and (session_id := changed_session(prefix, change)):
+                if len(watched) > _WATCHED_CHANGES_MAX:
+                    return False
+            elif key.startswith(sessions):
+                of_sessions.append(change)
+        for change in of_sessions:
+            if session_id := changed_session(prefix, change):
                 self.on_session(session_id, change.revision, bool(ended_session(prefix, change)))
-        if events:
+        if events := [event for change in watched for event in node_events(prefix, change)]:
             self._notify(events)
+        return True
 
     def _notify(self, events: Sequence[NodeEvent] | None) -> None:
         for subscriber, _ in self._subscribers:

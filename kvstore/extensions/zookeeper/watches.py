@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
+from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.znodes import EventType, parent_of
 
 W = TypeVar("W", bound=Hashable)
@@ -31,6 +32,7 @@ _TRIGGERED: Final = {
     EventType.CHILDREN_CHANGED: CHILDREN | PERSISTENT,
 }
 _ONE_SHOT: Final = CHILDREN | DATA
+_SLICE_WATCHES: Final = 2048
 _WATCH_OVERHEAD_BYTES: Final = 200
 """The approximate memory that a watch uses in addition to its path."""
 
@@ -83,10 +85,12 @@ class WatchTable(Generic[W]):
         self._by_watcher[watcher].remove(path)
         self._sizes[watcher] -= len(path) + _WATCH_OVERHEAD_BYTES
 
-    def remove_watcher(self, watcher: W) -> None:
+    def remove_watcher(self, watcher: W) -> Job[None]:
         """Removes all watches of a watcher."""
-        for path in list(self._by_watcher.get(watcher, ())):
+        for at, path in enumerate(list(self._by_watcher.get(watcher, ())), 1):
             self.remove(watcher, path, KINDS[3])
+            if at % _SLICE_WATCHES == 0:
+                yield
         self._by_watcher.pop(watcher, None)
         self._sizes.pop(watcher, None)
 

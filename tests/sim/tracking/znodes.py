@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.store.statemachine import znodes
+from kvstore.store.statemachine.jobs import run
 from kvstore.store.statemachine.znodes import payloads
 from tests.linear.zookeeper_model import Check, Create, Delete, SetAcl, SetData, Tree, Write
 from tests.support.zookeeper_frames import EPHEMERAL
@@ -32,7 +33,7 @@ class ZnodeHistory:
     def apply(self, payload: bytes, zxid: int, leases: dict[int, int]) -> int:
         """Applies a command to the tree and to `leases`. Returns how many zxids it uses, from
         `zxid` on."""
-        request = payloads.read_payload(payload)
+        request = run(payloads.decode_payload(payload))
         session = request.session_id
         epoch = self._epochs.get(session)
         if isinstance(request, payloads.OpenSession):

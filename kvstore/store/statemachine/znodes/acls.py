@@ -16,6 +16,9 @@ ACL_ENTRIES_MAX: Final = 1024
 """The most entries in an ACL after `auth` is expanded. It determines the results of log entries, so
 changing it requires a feature gate."""
 
+ACL_ENTRY_WORK: Final = 1024
+"""The bytes of data that take about as long to process as one entry."""
+
 GATED_SCHEMES: Final = ("sasl", "x509")
 """The schemes that log entries can use only once the feature `ZOOKEEPER_SECURITY` is enabled."""
 

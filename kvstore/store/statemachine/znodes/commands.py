@@ -22,8 +22,8 @@ from kvstore.store.statemachine.znodes.payloads import (
     MoveSession,
     OpenSession,
     Writes,
-    outcomes_body,
-    read_payload,
+    decode_payload,
+    encode_outcomes,
     write_cost,
 )
 from kvstore.store.statemachine.znodes.records import new_tuple, read_session, session_value
@@ -44,7 +44,7 @@ _SLICE_WORK: Final = 1024 * 1024
 
 def apply_command(pending: PendingState, payload: bytes) -> Job[bytes]:
     """Applies a command and returns its outcomes (see `read_outcomes`)."""
-    request = read_payload(payload)
+    request = yield from decode_payload(payload)
     keys = Keys(request.prefix)
     permissions = pending.permissions
     if permissions is not None:
@@ -60,7 +60,9 @@ def apply_command(pending: PendingState, payload: bytes) -> Job[bytes]:
         else:
             code = yield from _close(pending, keys, request)
         outcomes = [Outcome(code, [], pending.reading_revision)]
-    return outcomes_body(outcomes) if pending.needs_response else b""
+    if not pending.needs_response:
+        return b""
+    return (yield from encode_outcomes(outcomes))
 
 
 def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[Outcome]]:

@@ -7,11 +7,12 @@ arguments...].
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import msgpack
 
 from kvstore.store.statemachine.command import CommandError
+from kvstore.store.statemachine.jobs import Job, run
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
 from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
@@ -92,6 +93,10 @@ _OPERATIONS: Final = (
 _SCALAR_LETTERS: Final[dict[type, str]] = {str: "s", bytes: "bd", type(None): "d"}
 _KEYS_PER_OPERATION: Final = 4
 """A node, its index entry, its counters and its parent's counters."""
+_SLICE_ITEMS: Final = 1024
+"""The operations, ACL entries or results that are converted per slice."""
+_SLICE_BYTES: Final = 64 * 1024
+"""Packing or unpacking a larger payload takes a slice of its own."""
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
 }
@@ -122,17 +127,28 @@ def writes_payload(
     epoch: int = 0,
 ) -> bytes:
     """Like `write_payload`, for pipelined writes. Each has its own revision and outcome."""
-    tagged = [[(_TAGS[type(each)], *each) for each in operations] for operations in writes]
-    keys = _KEYS_PER_OPERATION * sum(map(len, writes))
-    fields = prefix, session_id, epoch, time_ms, identities, tagged
-    return _encode(Writes, fields, keys if keys < 256 else 0)
+    return run(encode_writes(Writes(prefix, session_id, epoch, time_ms, identities, writes)))
+
+
+def encode_writes(request: Writes) -> Job[bytes]:
+    """Like `writes_payload`, in slices."""
+    tagged: list[list[tuple[Any, ...]]] = []
+    for operations in request.writes:
+        tagged.append([])
+        for at in range(0, len(operations), _SLICE_ITEMS):
+            if at:
+                yield
+            part = operations[at : at + _SLICE_ITEMS]
+            tagged[-1] += [(_TAGS[type(each)], *each) for each in part]
+    keys = _KEYS_PER_OPERATION * sum(map(len, tagged))
+    return (yield from _encode(Writes, (*request[:-1], tagged), keys if keys < 256 else 0))
 
 
 def open_session_payload(
     prefix: bytes, session_id: int, timeout_ms: int, ttl_s: int, secret: bytes
 ) -> bytes:
     """Encodes the grant of a lease and its session key. The result's revision is the epoch."""
-    return _encode(OpenSession, (prefix, session_id, timeout_ms, ttl_s, secret))
+    return run(_encode(OpenSession, (prefix, session_id, timeout_ms, ttl_s, secret)))
 
 
 def move_session_payload(
@@ -142,12 +158,12 @@ def move_session_payload(
 
     A `timeout_ms` or `ttl_s` of 0 keeps the current value.
     """
-    return _encode(MoveSession, (prefix, session_id, timeout_ms, ttl_s))
+    return run(_encode(MoveSession, (prefix, session_id, timeout_ms, ttl_s)))
 
 
 def close_session_payload(prefix: bytes, session_id: int, epoch: int = 0) -> bytes:
     """Encodes the deletion of a session's lease, key and ephemeral nodes. It is idempotent."""
-    return _encode(CloseSession, (prefix, session_id, epoch))
+    return run(_encode(CloseSession, (prefix, session_id, epoch)))
 
 
 def write_cost(operations: Sequence[Operation]) -> int:
@@ -162,23 +178,34 @@ def write_cost(operations: Sequence[Operation]) -> int:
     return cost
 
 
-def _encode(kind: type, fields: tuple[object, ...], keys: int = 0) -> bytes:
+def _encode(kind: type, fields: tuple[object, ...], keys: int = 0) -> Job[bytes]:
     """Raises CommandError for a payload that would stop the members that apply it."""
     try:
         payload: bytes = bytes((keys,)) + msgpack.packb((_TAGS[kind], *fields))
     except (ValueError, OverflowError) as error:
         raise CommandError(f"cannot encode a ZooKeeper command: {error}") from error
-    read_payload(payload)
+    if len(payload) > _SLICE_BYTES:
+        yield
+    yield from decode_payload(payload)
     return payload
 
 
-def read_payload(payload: bytes) -> Request:
+def decode_payload(payload: bytes) -> Job[Request]:
     """Decodes a payload. Raises CommandError if it is invalid."""
     try:
-        request: Request = _tagged(_REQUESTS, msgpack.unpackb(payload[1:], use_list=False))
+        request = _tagged(_REQUESTS, msgpack.unpackb(payload[1:], use_list=False))
+        items = _SLICE_ITEMS * (len(payload) // _SLICE_BYTES)
+        writes: Sequence[Any] = request.writes if isinstance(request, Writes) else ()
+        for operations in writes:
+            for at, each in enumerate(operations):
+                if items >= _SLICE_ITEMS:
+                    items = 0
+                    yield
+                operations[at] = _tagged(_OPERATIONS, each)
+                items += 1 + len(getattr(operations[at], "acl", ()))
     except (ValueError, TypeError) as error:
         raise CommandError(f"invalid ZooKeeper command: {error}") from error
-    return request
+    return cast("Request", request)
 
 
 def _tagged(table: Sequence[tuple[Any, str]], values: Any) -> Any:
@@ -198,7 +225,7 @@ def _fields(kind: Any, letters: str, values: Sequence[Any]) -> Any:
 
 def _field(letter: str, value: Any) -> object:
     """Checks a field: s (str), b (bytes), d (bytes or None), i (32 bits), q (64 bits), or an array
-    of A (ACL entries), I (identities) or O (arrays of operations)."""
+    of A (ACL entries), I (identities) or O (arrays of operations, which the caller decodes)."""
     actual = type(value)
     if actual is int:
         limit = 0x80000000 if letter == "i" else 0x8000000000000000 if letter == "q" else 0
@@ -212,7 +239,7 @@ def _field(letter: str, value: Any) -> object:
         if letter == "I":
             return [_fields(Identity, "ss", _array(entry)) for entry in value]
         if letter == "O":
-            return [[_tagged(_OPERATIONS, each) for each in _array(write)] for write in value]
+            return [list(_array(write)) for write in value]
     elif letter in _SCALAR_LETTERS.get(actual, ""):
         return value
     raise ValueError(f"expected a field of type {letter}: {value!r:.100}")
@@ -224,20 +251,44 @@ def _array(value: Any) -> tuple[Any, ...]:
     return value
 
 
-def outcomes_body(outcomes: Sequence[Outcome]) -> bytes:
-    """Encodes the result of a command."""
-    body: bytes = msgpack.packb(outcomes)
-    return body
+def encode_outcomes(outcomes: Sequence[Outcome]) -> Job[bytes]:
+    """Encodes the result of a command, as a msgpack array."""
+    packer = msgpack.Packer(autoreset=False)
+    packer.pack_array_header(len(outcomes))
+    for code, results, zxid in outcomes:
+        packer.pack_array_header(len(Outcome._fields))
+        packer.pack(code)
+        packer.pack_array_header(len(results))
+        for at, result in enumerate(results, 1):
+            packer.pack(result)
+            if at % _SLICE_ITEMS == 0:
+                yield
+        packer.pack(zxid)
+    return bytes(packer.bytes())
+
+
+def decode_outcomes(body: bytes) -> Job[list[Outcome]]:
+    """Decodes the result of a command: one outcome per executed write, or one for a session
+    command."""
+    unpacker = msgpack.Unpacker(max_buffer_size=len(body) + 16)
+    unpacker.feed(body)
+    outcomes: list[Outcome] = []
+    for _ in range(unpacker.read_array_header()):
+        unpacker.read_array_header()
+        code = unpacker.unpack()
+        results: list[OpResult] = []
+        for at in range(1, unpacker.read_array_header() + 1):
+            each, path, stat = unpacker.unpack()
+            results.append(new_tuple(OpResult, (each, path, stat and new_tuple(Stat, stat))))
+            if at % _SLICE_ITEMS == 0:
+                yield
+        outcomes.append(new_tuple(Outcome, (code, results, unpacker.unpack())))
+    return outcomes
 
 
 def read_outcomes(body: bytes) -> list[Outcome]:
-    """Decodes an `outcomes_body`: one outcome per executed write, or one for a session command."""
-    outcomes: list[Outcome] = []
-    for code, results, zxid in msgpack.unpackb(body):
-        for at, (each, path, stat) in enumerate(results):
-            results[at] = new_tuple(OpResult, (each, path, stat and new_tuple(Stat, stat)))
-        outcomes.append(new_tuple(Outcome, (code, results, zxid)))
-    return outcomes
+    """Like `decode_outcomes`, without yielding."""
+    return run(decode_outcomes(body))
 
 
 def read_outcome(body: bytes) -> Outcome:

@@ -10,7 +10,7 @@ from kvstore.store.statemachine.auth.principal import Principal
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.results import DELETE, PUT, Change
 from kvstore.store.statemachine.view import StateView
-from kvstore.store.statemachine.znodes.acls import masked, permits, require
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRY_WORK, masked, permits, require
 from kvstore.store.statemachine.znodes.paths import (
     Keys,
     decoded_path,
@@ -93,6 +93,8 @@ class TreeView:
         self._view = view
         self._keys = Keys(prefix)
         self._acls: dict[tuple[str, bytes], tuple[Acl, ...]] = {}
+        self.work = 0
+        """The bytes that `get` has read, or their equivalent. It only decides when to yield."""
 
     @property
     def revision(self) -> int:
@@ -112,6 +114,7 @@ class TreeView:
         node = self._node(path)
         if node is None:
             return None
+        self.work += len(node.data or b"") + ACL_ENTRY_WORK * len(node.acl)
         return Znode(node.data, stat_of(node, self._counters(path)), node.acl)
 
     def read(self, path: str, identities: Sequence[Identity], perms: int = Perm.READ) -> Znode:

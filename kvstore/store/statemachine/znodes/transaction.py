@@ -16,7 +16,13 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.key_listing import live_keys
 from kvstore.store.statemachine.tables import Version
 from kvstore.store.statemachine.write_txn import PendingState
-from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, GATED_SCHEMES, require, resolved
+from kvstore.store.statemachine.znodes.acls import (
+    ACL_ENTRIES_MAX,
+    ACL_ENTRY_WORK,
+    GATED_SCHEMES,
+    require,
+    resolved,
+)
 from kvstore.store.statemachine.znodes.paths import Keys, is_valid, parent_of
 from kvstore.store.statemachine.znodes.records import (
     BUILT_IN,
@@ -65,7 +71,7 @@ _KINDS: Final = (PERSISTENT, EPHEMERAL, PERSISTENT, EPHEMERAL, CONTAINER, TTL, T
 _SEQUENTIAL_MODES: Final = (2, 3, 6)
 _TTL_MAX_MS: Final = 2**40 - 1
 _SLICE_WRITES: Final = 256
-_ACL_ENTRY_WORK: Final = 1024
+_SLICE_BYTES: Final = 512 * 1024
 _CACHED_ACL_BYTES: Final = 512
 _OK: Final = OpResult(0)
 
@@ -152,6 +158,7 @@ class TreeTransaction:
             counters = self._counters[path]
             value = counters_value(counters) if exists else None
             writes.append((self._keys.counters(path), value, counters))
+        size = 0
         for at, (key, value, record) in enumerate(writes, 1):
             before = pending.newest(key)
             if value is not None:
@@ -161,7 +168,9 @@ class TreeTransaction:
             elif before is not None:
                 pending.deletes += 1
                 pending.delete(key, before.lease)
-            if at % _SLICE_WRITES == 0:
+            size += len(key) + len(value or b"")
+            if at % _SLICE_WRITES == 0 or size > _SLICE_BYTES:
+                size = 0
                 yield
 
     # Operations
@@ -278,7 +287,7 @@ class TreeTransaction:
 
     def _require(self, acl: tuple[Acl, ...], perms: int) -> None:
         if acl is not OPEN_ACL and (id(acl), perms) not in self._granted:
-            self.work += _ACL_ENTRY_WORK * len(acl)
+            self.work += ACL_ENTRY_WORK * len(acl)
             require(acl, perms, self._identities)
             self._granted[id(acl), perms] = acl
 
@@ -332,7 +341,7 @@ class TreeTransaction:
 
     def _put(self, path: str, node: NodeRecord) -> None:
         value = node_value(node, self._zxid)
-        self.work += len(value)
+        self.work += len(value) + ACL_ENTRY_WORK * len(node.acl)
         self.staged_bytes += len(value)
         if self.staged_bytes > WRITE_BYTES_MAX:
             raise ZnodeError(Code.BAD_ARGUMENTS)

@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from kvstore.extensions.zookeeper.jute import decode_connect, decode_request
+from kvstore.extensions.zookeeper.jute import decode_connect
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from tests.support import zookeeper_frames as zk
 from tests.support.time_limits import until_async
+from tests.support.zookeeper_decoding import decode_request
 from tests.unit.store.node.nodes import Nodes, running
 
 PREFIX = b"/zookeeper/"

@@ -23,8 +23,8 @@ from kvstore.store.statemachine.znodes import (
     CreateMode,
     Delete,
     TreeView,
-    writes_payload,
 )
+from kvstore.store.statemachine.znodes.payloads import encode_writes
 from tests.support import zookeeper_frames as zk
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
@@ -37,8 +37,8 @@ from tests.unit.store.node.nodes import forget_logs, running
 async def test_pipelined_requests_and_events_are_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    entries = Mock(wraps=writes_payload)
-    monkeypatch.setattr("kvstore.extensions.zookeeper.session.writes_payload", entries)
+    entries = Mock(wraps=encode_writes)
+    monkeypatch.setattr("kvstore.extensions.zookeeper.session.encode_writes", entries)
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect()
         await client.call(zk.add_persistent_watch("/a"))
@@ -55,7 +55,7 @@ async def test_pipelined_requests_and_events_are_in_order(
         assert [each.xid for each in replies if each.error] == [3]
         assert replies[5].buffer() == b"1"
         assert [each.zxid for each in replies] == sorted(each.zxid for each in replies)
-        assert [len(call.args[4]) for call in entries.call_args_list] == [3, 1]
+        assert [len(call.args[0].writes) for call in entries.call_args_list] == [3, 1]
 
 
 @pytest.mark.parametrize("replayed", [False, True])
