@@ -10,6 +10,7 @@ from typing import Any
 
 _TRUE = frozenset(("1", "t", "T", "TRUE", "true", "True"))
 _FALSE = frozenset(("0", "f", "F", "FALSE", "false", "False"))
+_OPTIONAL_REPETITIONS_MAX = 2_000
 
 _UNIT_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 _UNIT_SECONDS: Mapping[str, float] = {
@@ -172,3 +173,18 @@ def unescape(match: re.Match[bytes]) -> bytes:
         raise BadValueError(f"invalid escape sequence {text}; write a backslash as \\\\") from None
     except (ValueError, OverflowError):
         raise BadValueError(f"{text} is out of range") from None
+
+
+def repetition_error(pattern: str) -> str:
+    """Returns why a regular expression would take too long to compile, or "".
+
+    RE2 joins adjacent ranges such as `a{0,1000}`, and takes time quadratic in their total.
+    """
+    ranges = re.findall(r"\{([0-9]{1,4}),([0-9]{1,4})\}", pattern)
+    total = sum(max(int(most) - int(least), 0) for least, most in ranges)
+    if total <= _OPTIONAL_REPETITIONS_MAX:
+        return ""
+    return (
+        f"pattern too large: {total} optional repetitions (limit {_OPTIONAL_REPETITIONS_MAX}); "
+        "use * or + instead of {n,m}"
+    )

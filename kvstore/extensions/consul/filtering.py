@@ -17,12 +17,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import re2
 
-from kvstore.base.go_values import parse_bool
+from kvstore.base.go_values import parse_bool, repetition_error
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.store.statemachine.jobs import Job, run
 
@@ -402,9 +403,12 @@ class _Selector:
         return value
 
     def _at_path(self, predicate: Predicate, if_missing: bool) -> Predicate:
-        # Compiled, this variable would form a reference cycle with a closure of the same function.
+        # Compiled, a nested `def` would form a reference cycle, and so would this variable with a
+        # lambda.
         for step in reversed(self._steps):
-            predicate = _descend(step, predicate, if_missing=if_missing)
+            predicate = partial(_on_child, step, predicate, if_missing)
+            if step.in_list:
+                predicate = partial(_on_any, predicate)
         return predicate
 
     def _invalid_operator(self, what: str) -> ApiError:
@@ -450,19 +454,20 @@ class _Selector:
                 f"pattern is too long: {len(value)} characters (limit {_PATTERN_CHARS_MAX})",
                 is_limit=True,
             )
+        if problem := repetition_error(value):
+            raise _filter_error(problem, is_limit=True)
         self._state.sources.append(value)
         if len(self._state.sources) > _PATTERNS_MAX:
             raise _filter_error(
                 f"filter has more than {_PATTERNS_MAX} regular expressions", is_limit=True
             )
-
-        def predicate(found: Any) -> bool:
-            pattern = self._state.patterns[value]
-            self._state.charge(pattern.size * (len(found) + _SEARCH_SETUP_CHARS))
-            return pattern.search(found)
-
         # In Consul, a missing map key satisfies both `matches` and `not matches`.
-        return self._predicate(predicate, negated=negated, if_missing=True)
+        return self._predicate(partial(self._search, value), negated=negated, if_missing=True)
+
+    def _search(self, source: str, text: Any) -> bool:
+        pattern = self._state.patterns[source]
+        self._state.charge(pattern.size * (len(text) + _SEARCH_SETUP_CHARS))
+        return pattern.search(text)
 
 
 class _Step(NamedTuple):
@@ -484,16 +489,13 @@ def _children(schema: str | Fields | _Rows) -> Fields:
     return schema
 
 
-def _descend(step: _Step, predicate: Predicate, *, if_missing: bool) -> Predicate:
-    """Returns a predicate that applies `predicate` to a child of its argument."""
+def _on_child(step: _Step, predicate: Predicate, if_missing: bool, parent: Any) -> bool:
+    child = parent.get(step.name) if isinstance(parent, dict) else None
+    return if_missing if child is None and step.is_key else predicate(child)
 
-    def on_object(parent: Any) -> bool:
-        child = parent.get(step.name) if isinstance(parent, dict) else None
-        return if_missing if child is None and step.is_key else predicate(child)
 
-    if step.in_list:
-        return lambda parent: isinstance(parent, list) and any(map(on_object, parent))
-    return on_object
+def _on_any(predicate: Predicate, items: Any) -> bool:
+    return isinstance(items, list) and any(map(predicate, items))
 
 
 # ---- regular expressions -------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeAlias, TypeVar
 
-from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.base.go_values import BadValueError, parse_duration, repetition_error
 from kvstore.model.names import ValidationError
 
 T = TypeVar("T")
@@ -302,6 +302,8 @@ def _compile(regexp: str) -> Any:
         raise ValidationError(
             f"Bad Regexp: {len(regexp)} characters exceed the limit of {_PATTERN_CHARS_MAX}"
         )
+    if problem := repetition_error(regexp):
+        raise ValidationError(f"Bad Regexp: {problem}")
     options = re2.Options()
     options.log_errors = False
     options.max_mem = _MEMORY_BYTES
