@@ -60,8 +60,6 @@ HISTORY_SLICE_RECORDS: Final = 1_000
 
 BATCH_WAIT_S: Final = 0.02
 """Maximum time that a change waits for in-flight entries in order to be batched."""
-HEARTBEATS_MAX: Final = 10_000
-"""Maximum number of heartbeats in one request, in addition to one for each registered instance."""
 WRITE_QUEUE_MAX: Final = 10_000
 """Maximum number of requests that wait for one key."""
 CONCURRENT_ATTEMPTS: Final = 2

@@ -370,12 +370,7 @@ class _Mirror:
         due = {name: lease for name, lease in self._leases.items() if lease.due_at < before}
         ttls_s: Sequence[int] = ()
         # One request renews all instances. It ignores other leases, and etcd does not have it.
-        rejections = (
-            client.NotSupportedError,
-            client.PermissionDeniedError,
-            client.InvalidRequestError,
-        )
-        with contextlib.suppress(*rejections):
+        with contextlib.suppress(client.NotSupportedError, client.PermissionDeniedError):
             ttls_s = self._destination.registry.heartbeat([it.id for it in due.values()]).ttl_s
         for (name, lease), ttl_s in zip_longest(due.items(), ttls_s):
             if ttl_s or self._destination.keep_alive_once(lease.id).ttl_s > 0:

@@ -29,10 +29,12 @@ from kvstore.store.statemachine.jobs import Job
 
 _DECODE_FAILED: Final = "Request decode failed"
 _LONG_FIELDS: Final = frozenset(
-    [("kv", "key"), ("kv", "value"), ("body", "rules")]
+    [("kv", "key"), ("kv", "value")]
     + [(parent, "output") for parent in ("body", "check", "checks")]
 )
 """Strings that are truncated or have a limit of their own, with the names of their objects."""
+_ANY_SIZE: Final = ("/v1/session/", "/v1/query", "/v1/acl/")
+"""The endpoints whose records, unlike nodes and services, may be as large as a write."""
 _FALSE: Final = ("false", "f", "0")
 _TRUE: Final = ("", "true", "t", "1")
 
@@ -162,7 +164,7 @@ class ConsulRequest:
         """Parses the body as JSON, regardless of its Content-Type."""
         body = await self.body()
         value = await parse_body(body, partial(json_of, error_prefix=error_prefix))
-        if len(body) > limits.FIELD_CHARS_MAX:
+        if len(body) > limits.FIELD_CHARS_MAX and not self.request.path.startswith(_ANY_SIZE):
             await run_sliced(_check_sizes(value))
         return value
 

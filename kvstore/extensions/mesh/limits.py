@@ -6,8 +6,6 @@ from typing import Final
 
 RESOURCES_MAX: Final = 2_000
 """Maximum number of resources in one file."""
-FILES_MAX: Final = 10_000
-"""Maximum number of files in one request."""
 PROBLEMS_MAX: Final = 100
 """Maximum number of problems reported per file. Further ones mostly share a cause."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from kvstore.extensions.mesh.apply_plan import ApplyOutcome, ApplyStep, Manifest
@@ -11,13 +11,12 @@ from kvstore.extensions.mesh.diff import FieldChange
 from kvstore.extensions.mesh.explain import ExplainFinding, Explanation, RouteSummary
 from kvstore.extensions.mesh.explain.request import Request, parse_claims
 from kvstore.extensions.mesh.kinds import kind_of
-from kvstore.extensions.mesh.limits import FILES_MAX
 from kvstore.extensions.mesh.lint import ClientType
 from kvstore.extensions.mesh.manifest_parser import Problem
 from kvstore.extensions.mesh.model import AnyResource, Kind
 from kvstore.extensions.mesh.names import ResourceName, check_resource_name, resource_of_key
 from kvstore.extensions.mesh.proxies import Proxy
-from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError, check_label
+from kvstore.model.names import DEFAULT_NAMESPACE, check_label
 from kvstore.pb import mesh_pb2 as pb
 
 _OUTCOMES: Final = {
@@ -30,11 +29,9 @@ _OUTCOMES: Final = {
 # ---- requests -----------------------------------------------------------------------------------
 
 
-def files_of(messages: Sequence[Any]) -> list[Manifest]:
-    """Returns the files in a request. Raises ValidationError."""
-    if len(messages) > FILES_MAX:
-        raise ValidationError(f"too many files: {len(messages)} (limit {FILES_MAX}); use batches")
-    return [Manifest(each.name, each.content) for each in messages]
+def files_of(messages: Iterable[Any]) -> Iterator[Manifest]:
+    """Converts the files in a request on demand, so that the thread that loads them does it."""
+    return (Manifest(each.name, each.content) for each in messages)
 
 
 def namespace_of(text: str) -> str:

@@ -15,8 +15,8 @@ from kvstore.frontends.grpc.service import GrpcService, RpcHandler, rpc
 from kvstore.frontends.grpc.services import registry_messages as messages
 from kvstore.frontends.grpc.services.registry_heartbeats import (
     HeartbeatSession,
-    check_size,
     handle_heartbeat,
+    slice_of,
 )
 from kvstore.frontends.grpc.services.registry_permissions import (
     REQUIRED_PERMISSIONS,
@@ -137,19 +137,21 @@ class RegistryApi(GrpcService):
         """Raises unless the user currently has write permission on every instance in a
         heartbeat."""
         registry = self._registry
-        named = [messages.instance_name(each) for each in request.instances]
-        with registry.keeping_alive(request.leases, named, principal):
-            await registry.node.linearize()
-        entries = [registry.catalog.on_lease(lease) for lease in request.leases]
-        names = [entry.name for entry in entries if entry is not None]
-        for name in (*names, *named):
-            registry.node.users.permit_writing(principal, instance_key(name))
+        count = len(request.leases) + len(request.instances)
+        for start in range(0, max(count, 1), limits.HEARTBEAT_CHUNK):
+            leases, named = slice_of(request, start)
+            with registry.keeping_alive(leases, named, principal):
+                await registry.node.linearize()
+            entries = [registry.catalog.on_lease(lease) for lease in leases]
+            names = [entry.name for entry in entries if entry is not None]
+            for name in (*names, *named):
+                registry.node.users.permit_writing(principal, instance_key(name))
         await self._interceptors.require_valid_user(principal)
 
     def heartbeat(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
         """Renews instances. Responds by callback, because there can be thousands of heartbeats per
         second."""
-        request = check_size(validation.parse(pb.HeartbeatRequest, call.payload), self._registry)
+        request = validation.parse(pb.HeartbeatRequest, call.payload)
         if self._interceptors.authenticator.auth.enabled:
             return self._checked_heartbeat(call, request)
         self._beat(call, request, permitted=False)

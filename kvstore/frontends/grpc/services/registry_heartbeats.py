@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.ordered_session import OrderedSession, ResponseSlot
 from kvstore.frontends.grpc.services.registry_messages import instance_name
+from kvstore.model.names import InstanceName
 from kvstore.pb import registry_pb2 as pb
-from kvstore.registry.limits import HEARTBEATS_MAX
+from kvstore.registry.limits import HEARTBEAT_CHUNK
 from kvstore.registry.service import RegistryService
 from kvstore.store.node.users import Principal
 
@@ -21,15 +23,12 @@ HeartbeatCallback = Callable[[bytes, EtcdError | None], None]
 """Receives the encoded response or an error."""
 
 
-def check_size(request: Any, registry: RegistryService) -> Any:
-    """Returns a request, unless it has too many heartbeats."""
-    limit = HEARTBEATS_MAX + registry.catalog.instances
-    if (count := len(request.leases) + len(request.instances)) > limit:
-        raise EtcdError(
-            Code.INVALID_ARGUMENT,
-            f"registry: too many heartbeats: {count} (limit {limit}); split the request",
-        )
-    return request
+def slice_of(request: Any, start: int) -> tuple[list[int], list[InstanceName]]:
+    """Returns a slice of a request's heartbeats, in which the names follow the leases."""
+    leases = request.leases[start : start + HEARTBEAT_CHUNK]
+    first = max(start - len(request.leases), 0)
+    named = request.instances[first : first + HEARTBEAT_CHUNK - len(leases)]
+    return leases, [instance_name(each) for each in named]
 
 
 def handle_heartbeat(
@@ -38,20 +37,28 @@ def handle_heartbeat(
     header: Callable[[], Any],
     callback: HeartbeatCallback,
     permitted: bool = False,
+    earlier: list[int] | None = None,
 ) -> None:
     """Renews the leases in a request and calls `callback` once.
 
-    `permitted` indicates that the caller has already been authorized.
+    `permitted` indicates that the caller has already been authorized. `earlier` has the TTLs of the
+    slices that are done.
     """
+    found = earlier or []
 
     def done(ttls: list[int] | None, error: EtcdError | None) -> None:
         if ttls is None:
             callback(b"", error)
+            return
+        found.extend(ttls)
+        if len(found) < len(request.leases) + len(request.instances):
+            arguments = registry, request, header, callback, permitted, found
+            asyncio.get_running_loop().call_soon(handle_heartbeat, *arguments)
         else:
-            callback(serialize(pb.HeartbeatResponse(header=header(), ttl_s=ttls)), None)
+            callback(serialize(pb.HeartbeatResponse(header=header(), ttl_s=found)), None)
 
-    names = [instance_name(each) for each in request.instances]
-    registry.heartbeat(request.leases, names, done, permitted)
+    leases, names = slice_of(request, len(found))
+    registry.heartbeat(leases, names, done, permitted)
 
 
 class HeartbeatSession(OrderedSession):
@@ -72,9 +79,7 @@ class HeartbeatSession(OrderedSession):
         self._header = header
 
     def received(self, payload: bytes) -> None:
-        request = check_size(
-            validation.parse_streamed(pb.HeartbeatRequest, payload), self._registry
-        )
+        request = validation.parse_streamed(pb.HeartbeatRequest, payload)
         slot = ResponseSlot()
         self._queue.append(slot)
 
