@@ -17,15 +17,20 @@ import re
 import socket
 import struct
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import grpc
+import msgpack
 import pytest
+from envoy.service.discovery.v3 import discovery_pb2
 
+from kvstore.extensions.consul.snapshot_archive import KEY, Record, encode_record, write_archive
 from kvstore.frontends.grpc.service import message_types
 from tests.contract.declarations import DNS, GRPC, HTTP, LISTENERS
 from tests.contract.drivers import new_name
@@ -37,6 +42,7 @@ from tests.support.servers import STABLE_LEADER, make_cluster
 from tests.support.sizes import nightly, sized
 from tests.support.time_limits import until, within_s
 from tests.unit.extensions.eureka.eureka import record
+from tests.unit.extensions.zookeeper.sessions import event_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(600)]
 
@@ -50,7 +56,10 @@ TABLES = {
 }
 CONSUL, EUREKA, ZOOKEEPER = "listen-consul", "listen-eureka", "listen-zookeeper"
 REGISTRY, MESH = "/kvstore.registry.v1.Registry/", "/kvstore.mesh.v1.Mesh/"
-GATEWAY = "/kvstore.gateway.v1.Gateway/"
+GATEWAY, KV = "/kvstore.gateway.v1.Gateway/", "/etcdserverpb.KV/"
+WATCH, KEEP_ALIVE = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"
+XDS = "/envoy.service.discovery.v3.AggregatedDiscoveryService/"
+ROOT = {"name": "root", "password": "secret"}
 
 LIMITS_OF = {"Compressed bodies": "Body of a Consul request"}
 """Rows that refer to another limit."""
@@ -67,13 +76,6 @@ NOT_SIZES = {
     *("Requests in progress on a connection", "Unread watch events on a connection"),
     *("Watches on a connection", "Identities on a connection"),
 }
-UNMEASURED = {
-    "Unauthenticated request size, with authentication enabled",
-    "Rules of one policy",
-    "Snapshot",
-    "Data and ACLs that a `multi` stores, counting a node each time it is written",
-}
-"""Sizes that still need a case. They require authentication, or a store of their own."""
 
 
 def documented_limits() -> dict[str, list[int]]:
@@ -100,6 +102,7 @@ class Client:
     def __init__(self, member: Member, meter: Meter) -> None:
         self.member, self.meter = member, meter
         self.body = b""
+        self.token = ""
 
     @contextmanager
     def within_budget(self, *, counts: bool) -> Iterator[None]:
@@ -118,6 +121,13 @@ class Client:
         until(lambda: self.meter.samples > samples + 2, "the loop runs its timers")
 
     def http(self, listener: str, method: str, path: str, body: Any = None, **headers: str) -> bool:
+        status = self.status(listener, method, path, body, **headers)
+        assert status < 500, self.body[:200]
+        return status < 300
+
+    def status(
+        self, listener: str, method: str, path: str, body: Any = None, **headers: str
+    ) -> int:
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body, separators=(",", ":")).encode()
         headers = {name.replace("_", "-"): value for name, value in headers.items()}
@@ -129,11 +139,11 @@ class Client:
                 )
             response = connection.getresponse()
             self.body = response.read()
-        assert response.status < 500, self.body[:200]
-        return response.status < 300
+        return response.status
 
     def consul(self, path: str, body: Any = None) -> bool:
-        return self.http(CONSUL, "GET" if body is None else "PUT", f"/v1/{path}", body)
+        token = {"X_Consul_Token": self.token} if self.token else {}
+        return self.http(CONSUL, "GET" if body is None else "PUT", f"/v1/{path}", body, **token)
 
     def rpc(self, path: str, /, **fields: Any) -> bool:
         request, response = message_types(path)
@@ -146,25 +156,58 @@ class Client:
             return False
         return bool(getattr(result, "accepted", True))
 
+    def stream(self, path: str, requests: list[Any], responses: int = 1) -> bool:
+        """Sends messages on one stream, and keeps the last of a number of responses."""
+        payloads = iter([each.SerializeToString() for each in requests])
+        done = threading.Event()
+        open_until_done = chain(payloads, iter(lambda: done.wait() and None, None))
+        call = self.member.channel().stream_stream(path)(open_until_done, timeout=within_s(30))
+        try:
+            (self.body,) = islice(call, responses - 1, responses)
+        except grpc.RpcError as error:
+            if error.code().name != "RESOURCE_EXHAUSTED":
+                raise
+            return False
+        finally:
+            call.cancel()
+            done.set()
+        return True
+
     def zookeeper(self, request: bytes) -> bool:
         with RawZooKeeper(self.member.ports[ZOOKEEPER]) as session:
             try:
-                return not session.call(request).error
+                reply = session.call(request)
             except ConnectionError:  # as in ZooKeeper
                 return False
+        is_multi = request.startswith(zk.multi([])[:4])
+        return not (reply.error or (is_multi and any(code for code, _ in reply.results())))
+
+
+@contextmanager
+def metered(directory: Path) -> Iterator[Client]:
+    (file := directory / "meter").write_bytes(bytes(ctypes.sizeof(Meter)))
+    argv = sys.executable, "-m", "tests.contract.metered_server", "serve"
+    flags = *STABLE_LEADER, "--enable-agentless-checks", "--audit-log=audit.log"
+    cluster = make_cluster(directory, argv=argv, extra=flags)
+    cluster.servers[0].variables = {"METER": str(file)}
+    with running(cluster) as (member,):
+        yield Client(member, open_meter(file))
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    """A member with authentication, whose client has a token for Consul's API."""
+    with metered(tmp_path_factory.mktemp("secured")) as client:
+        assert client.rpc("/etcdserverpb.Auth/UserAdd", **ROOT)
+        assert client.rpc("/etcdserverpb.Auth/UserGrantRole", user="root", role="root")
+        assert client.rpc("/etcdserverpb.Auth/AuthEnable")
+        client.token = client.member.rpc("/etcdserverpb.Auth/Authenticate", **ROOT).token
+        yield client
 
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
-    directory = tmp_path_factory.mktemp("budget")
-    (file := directory / "meter").write_bytes(bytes(ctypes.sizeof(Meter)))
-    argv = sys.executable, "-m", "tests.contract.metered_server", "serve"
-    cluster = make_cluster(
-        directory, argv=argv, extra=(*STABLE_LEADER, "--enable-agentless-checks")
-    )
-    cluster.servers[0].variables = {"METER": str(file)}
-    with running(cluster) as (member,):
-        client = Client(member, open_meter(file))
+    with metered(tmp_path_factory.mktemp("budget")) as client:
         digits = random.Random(1)
         for node in "abc":
             checks = [
@@ -175,6 +218,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
             assert client.consul("catalog/register", body | {"Checks": checks})
         assert client.consul("kv/large", bytes(512 * 1024))
         assert client.rpc(MESH + "Lint")  # loads the mesh's code
+        assert xds_names(client, 1)
         yield client
 
 
@@ -191,14 +235,23 @@ class Case(NamedTuple):
     overhead: int
     """The most that counts toward the limit in addition to the size."""
     is_slow: bool
+    fixture: str
 
 
 CASES: list[Case] = []
 
 
-def case(row: str, listener: str, number: int = 0, overhead: int = 0, *, slow: bool = False) -> Any:
+def case(
+    row: str,
+    listener: str,
+    number: int = 0,
+    overhead: int = 0,
+    *,
+    slow: bool = False,
+    on: str = "client",
+) -> Any:
     def add(send: Callable[[Client, int], bool]) -> Callable[[Client, int], bool]:
-        CASES.append(Case(row, listener, send, number, overhead, slow))
+        CASES.append(Case(row, listener, send, number, overhead, slow, on))
         return send
 
     return add
@@ -271,11 +324,63 @@ def lookup_tags(c: Client, size: int) -> bool:
     return c.rpc(REGISTRY + "GetInstances", service={"service": "web"}, selection=selection)
 
 
-@case("Heartbeats per request", GRPC)
-def heartbeats(c: Client, size: int) -> bool:
-    """Each instance adds one to the limit. The other cases register fewer than a thousand."""
-    assert register(c)
-    return c.rpc(REGISTRY + "Heartbeat", leases=range(1, size + (1_000 if size % 10 else 2)))
+def message(path: str, **fields: Any) -> Any:
+    return message_types(path)[0](**fields)
+
+
+@case("Message on a gRPC stream", GRPC, overhead=100)
+def watch_key(c: Client, size: int) -> bool:
+    return c.stream(
+        WATCH, [message(WATCH, create_request={"key": bytes(size), "start_revision": 1})]
+    )
+
+
+@case("Filters of a watch", GRPC)
+def watch_filters(c: Client, size: int) -> bool:
+    assert c.stream(WATCH, [message(WATCH, create_request={"key": b"w", "filters": [0] * size})])
+    return not message_types(WATCH)[1].FromString(c.body).canceled
+
+
+@case("Message on a gRPC stream", GRPC, overhead=100, slow=True)
+def streamed_heartbeats(c: Client, size: int) -> bool:
+    path = REGISTRY + "HeartbeatStream"
+    return c.stream(path, [message(path, leases=[2**62] * (size // 9 + 1))])
+
+
+def discovery(kind: Any, resource: str, **fields: Any) -> Any:
+    url = f"type.googleapis.com/envoy.config.{resource}"
+    return kind(node={"id": new_name(), "cluster": "web"}, type_url=url, **fields)
+
+
+def xds_names(c: Client, size: int) -> bool:
+    kind = discovery_pb2.DiscoveryRequest
+    request = discovery(kind, "listener.v3.Listener", resource_names=names(size))
+    return c.stream(XDS + "StreamAggregatedResources", [request])
+
+
+def xds_delta_names(c: Client, size: int) -> bool:
+    kind = discovery_pb2.DeltaDiscoveryRequest
+    request = discovery(kind, "cluster.v3.Cluster", resource_names_subscribe=names(size))
+    return c.stream(XDS + "DeltaAggregatedResources", [request])
+
+
+@case("Unauthenticated request size, with authentication enabled", HTTP, slow=True, on="secured")
+def login(c: Client, size: int) -> bool:
+    return c.http(HTTP, "POST", "/v3/auth/authenticate", padded(ROOT, size))
+
+
+@case("Rules of one policy", CONSUL, slow=True, on="secured")
+def policy_rules(c: Client, size: int) -> bool:
+    text = "".join(f'key "{at:04x}"{{policy="read"}}\n' for at in range(size // 27))
+    return c.consul("acl/policy", {"Name": new_name(), "Rules": text.ljust(size)})
+
+
+@case("Snapshot", CONSUL, overhead=2**19, slow=True, on="secured")
+def snapshot(c: Client, size: int) -> bool:
+    """The archive around the records may take another MiB."""
+    count = size // 2**19 + 2 * (size % 2)
+    records = [encode_record(Record(KEY, each.encode(), bytes(2**19))) for each in names(count)]
+    return c.consul("snapshot", write_archive(records, 1, 1, 0))
 
 
 @case("Body of a web UI request", HTTP)
@@ -319,12 +424,6 @@ def dns_name(c: Client, size: int) -> bool:
     return code != 1  # FORMERR
 
 
-@case("Mesh files per request", GRPC, slow=True)
-def mesh_files(c: Client, size: int) -> bool:
-    files = [{"name": each, "content": b""} for each in names(size - 1)]
-    return c.rpc(MESH + "Apply", files=[*files, rules(1)], dry_run=True)
-
-
 def rules(number: int) -> dict[str, Any]:
     kind = {"apiVersion": "networking.istio.io/v1", "kind": "DestinationRule"}
     found = [kind | {"metadata": {"name": each}, "spec": {"host": each}} for each in names(number)]
@@ -362,7 +461,7 @@ def consul_body(c: Client, size: int) -> bool:
     return c.consul(f"agent/check/update/{id_}", {"Status": "passing", "Output": "x" * size})
 
 
-@case("List or object in a Consul body", CONSUL, overhead=100)
+@case("List or object in a Consul node, service or check", CONSUL, overhead=100)
 def consul_field(c: Client, size: int) -> bool:
     return c.consul("catalog/deregister", {"Node": "none", "ServiceID": "%" * size})
 
@@ -416,6 +515,12 @@ def filter_pattern_length(c: Client, size: int) -> bool:
     return filtered(c, f"Checks.Output matches `{'(.?){1000}[0-7].{999}'.ljust(size, 'x')}`")
 
 
+@case("`filter`", CONSUL, number=3)
+def filter_repetitions(c: Client, size: int) -> bool:
+    pattern = "a{0,1000}" * (size // 1000) + f"a{{0,{size % 1000}}}"
+    return filtered(c, f"Checks.Output matches `{pattern}`")
+
+
 @case("Value size, in `kv/` and `txn`", CONSUL)
 def consul_value(c: Client, size: int) -> bool:
     return c.consul("kv/value", bytes(size))
@@ -460,25 +565,87 @@ def zookeeper_path(c: Client, size: int) -> bool:
     return c.zookeeper(zk.create(f"/{new_name()}".ljust(size, "a")))
 
 
+def multi(size: int, operation: Callable[[int], bytes], encode: Any = zk.multi) -> bytes:
+    """Returns a multi of at least this size, and less than one operation more."""
+    return encode(map(operation, range(size // (len(operation(0)) + 5) + 1)))
+
+
+def new_node(c: Client, data: bytes = b"") -> str:
+    path = f"/{new_name()}"
+    assert c.zookeeper(zk.create(path, data))
+    return path
+
+
+def addresses(count: int, first: int = 0) -> zk.Acl:
+    """Returns an ACL whose last entry is for the tests' own address."""
+    others = [(zk.ALL, "ip", f"1{first:02}.0.{at >> 8}.{at & 255}") for at in range(count - 1)]
+    return (*others, (zk.ALL, "ip", "127.0.0.1"))
+
+
+@case("Request size", ZOOKEEPER, overhead=100, slow=True)
+def zookeeper_checks(c: Client, size: int) -> bool:
+    return c.zookeeper(multi(size, lambda _: zk.check("/")))
+
+
+@case("Request size", ZOOKEEPER, overhead=100, slow=True)
+def zookeeper_sets(c: Client, size: int) -> bool:
+    c.zookeeper(zk.create("/s"))
+    return c.zookeeper(multi(size, lambda _: zk.set_data("/s", b"")))
+
+
+@case("Request size", ZOOKEEPER, overhead=25_000, slow=True)
+def zookeeper_acls(c: Client, size: int) -> bool:
+    path = new_node(c)
+    return c.zookeeper(
+        multi(size, lambda at: zk.create(f"{path}/{at:02}", acl=addresses(1024, at)))
+    )
+
+
+@case("Request size", ZOOKEEPER, overhead=200, slow=True)
+def zookeeper_repeated_acl_entries(c: Client, size: int) -> bool:
+    return c.zookeeper(zk.create(f"/{new_name()}", acl=zk.OPEN_ACL * (size // 23 + 1)))
+
+
+@case("Request size", ZOOKEEPER, overhead=100, slow=True)
+def zookeeper_small_reads(c: Client, size: int) -> bool:
+    return c.zookeeper(multi(size, lambda _: zk.get_data("/"), zk.multi_read))
+
+
+@case("Request size", ZOOKEEPER, overhead=100, slow=True)
+def zookeeper_watches(c: Client, size: int) -> bool:
+    paths = [f"/{at:05x}" for at in range(size // 10 + 1)]
+    return c.zookeeper(zk.set_watches2(0, (), (), paths, ()))
+
+
+@case(
+    "Data and ACLs that a `multi` stores, counting a node each time it is written",
+    ZOOKEEPER,
+    overhead=2**15,
+    slow=True,
+)
+def zookeeper_stored_bytes(c: Client, size: int) -> bool:
+    path = f"/{new_name()}"
+    assert c.zookeeper(zk.create(path, acl=addresses(1024)))
+    stored = 50 + len(msgpack.packb(addresses(1024)))
+    return c.zookeeper(zk.multi([zk.set_data(path, b"")] * (size // stored + 1)))
+
+
 @case("Entries in a ZooKeeper ACL", ZOOKEEPER)
 def zookeeper_acl(c: Client, size: int) -> bool:
-    acl = tuple((zk.ALL, "ip", f"127.0.{at >> 8}.{at & 255}") for at in range(size))
-    return c.zookeeper(zk.create(f"/{new_name()}", acl=acl))
+    return c.zookeeper(zk.create(f"/{new_name()}", acl=addresses(size)))
 
 
 @case("Response to a read-only multi", ZOOKEEPER, slow=True)
 def zookeeper_reads(c: Client, size: int) -> bool:
-    path = f"/{new_name()}"
-    assert c.zookeeper(zk.create(path, bytes(2**16 - 100)))
-    reads = zk.multi([zk.get_data(path)] * (size // 2**16 + size % 2))
-    return c.zookeeper(struct.pack(">i", 22) + reads[4:])
+    path = new_node(c, bytes(2**16 - 100))
+    return c.zookeeper(zk.multi_read([zk.get_data(path)] * (size // 2**16 + size % 2)))
 
 
 # ---- the tests -----------------------------------------------------------------------------------
 
 
 def test_every_limit_and_listener_has_a_case() -> None:
-    assert {each.row for each in CASES} | NOT_SIZES | UNMEASURED == set(documented_limits())
+    assert {each.row for each in CASES} | NOT_SIZES == set(documented_limits())
     assert {each.listener for each in CASES} == set(LISTENERS)
 
 
@@ -488,7 +655,8 @@ def test_every_limit_and_listener_has_a_case() -> None:
     [nightly(each) if each.is_slow else each for each in CASES],
     ids=lambda each: each.send.__name__,
 )
-def test_both_sides_of_a_limit(client: Client, case: Case, counts: bool) -> None:
+def test_both_sides_of_a_limit(request: pytest.FixtureRequest, case: Case, counts: bool) -> None:
+    client = request.getfixturevalue(case.fixture)
     limit = documented_limits()[LIMITS_OF.get(case.row, case.row)][case.number]
     with client.within_budget(counts=counts):
         assert case.send(client, limit - case.overhead), client.body[:200]
@@ -503,9 +671,12 @@ FAR_BEYOND: dict[str, Callable[[Client], bool]] = {
     "check ID": lambda c: consul_service(c, Check={"CheckID": LONG, "TTL": "10m"}),
     "duration": lambda c: consul_service(c, Checks=[{"TTL": "1s" * 30_000}] * 16),
     "node name": lambda c: c.consul("catalog/register", {"Node": LONG, "Address": "127.0.0.1"}),
-    "heartbeats": lambda c: c.rpc(REGISTRY + "Heartbeat", instances=[{}] * MANY),
+    "repetitions": lambda c: filtered(c, f"Checks.Output matches `{'a{0,1000}' * 28}`"),
+    "watch filters": lambda c: watch_filters(c, 10 * MANY),
+    "xDS names": lambda c: xds_names(c, MANY),
+    "xDS delta names": lambda c: xds_delta_names(c, MANY),
+    "ACL": lambda c: c.zookeeper(zk.create(f"/{new_name()}", acl=addresses(40_000))),
     "quotas": lambda c: c.rpc(GATEWAY + "Apply", plans=[{"name": "p", "quotas": [{}] * MANY}]),
-    "files": lambda c: c.rpc(MESH + "Lint", files=[{}] * MANY),
     "headers": lambda c: c.rpc(
         MESH + "Explain", service="a", request={"headers": dict.fromkeys(names(MANY), "")}
     ),
@@ -520,6 +691,87 @@ def test_sizes_are_checked_before_processing(client: Client, name: str, counts: 
         assert not FAR_BEYOND[name](client)
 
 
+def prepared_query(c: Client, size: int) -> bool:
+    query = {"Name": new_name(), "Service": {"Service": "web", "Tags": names(size)}}
+    return c.http(CONSUL, "POST", "/v1/query", query)
+
+
+MANY_ITEMS: dict[str, Callable[[Client, int], bool]] = {
+    "mesh files": lambda c, size: c.rpc(
+        MESH + "Apply", files=[*[{"name": each} for each in names(size)], rules(1)], dry_run=True
+    ),
+    "session name": lambda c, size: c.consul("session/create", {"Name": "x" * 10 * size}),
+    "query tags": prepared_query,
+    "xDS names": xds_names,
+    "xDS delta names": xds_delta_names,
+    "keep-alives": lambda c, size: c.stream(KEEP_ALIVE, [message(KEEP_ALIVE, ID=1)] * size, size),
+    "watchers": lambda c, size: c.stream(
+        WATCH, [message(WATCH, create_request={"key": each.encode()}) for each in names(size)], size
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "counts"),
+    [
+        *[(name, 10_001, True) for name in ("mesh files", "session name", "query tags")],
+        *[nightly(name, 20_000, False) for name in ("mesh files", "session name", "query tags")],
+        *[nightly(name, 5_000, False) for name in ("keep-alives", "watchers")],
+        *[nightly(name, 2_000, False) for name in ("xDS names", "xDS delta names")],
+    ],
+)
+def test_many_items_are_accepted(client: Client, name: str, size: int, counts: bool) -> None:
+    with client.within_budget(counts=counts):
+        assert MANY_ITEMS[name](client, size), client.body[:200]
+
+
+@pytest.mark.parametrize(("unknown", "counts"), [(11_000, True), nightly(MANY, False)])
+def test_many_heartbeats(client: Client, unknown: int, counts: bool) -> None:
+    name = {"service": new_name(), "id": "1"}
+    assert register(client, name=name)
+    fields = {"leases": range(1, 6001), "instances": [name, *[{"id": "2"}] * unknown, name]}
+    call = client.member.channel().unary_unary(REGISTRY + "Heartbeat")
+    with client.within_budget(counts=counts):
+        body = call(message(REGISTRY + "Heartbeat", **fields).SerializeToString())
+    ttls_s = message_types(REGISTRY + "Heartbeat")[1].FromString(body).ttl_s
+    assert list(ttls_s) == [0] * 6000 + [600] + [0] * unknown + [600]
+
+
+@pytest.mark.parametrize(("nodes", "counts"), [(1500, True), nightly(14_000, False)])
+def test_watched_zookeeper_multi(client: Client, nodes: int, counts: bool) -> None:
+    """The events precede the response, and a pipelined write follows it."""
+    parent = new_node(client)
+    paths = [f"{parent}/{at:x}" for at in range(nodes)]
+    with RawZooKeeper(client.member.ports[ZOOKEEPER]) as session:
+        assert not session.call(zk.add_persistent_watch(parent, recursive=True)).error
+        for operation, kind in ((zk.create, zk.CREATED), (zk.delete, zk.DELETED)):
+            requests = zk.multi(map(operation, paths)), zk.set_data(parent, b"")
+            with client.within_budget(counts=counts):
+                session.socket.sendall(b"".join(map(zk.frame, requests, (1, 2))))
+                *events, response, later, last = [session.receive() for _ in range(nodes + 3)]
+            assert [event_of(each) for each in events] == [(kind, path) for path in paths]
+            assert response.results() == [
+                (0, path if kind == zk.CREATED else None) for path in paths
+            ]
+            assert (event_of(later), last.xid) == ((zk.DATA_CHANGED, parent), 2)
+
+
+@sized("counts", True, False)
+def test_longest_key_and_its_neighbors(client: Client, counts: bool) -> None:
+    neighbor = new_name().encode()
+    key = neighbor.ljust(documented_limits()["etcd write, over gRPC or JSON"][0] - 100, b"k")
+    for method in ("Put", "Put", "Range", "DeleteRange"):
+        with client.within_budget(counts=counts):
+            assert client.rpc(KV + method, key=key)
+    span = {"key": neighbor, "range_end": neighbor + b"z", "count_only": True}
+    revision = client.member.rpc(KV + "Range", **span).header.revision
+    with client.within_budget(counts=counts):
+        assert client.rpc(KV + "Range", **span, revision=revision - 1)
+    reads = [{"request_range": {"key": neighbor + b"/%d" % at}} for at in range(128)]
+    with client.within_budget(counts=counts):
+        assert client.rpc(KV + "Txn", success=reads)
+
+
 @pytest.mark.parametrize(("keys", "counts"), [(384, True), nightly(4096, False)])
 def test_transaction_with_many_results(client: Client, keys: int, counts: bool) -> None:
     prefix = new_name()
@@ -530,6 +782,28 @@ def test_transaction_with_many_results(client: Client, keys: int, counts: bool) 
     with client.within_budget(counts=counts):
         assert client.consul("txn", [*reads, {"KV": {"Verb": "delete-tree", "Key": prefix}}])
     assert [each["KV"]["Key"] for each in json.loads(client.body)["Results"]] == stored * 127
+
+
+@sized("counts", True, False)
+def test_repetitions_in_a_query_template(client: Client, counts: bool) -> None:
+    """Consul rejects an invalid query with status 500."""
+    template = {"Type": "name_prefix_match", "Regexp": "a{0,1000}" * 7}
+    query = {"Template": template, "Service": {"Service": "a"}}
+    with client.within_budget(counts=counts):
+        assert client.status(CONSUL, "POST", "/v1/query", query) == 500
+    assert b"7000 optional repetitions" in client.body
+
+
+def test_audit_log_counts_the_operations_that_it_omits(client: Client) -> None:
+    path = new_node(client)
+    assert client.zookeeper(zk.multi([zk.check(path), zk.set_data(path, b"")] * 300))
+
+    def recorded() -> list[dict[str, Any]]:
+        lines = client.member.audit_lines()
+        return [each for each in lines if each.get("nodes", [{}])[0].get("path") == path]
+
+    (line,) = until(recorded, "the multi is recorded")
+    assert (len(line["nodes"]), line["nodes_omitted"]) == (256, 44)
 
 
 def test_pretty_transaction_results(client: Client) -> None:

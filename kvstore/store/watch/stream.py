@@ -28,6 +28,7 @@ _NEGATIVE_START: Final = errors.COMPACTED.message
 _TOO_MANY: Final = "etcdserver: too many watchers on one stream"
 
 _AUTO_ID: Final = 0
+_FILTERS_MAX: Final = 10_000
 _INT64: Final = 1 << 63
 
 
@@ -248,6 +249,8 @@ class WatchStream:
             reason = _DUPLICATE_ID
         elif len(self._watchers) >= limits.WATCHERS_PER_STREAM_MAX:
             reason = _TOO_MANY
+        elif len(create.filters) > _FILTERS_MAX:
+            reason = f"kvstore: too many watch filters (limit {_FILTERS_MAX}); list each one once"
         header = self._hub.header(self._hub.current)
         if reason:
             self.push_control(encoding.rejected(header, reason))

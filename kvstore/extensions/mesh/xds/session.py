@@ -211,7 +211,10 @@ class XdsSession(ABC):
         true, it is not split across responses."""
         versions: dict[str, str] = {}
         removed: list[str] = []
-        blocked = complete and not self.dependencies.is_complete
+        if complete and not self.dependencies.is_complete:
+            # Comparing again for each resource that is built would take quadratic time.
+            return ResourceDiff(versions, removed, True)
+        blocked = False
         is_routing = state.kind in _ROUTING_TYPES
         size = 0
         for name in list(state.due):
