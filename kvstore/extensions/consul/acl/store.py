@@ -301,7 +301,10 @@ class AclStore:
             return self._identity_rules(fields), ""
         text = fields.setdefault("Rules", "")
         if len(text.encode()) > limits.ACL_RULES_BYTES_MAX:
-            raise _invalid(f"the rules exceed {limits.ACL_RULES_BYTES_MAX} bytes; split the policy")
+            raise ApiError(
+                HTTPStatus.BAD_REQUEST,
+                f"the rules exceed {limits.ACL_RULES_BYTES_MAX} bytes; split the policy",
+            )
         try:
             rules, ignored = await asyncio.to_thread(parse_rules, text)
         except ValueError as error:
