@@ -24,6 +24,7 @@ after the last recorded sync offset (see docs/internals/repair.md).
 from __future__ import annotations
 
 import sys
+from contextlib import closing
 from dataclasses import dataclass, replace
 from operator import itemgetter
 from pathlib import Path
@@ -105,7 +106,6 @@ class Scan:
     """How much shorter the last segment is than its allocated size."""
     leftovers: list[Path]
     """Temporary or superseded files to remove, in this order."""
-    batches: int
     bytes_read: int
     marks: list[tuple[int, int]]
     """(first index of a record, total size of the records before it), about every
@@ -216,7 +216,6 @@ def _scan(disk: Disk, directory: Path, settled: int, *, settle: bool) -> Scan:
         torn=reader.torn_tail(witness),
         missing_bytes=segment.header.size_bytes - size,
         leftovers=leftovers,
-        batches=replay.batches,
         bytes_read=bytes_read,
         marks=replay.marks,
         record_bytes=replay.record_bytes,
@@ -240,8 +239,7 @@ def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> t
 
     Most of the trailing zeros are omitted, and those that a short file lacks are added.
     """
-    file = disk.open(segment.path)
-    try:
+    with closing(disk.open(segment.path)) as file:
         if settle:
             file.datasync()
             file.drop_cache()
@@ -256,8 +254,6 @@ def _read(disk: Disk, segment: SegmentInfo, *, is_last: bool, settle: bool) -> t
         while used > chunk and file.read_at(used - chunk, chunk) == _ZERO_CHUNK:
             used -= chunk
         return file.read_at(0, used).ljust(min(padded(used) + chunk, allocated), b"\0"), size
-    finally:
-        file.close()
 
 
 def _check_continuity(segment: SegmentInfo, replay: Replay, chain: int) -> None:
@@ -344,7 +340,6 @@ class SegmentReader:
             for record in records:
                 self._replay_record(*record)
             self.chain = head.crc
-            self.replay.batches += 1
             position = after
         self.position = position
 
@@ -456,7 +451,6 @@ class Replay:
         self.changes: list[int] = []
         """The indexes of membership changes."""
         self.index = LogIndex()
-        self.batches = 0
         self.record_bytes = 0
         self.marks: list[tuple[int, int]] = []
 
