@@ -348,20 +348,28 @@ def streamed_heartbeats(c: Client, size: int) -> bool:
 
 
 def discovery(kind: Any, resource: str, **fields: Any) -> Any:
-    url = f"type.googleapis.com/envoy.config.{resource}"
+    url = f"type.googleapis.com/envoy.{resource}"
     return kind(node={"id": new_name(), "cluster": "web"}, type_url=url, **fields)
 
 
 def xds_names(c: Client, size: int) -> bool:
     kind = discovery_pb2.DiscoveryRequest
-    request = discovery(kind, "listener.v3.Listener", resource_names=names(size))
+    request = discovery(kind, "config.listener.v3.Listener", resource_names=names(size))
     return c.stream(XDS + "StreamAggregatedResources", [request])
 
 
 def xds_delta_names(c: Client, size: int) -> bool:
-    kind = discovery_pb2.DeltaDiscoveryRequest
-    request = discovery(kind, "cluster.v3.Cluster", resource_names_subscribe=names(size))
-    return c.stream(XDS + "DeltaAggregatedResources", [request])
+    return xds_delta(c, "config.cluster.v3.Cluster", resource_names_subscribe=names(size))
+
+
+def xds_delta(c: Client, kind: str, responses: int = 1, **fields: Any) -> bool:
+    request = discovery(discovery_pb2.DeltaDiscoveryRequest, kind, **fields)
+    return c.stream(XDS + "DeltaAggregatedResources", [request], responses)
+
+
+def xds_secrets(c: Client, size: int) -> bool:
+    kind = "extensions.transport_sockets.tls.v3.Secret"
+    return xds_delta(c, kind, size, resource_names_subscribe=names(size))
 
 
 @case("Unauthenticated request size, with authentication enabled", HTTP, slow=True, on="secured")
@@ -445,7 +453,8 @@ def plan_quotas(c: Client, size: int) -> bool:
 @case("Values in a JSON body", CONSUL, overhead=20, slow=True)
 def json_values(c: Client, size: int) -> bool:
     lists = [[0] * 999] * (size // 1000) + [[0] * (size % 1000)]
-    return c.consul("catalog/deregister", {"Node": "none", "Token": lists})
+    body = {"Node": "values", "Address": "127.0.0.1", "Locality": {"Unused": lists}}
+    return c.consul("catalog/register", body)
 
 
 @case("Compressed bodies", CONSUL)
@@ -675,6 +684,10 @@ FAR_BEYOND: dict[str, Callable[[Client], bool]] = {
     "watch filters": lambda c: watch_filters(c, 10 * MANY),
     "xDS names": lambda c: xds_names(c, MANY),
     "xDS delta names": lambda c: xds_delta_names(c, MANY),
+    "xDS secrets": lambda c: xds_secrets(c, MANY),
+    "xDS versions": lambda c: xds_delta(
+        c, "config.cluster.v3.Cluster", initial_resource_versions=dict.fromkeys(names(MANY), "1")
+    ),
     "ACL": lambda c: c.zookeeper(zk.create(f"/{new_name()}", acl=addresses(40_000))),
     "quotas": lambda c: c.rpc(GATEWAY + "Apply", plans=[{"name": "p", "quotas": [{}] * MANY}]),
     "headers": lambda c: c.rpc(
@@ -704,6 +717,7 @@ MANY_ITEMS: dict[str, Callable[[Client, int], bool]] = {
     "query tags": prepared_query,
     "xDS names": xds_names,
     "xDS delta names": xds_delta_names,
+    "xDS secrets": xds_secrets,
     "keep-alives": lambda c, size: c.stream(KEEP_ALIVE, [message(KEEP_ALIVE, ID=1)] * size, size),
     "watchers": lambda c, size: c.stream(
         WATCH, [message(WATCH, create_request={"key": each.encode()}) for each in names(size)], size
@@ -717,6 +731,7 @@ MANY_ITEMS: dict[str, Callable[[Client, int], bool]] = {
         *[(name, 10_001, True) for name in ("mesh files", "session name", "query tags")],
         *[nightly(name, 20_000, False) for name in ("mesh files", "session name", "query tags")],
         *[nightly(name, 5_000, False) for name in ("keep-alives", "watchers")],
+        nightly("xDS secrets", 20_000, False),
         *[nightly(name, 2_000, False) for name in ("xDS names", "xDS delta names")],
     ],
 )

@@ -33,12 +33,27 @@ from kvstore.extensions.mesh.xds.delta import DeltaRequest
 from kvstore.extensions.mesh.xds.sotw import SotwRequest
 from kvstore.model.names import ValidationError
 
+NAMES_MAX: Final = 20_000
+"""Maximum resources of one type that a client may subscribe to by name."""
+TOO_MANY_NAMES: Final = EtcdError(
+    Code.RESOURCE_EXHAUSTED,
+    f"discovery: too many subscriptions; the maximum is {NAMES_MAX} resources per type",
+)
 CACHED_REQUEST_BYTES_MAX: Final = 256
 """Requests up to this size are cached, so that identical ones are parsed only once."""
 REQUEST_CACHE_SIZE: Final = 4_096
 """Capacity of the request cache."""
 
-__all__ = ("SECRET", "ClientInfo", "ParsedRequest", "read_request", "response", "secrets")
+__all__ = (
+    "NAMES_MAX",
+    "SECRET",
+    "TOO_MANY_NAMES",
+    "ClientInfo",
+    "ParsedRequest",
+    "read_request",
+    "response",
+    "secrets",
+)
 
 _KINDS: Final = {str(kind): kind for kind in ResourceType}
 _GRPC: Final = "grpc"
@@ -68,7 +83,7 @@ class ParsedRequest(NamedTuple):
 
 
 def read_request(payload: bytes, *, sotw: bool) -> ParsedRequest:
-    """Decodes a request. Raises INVALID_ARGUMENT if it is invalid."""
+    """Decodes a request. Raises EtcdError if it is invalid or too large."""
     return (_read_cached if len(payload) <= CACHED_REQUEST_BYTES_MAX else _read)(payload, sotw)
 
 
@@ -78,8 +93,19 @@ def _read(payload: bytes, sotw: bool) -> ParsedRequest:
         message = kind.FromString(payload)
     except DecodeError as error:
         raise EtcdError(Code.INVALID_ARGUMENT, f"discovery: malformed request: {error}") from None
+    lists = (
+        (message.resource_names,)
+        if sotw
+        else (
+            message.resource_names_subscribe,
+            message.resource_names_unsubscribe,
+            message.initial_resource_versions,
+        )
+    )
+    if max(map(len, lists)) > NAMES_MAX:  # processing every name would block the event loop
+        raise TOO_MANY_NAMES
     client = _client(message.node) if message.HasField("node") else None
-    names = tuple(message.resource_names if sotw else message.resource_names_subscribe)
+    names = tuple(lists[0])
     resource_type = _KINDS.get(message.type_url)
     request = None if resource_type is None else _request(resource_type, message, names, sotw=sotw)
     nack_message = "" if request else message.error_detail.message

@@ -19,7 +19,9 @@ from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
 from kvstore.extensions.mesh.xds.delta import DeltaRequest, DeltaSession
 from kvstore.extensions.mesh.xds.dependencies import VisibleResource
 from kvstore.extensions.mesh.xds.messages import (
+    NAMES_MAX,
     SECRET,
+    TOO_MANY_NAMES,
     ClientInfo,
     ParsedRequest,
     read_request,
@@ -30,9 +32,6 @@ from kvstore.extensions.mesh.xds.session import MANY_RESOURCES, Push
 from kvstore.extensions.mesh.xds.sotw import SotwSession
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.model.names import ServiceName
-
-NAMES_MAX: Final = 20_000
-"""Maximum resources of one type that a client may subscribe to by name."""
 
 _LOG = logging.getLogger(__name__)
 
@@ -54,10 +53,6 @@ _KINDS: Final = {
     ResourceType.ROUTES: "routes",
 }
 """Human-readable names of the resource types."""
-_TOO_MANY: Final = EtcdError(
-    Code.RESOURCE_EXHAUSTED,
-    f"discovery: too many subscriptions; the maximum is {NAMES_MAX} resources per type",
-)
 
 
 class StreamHost(Protocol):
@@ -128,6 +123,8 @@ class XdsStream:
         self.nack_sources: dict[Reference, tuple[str, ...]] = {}
         """The mesh resources from which each NACKed xDS resource was generated."""
         self._replies: deque[bytes] = deque()
+        self._secrets: deque[str] = deque()
+        """The requested secrets, whose responses are encoded when they can be sent."""
         kind = SotwSession if sotw else DeltaSession
         self.session: DeltaSession | SotwSession = kind(self._lookup, self._own, self._release)
 
@@ -146,8 +143,6 @@ class XdsStream:
         if request is None:
             self._handle_other_type(parsed)
             return
-        if len(parsed.names) > NAMES_MAX:  # processing every name would block the event loop
-            raise _TOO_MANY
         if request.kind is not _ENDPOINTS:
             self._learn(request.kind, parsed.names)
         session = self.session
@@ -164,7 +159,7 @@ class XdsStream:
         if in_flight and in_flight.nonce == request.nonce:
             self._on_ack(request.kind, nacks)
         if len(state.named) > NAMES_MAX:
-            raise _TOO_MANY
+            raise TOO_MANY_NAMES
         if session.has_pending:
             self._wake()
 
@@ -201,11 +196,10 @@ class XdsStream:
             text = "proxy cannot load a certificate on its host: %s"
             _LOG.warning(text, parsed.error, extra={"proxy": self.name})
         if parsed.names and not self._sotw:
-            revision, member = self._member.revision, self._member.name
             if parsed.type_url == SECRET:
-                self._replies.extend(secrets(parsed.names, revision, member))
+                self._secrets.extend(parsed.names)
             else:
-                self._reply(parsed.type_url, "0", (), parsed.names, revision)
+                self._reply(parsed.type_url, "0", (), parsed.names, self._member.revision)
             self._wake()
 
     def _on_ack(self, kind: ResourceType, nacks: Sequence[Nack]) -> None:
@@ -230,6 +224,9 @@ class XdsStream:
         size = 0
         responses: list[bytes] = []
         while len(responses) < max_messages and size < max_bytes:
+            if self._secrets:
+                name = self._secrets.popleft()
+                self._replies.extend(secrets((name,), self._member.revision, self._member.name))
             if not self._replies:
                 push = self.session.next()
                 if push is None:
