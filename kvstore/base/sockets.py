@@ -82,9 +82,13 @@ def has_listener(path: str | Path) -> bool:
 
 def loopback_hosts() -> tuple[str, ...]:
     """Returns the addresses of `localhost`, including ::1 if this host has it."""
+    return ("127.0.0.1", "::1") if _has_ipv6_loopback() else ("127.0.0.1",)
+
+
+def _has_ipv6_loopback() -> bool:
     try:
         with socket.socket(socket.AF_INET6, socket.SOCK_STREAM) as probe:
             probe.bind(("::1", 0))
     except OSError:
-        return ("127.0.0.1",)
-    return ("127.0.0.1", "::1")
+        return False
+    return True

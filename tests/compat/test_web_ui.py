@@ -376,7 +376,7 @@ async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
 
             await register(node, instance := payment(1, ttl_s=600))
             await tab.run("location.hash = '#/services/payment?instance=payment-1'")
-            await tab.click("aside .actions button")
+            await tab.click("aside:not(.key-panel) .actions button")
             await registry.service.override(instance.name, Status.OUT_OF_SERVICE, "broken")
             await fails("Drain payment-1?", "changed to OUT_OF_SERVICE")
             await tab.click("aside .actions .main")

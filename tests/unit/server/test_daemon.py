@@ -238,7 +238,9 @@ def test_corrupt_wal_exits_with_corrupt_code(log: Log, tmp_path: Path) -> None:
     raw = bytearray(segment.read_bytes())
     raw[raw.index(b"k7")] ^= 1
     segment.write_bytes(raw)
-    (tmp_path / "member" / "db" / "store.mdb").unlink()
+    # A snapshot would repair the log.
+    for path in (*tmp_path.glob("member/snap/*"), tmp_path / "member/db/store.mdb"):
+        path.unlink()
     assert run(log, tmp_path) == ExitCode.CORRUPT
     assert segment.name in log.text
 
