@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 from base64 import b64decode, b64encode
+from collections.abc import Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
 from random import getrandbits
@@ -22,6 +22,7 @@ from kvstore.extensions.consul.acl import (
     Authorizer,
     is_record_visible,
 )
+from kvstore.extensions.consul.filtering import Pattern, PatternError
 from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.lookups import serialize
 from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
@@ -104,9 +105,8 @@ class EventEndpoints:
                 and is_record_visible(permissions, "event", event["Name"], kv.key)
             ):
                 events.append({**event, "LTime": kv.create_revision})
-        index = _index_of(events[-1]["ID"]) if events else 1
         return revision, ConsulResult(
-            body=await serialize(events, pretty=req.has("pretty")), index=index
+            body=await serialize(events, pretty=req.has("pretty")), index=index_of(events)
         )
 
 
@@ -124,9 +124,9 @@ def _new_id(revision: int) -> str:
     return str(UUID(int=first << _HALF_BITS | first ^ index))
 
 
-def _index_of(id_: str) -> int:
-    """Returns the XOR of the two halves of an event ID, as Consul clients compute it."""
-    number = UUID(id_).int
+def index_of(events: Sequence[Mapping[str, Any]]) -> int:
+    """Returns the XOR of the two halves of the last event's ID, as Consul clients compute it."""
+    number = UUID(events[-1]["ID"]).int if events else 1
     return number >> _HALF_BITS ^ number & (1 << _HALF_BITS) - 1
 
 
@@ -159,8 +159,8 @@ def _oldest_first(**fields: Any) -> RangeRequest:
 def _pattern(req: ConsulRequest, name: str) -> str:
     text = req.text(name)
     try:
-        re.compile(text)
-    except re.error as error:
+        Pattern(text)
+    except PatternError as error:
         raise ApiError(
             HTTPStatus.INTERNAL_SERVER_ERROR, f"Invalid {name} filter: {error}"
         ) from None

@@ -35,7 +35,10 @@ REQUEST_HEADERS: Final = (
     "Content-Type",
     "X-Consul-Token",
 )
-_RESPONSE_HEADERS: Final = frozenset(("age", "allow", "content-encoding", "content-type", "vary"))
+_RESPONSE_HEADERS: Final = frozenset((
+    "accept-encoding", "age", "allow", "cache-control", "content-disposition", "content-encoding",
+    "content-type", "location", "retry-after", "vary", "warning", "www-authenticate",
+))  # fmt: skip
 """Response headers to relay, in addition to all that start with `X-`."""
 
 
@@ -107,6 +110,12 @@ class DatacenterForwarder:
                 body,
                 timeout_s=waits_s + RESPONSE_TIMEOUT_S,
             ) as connection:
+                if 300 <= (status := (await connection.head()).status) < 400:
+                    raise ApiError(
+                        HTTPStatus.INTERNAL_SERVER_ERROR,
+                        f"remote datacenter returned a redirect ({status}), which is not followed; "
+                        "point --remote-datacenter at its Consul API",
+                    )
                 return await relay_response(request, connection)
         except (DatacenterUnreachableError, BadResponseError, TimeoutError) as error:
             raise ApiError(
@@ -119,22 +128,20 @@ class DatacenterForwarder:
         return ConsulResult(await self._datacenters.by_distance())
 
 
+def relayed_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Returns the headers of a remote response that apply to the client."""
+    return {
+        name.title(): text
+        for name, text in headers.items()
+        if name in _RESPONSE_HEADERS or name.startswith("x-")
+    }
+
+
 async def relay_response(request: web.Request, connection: Connection) -> web.StreamResponse:
     """Streams the remote response to the client. Raises `BadResponseError` only before the headers
     are sent."""
     status, remote_headers = await connection.head()
-    if 300 <= status < 400:
-        raise ApiError(
-            HTTPStatus.INTERNAL_SERVER_ERROR,
-            f"remote datacenter returned a redirect ({status}), which is not followed; point "
-            "--remote-datacenter at its Consul API",
-        )
-    headers = {
-        name: text
-        for name, text in remote_headers.items()
-        if name in _RESPONSE_HEADERS or name.startswith("x-")
-    }
-    response = web.StreamResponse(status=status, headers=headers)
+    response = web.StreamResponse(status=status, headers=relayed_headers(remote_headers))
     length = remote_headers.get("content-length")
     if length is not None:
         response.content_length = int(length)
