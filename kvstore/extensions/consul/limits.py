@@ -144,6 +144,8 @@ OUTPUT_SYNC_S: Final = 300.0
 """Delay of a change to a check's output alone, like Consul's `check_update_interval`."""
 DECISIONS_MAX: Final = 10_000
 """Authorization decisions that are kept for the time in which no member responds."""
+DEFERRED_MAX: Final = 4096
+"""Changes to services and checks that wait for a member to authorize them."""
 DNS_TIMEOUT_S: Final = 4.0
 DNS_NEXT_MEMBER_S: Final = 0.3
 """Time without a response after which a DNS query is also sent to the next member."""

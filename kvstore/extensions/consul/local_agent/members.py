@@ -12,7 +12,7 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -23,12 +23,17 @@ from kvstore.errors import CATALOGUE, Code
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.remote import describe_os_error, encode_request
+from kvstore.extensions.consul.forwarding import relayed_headers
 from kvstore.frontends.http.api_base import ApiError
 
 _LOG = logging.getLogger(__name__)
 AGENT_HEADER: Final = "X-Kvstore-Agent"
 """Marks an agent's requests, so that an agent never forwards to itself."""
 _OLD_MEMBER: Final = ("Invalid URL path", "Request decode failed: json: unknown field")
+_AUTHORIZE_BATCH: Final = 64
+"""Consul's limit for `internal/acl/authorize`."""
+Resource = tuple[str, str]
+"""The kind and the name of what an ACL rule protects."""
 
 
 class NoMemberError(ApiError):
@@ -67,6 +72,10 @@ class Members:
         self._idle: dict[str, list[Connection]] = {url: [] for url in urls}
         self._waiting: dict[Connection, str] = {}
         """The member of each idempotent request that has no response yet."""
+        self.are_down = False
+        """Whether every member has failed since the last response."""
+        self.on_acl_mode: Callable[[bool], None] = lambda _: None
+        """Receives whether ACLs are enabled, after each successful `call`."""
 
     async def call(
         self, method: str, path: str, token: str, body: Any = None, *, wait_s: float = 0.0
@@ -84,16 +93,31 @@ class Members:
             is_own=True,
         )
         async with self.send(request) as connection:
-            index = (await connection.head()).headers.get("x-consul-index", "")
+            received = (await connection.head()).headers
+            self.on_acl_mode(received.get("x-consul-default-acl-policy") != "allow")
+            index = received.get("x-consul-index", "")
             try:
                 return json.loads(await connection.body(limits.SNAPSHOT_BYTES_MAX)), index
             except ValueError:
                 raise NoMemberError("the response is not JSON; check --consul-endpoints") from None
 
+    async def authorize(
+        self, token: str, access: str, resources: Collection[Resource]
+    ) -> set[Resource]:
+        """Returns the resources to which a token has this access. Raises `ApiError`."""
+        allowed = set()
+        for start in range(0, len(resources) or 1, _AUTHORIZE_BATCH):
+            batch = list(resources)[start : start + _AUTHORIZE_BATCH]
+            body = [{"Resource": kind, "Segment": name, "Access": access} for kind, name in batch]
+            rows, _ = await self.call("POST", "internal/acl/authorize", token, body)
+            allowed |= {each for each, row in zip(batch, rows, strict=True) if row["Allow"] is True}
+        return allowed
+
     @asynccontextmanager
     async def send(self, request: MemberRequest) -> AsyncIterator[Connection]:
         """Yields a connection that has the response's headers. Raises `ApiError`."""
         url, connection = await self._send_to_any(request)
+        self.are_down = False
         try:
             yield connection
         except OSError as error:
@@ -120,6 +144,7 @@ class Members:
                     left_s = max(wait_until - now, 0.001)
                     target = request.target.replace("?", f"?wait={left_s:.3f}s&", 1)
                     attempt = request._replace(target=target, wait_s=left_s)
+            self.are_down = True
             if time.monotonic() > deadline:
                 raise NoMemberError("; ".join(sorted(errors.values())))
             await asyncio.sleep(limits.RETRY_S)
@@ -134,7 +159,7 @@ class Members:
         try:
             connection.send(data, is_head=request.method == "HEAD")
             wait_s = request.wait_s * (1 + 1 / limits.WAIT_JITTER_DIVISOR)
-            status, _ = await connection.head(wait_s + request.timeout_s)
+            status, received = await connection.head(wait_s + request.timeout_s)
             if status < (
                 HTTPStatus.MULTIPLE_CHOICES if request.is_own else HTTPStatus.INTERNAL_SERVER_ERROR
             ):
@@ -152,7 +177,7 @@ class Members:
         finally:
             self._waiting.pop(connection, None)
         self._release(url, connection)
-        raise _failure(request, status, text)
+        raise _failure(request, ApiError(status, text, relayed_headers(received)))
 
     async def _connect(self, url: str) -> Connection:
         while self._idle[url]:
@@ -215,8 +240,9 @@ class Members:
                 connections.pop().close()
 
 
-def _failure(request: MemberRequest, status: int, text: str) -> Exception:
+def _failure(request: MemberRequest, response: ApiError) -> Exception:
     """Converts an error response to an OSError if another member should get the request."""
+    status, text = response.status, response.text
     if request.is_own and text.startswith(_OLD_MEMBER):
         return ConnectionError("this member does not support local agents; upgrade it")
     error = CATALOGUE.get(text)
@@ -225,4 +251,4 @@ def _failure(request: MemberRequest, status: int, text: str) -> Exception:
     else:
         is_from_proxy = status > HTTPStatus.NOT_IMPLEMENTED
         may_retry = status == HTTPStatus.LOOP_DETECTED or (is_from_proxy and request.is_idempotent)
-    return ConnectionError(text[:200]) if may_retry else ApiError(status, text)
+    return ConnectionError(text[:200]) if may_retry else response

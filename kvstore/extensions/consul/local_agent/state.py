@@ -2,6 +2,9 @@
 
 As in Consul, maintenance mode is a critical check. What does not come from a definition file is
 saved in the state file, together with the results of TTL checks.
+
+A change that is accepted while no member responds is also recorded as `Deferred`, with the
+definition that it has replaced. The members authorize it later, and it is undone if they deny it.
 """
 
 from __future__ import annotations
@@ -9,13 +12,16 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.agent.health import LOCAL_HOST
 from kvstore.base.atomic_files import write_atomic
@@ -43,6 +49,7 @@ from kvstore.store.storage.disk import OsDisk
 
 _LOG = logging.getLogger(__name__)
 _FORMAT: Final = 1
+TOKEN_KINDS: Final = ("default", "agent", "config_file_service_registration")
 _RESULT_BYTES: Final = 512
 """Space in the catalog for a check's result without its output."""
 _CORRUPTION: Final = (
@@ -107,43 +114,85 @@ class LocalCheck:
         self.expiry: asyncio.TimerHandle | None = None
 
 
+class Deferred(NamedTuple):
+    """A change to one service or check that no member has authorized yet."""
+
+    key: tuple[str, str]
+    """`ServiceID` or `CheckID`, and the ID."""
+    previous: LocalService | LocalCheck | None
+    token: str
+    needs: Sequence[tuple[str, str]]
+    """The resources that the token must be allowed to write."""
+
+
 def maintenance_id(service_id: str) -> str:
     """Returns the ID of the maintenance check of a service, or of the node for ""."""
     return SERVICE_MAINTENANCE + service_id if service_id else MAINTENANCE
 
 
-def parse_state(
-    content: bytes,
-) -> tuple[list[LocalService], list[LocalCheck], dict[str, tuple[str, str, float]]]:
+def parse_state(content: bytes) -> dict[str, Any]:
     """Parses a state file. A TTL result is a status, an output and the Unix time of its expiry.
     Raises ValueError."""
     try:
-        saved = json.loads(content)
+        saved = {"tokens": {}, "deferred": [], "adopted": None, **json.loads(content)}
         if saved["format"] != _FORMAT:
             raise ValueError("it was written by a later version")
-        results = {
-            id_: (_STATUSES[_THRESHOLDS[status]], str(output), float(expires))
-            for id_, (status, output, expires) in saved["results"].items()
+        kinds = {"ServiceID": LocalService, "CheckID": LocalCheck}
+        return {
+            **saved,
+            "services": [*map(LocalService, saved["services"])],
+            "checks": [*map(LocalCheck, saved["checks"])],
+            "results": {
+                id_: (_STATUSES[_THRESHOLDS[status]], str(output), float(expires))
+                for id_, (status, output, expires) in saved["results"].items()
+            },
+            "tokens": {name: (str(new), old) for name, (new, old) in saved["tokens"].items()},
+            "deferred": [
+                Deferred((kind, id_), old and kinds[kind](*old), token, [*map(tuple, needs)])
+                for (kind, id_), old, token, needs in saved["deferred"]
+            ],
         }
-        return [*map(LocalService, saved["services"])], [*map(LocalCheck, saved["checks"])], results
     except _CORRUPTION:
         raise ValueError("it is corrupt") from None
 
 
-def state_of_consul(directory: Path) -> bytes:
-    """Converts what a Consul agent has saved in its data directory to a state file. Raises OSError
-    or ValueError."""
-    state: dict[str, Any] = {"format": _FORMAT, "services": [], "checks": [], "results": {}}
-    for folder in filter(
-        Path.exists, (directory / each for each in ("services", "checks", "checks/state"))
-    ):
-        for path in sorted(folder.iterdir()):
-            try:
-                if path.is_file() and path.suffix != ".tmp":
-                    _adopt(json.loads(path.read_bytes()), state)
-            except (ValueError, *_CORRUPTION) as error:
-                raise ValueError(f"cannot adopt Consul's {path} ({error})") from None
-    return json.dumps(state).encode()
+def _files_in(folder: Path) -> list[Path]:
+    paths = sorted(folder.iterdir()) if folder.exists() else []
+    return [each for each in paths if each.is_file() and each.suffix != ".tmp"]
+
+
+def _digests(directory: Path) -> list[str]:
+    """Returns a digest of each folder of definitions in Consul's data directory, and of each TTL
+    result. Raises OSError.
+
+    A new digest shows that Consul's agent has served an application. None appears if the folders
+    are copied or removed, or if that agent only starts and discards its expired results.
+    """
+    folders = filter(Path.exists, (directory / "services", directory / "checks"))
+    groups = {each.name: _files_in(each) for each in folders}
+    groups |= {each.name: [each] for each in _files_in(directory / "checks/state")}
+    return [
+        sha256(ascii([name, *map(Path.read_bytes, paths)]).encode()).hexdigest()[:16]
+        for name, paths in groups.items()
+    ]
+
+
+def state_of_consul(directory: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts what a Consul agent has saved in its data directory to the fields of a state file.
+    `settings` are those in its configuration files. Raises OSError or ValueError."""
+    state: dict[str, Any] = {"services": [], "checks": [], "results": {}, "tokens": {}}
+    try:
+        for folder in ("services", "checks", "checks/state"):
+            for path in _files_in(directory / folder):
+                _adopt(json.loads(path.read_bytes()), state)
+        path = directory / "acl-tokens.json"
+        if settings.get("acl.enable_token_persistence") and path.exists():
+            for kind, token in json.loads(path.read_bytes()).items():
+                if token and kind in TOKEN_KINDS and token.isprintable():
+                    state["tokens"][kind] = token, settings.get(f"acl.tokens.{kind}")
+    except (ValueError, *_CORRUPTION) as error:
+        raise ValueError(f"cannot adopt Consul's {path} ({error})") from None
+    return {**state, "format": _FORMAT, "adopted": _digests(directory)}
 
 
 def _adopt(saved: Mapping[str, Any], state: Mapping[str, Any]) -> None:
@@ -175,10 +224,24 @@ class LocalState:
         self.changed = asyncio.Event()
         """Set and replaced when something changes that the catalog must have."""
         self.allows_scripts = allows_scripts
+        self.node_id = ""
+        self.node_secret = ""
+        self.has_acls = True
+        """Whether the members had ACLs enabled when they last responded."""
+        self.tokens: dict[str, tuple[str, str | None]] = {}
+        """By kind, a token that Consul had persisted, and the one in the files at that time."""
+        self.deferred: list[Deferred] = []
+        self.is_provisional = False
+        """Whether this is a first start, in which no client has changed anything yet."""
+        self.lock_path = path.with_suffix(".lock")
+        """The lock file. Its modification time is 0 while the state file lacks a failure."""
+        self._adopted: list[str] | None = None
+        """The `_digests` of what was adopted from Consul."""
         self._path = path
         self._scheduler = scheduler
         self._saving = asyncio.Lock()
         self._is_saved = True
+        self._saved_attributes = ("", "", True)
 
     def notify(self) -> None:
         self.changed.set()
@@ -196,6 +259,7 @@ class LocalState:
         *,
         without_services: Collection[str] = (),
         without_checks: Collection[str] = (),
+        is_limited: bool = True,
     ) -> None:
         """Removes and then adds definitions. Checks go with their service, and a redefined check
         keeps its result. Changes nothing if it raises ValueError."""
@@ -214,7 +278,8 @@ class LocalState:
             for each in (*kept, *checks)
             if not each.service_id or each.service_id in new_services
         }
-        _check_limits(new_services, new_checks.values())
+        if is_limited:
+            _check_limits(new_services, new_checks.values())
         self.services = new_services
         for id_ in self.checks.keys() - new_checks.keys():
             self._stop(self.checks.pop(id_))
@@ -232,6 +297,36 @@ class LocalState:
             without_services={id_ for id_, each in self.services.items() if each.from_file},
             without_checks={id_ for id_, each in self.checks.items() if each.from_file},
         )
+
+    def definitions(self) -> dict[tuple[str, str], LocalService | LocalCheck]:
+        """Returns the services and checks by their `Deferred.key`."""
+        return {
+            **{("ServiceID", id_): each for id_, each in self.services.items()},
+            **{("CheckID", id_): each for id_, each in self.checks.items()},
+        }
+
+    def settle(self, allowed: Sequence[bool]) -> dict[tuple[str, str], str]:
+        """Applies the members' decisions on all deferred changes. Each definition goes back to its
+        last allowed change. Returns the tokens of those changes."""
+        tokens: dict[tuple[str, str], str] = {}
+        undone = {}
+        for change, is_allowed in zip(self.deferred[::-1], allowed[::-1], strict=True):
+            if is_allowed:
+                tokens.setdefault(change.key, change.token)
+            elif change.key not in tokens:
+                _LOG.warning(
+                    "undoing the change to %s %r, which its token may not make", *change.key
+                )
+                undone[change.key] = change.previous
+        self.deferred = []
+        self.update(
+            [each for each in undone.values() if isinstance(each, LocalService)],
+            [each for each in undone.values() if isinstance(each, LocalCheck)],
+            without_services=[id_ for kind, id_ in undone if kind == "ServiceID"],
+            without_checks=[id_ for kind, id_ in undone if kind == "CheckID"],
+            is_limited=False,
+        )
+        return tokens
 
     # ---- checks ----------------------------------------------------------------------------
 
@@ -306,23 +401,51 @@ class LocalState:
 
     # ---- the state file --------------------------------------------------------------------
 
+    def load(self, consul_directory: Path, settings: Mapping[str, Any]) -> None:
+        """Restores the state file, or adopts the state of Consul's agent if that has served the
+        host last. Writes nothing. Raises OSError or ValueError."""
+        self.is_provisional = not self._path.exists()
+        identity = {}
+        if not self.is_provisional:
+            saved = parse_state(content := self._path.read_bytes())
+            with suppress(OSError):  # Consul's files are no longer required
+                self._adopted = _digests(consul_directory)
+            if saved["adopted"] is None or all(
+                each in saved["adopted"] for each in self._adopted or ()
+            ):
+                self.restore(content)
+                return
+            _LOG.warning("Consul's agent has run since the last start; adopting its state again")
+            identity = {name: saved.get(name, "") for name in ("node_id", "node_secret")}
+        self.restore(json.dumps(state_of_consul(consul_directory, settings) | identity).encode())
+
     def restore(self, content: bytes) -> None:
         """Adds a saved state to that from the files, which takes precedence. Raises ValueError."""
-        services, checks, results = parse_state(content)
-        for check in checks:
-            check.status = "critical"  # its initial status may be long outdated
+        saved = parse_state(content)
+        services, checks, results = saved["services"], saved["checks"], saved["results"]
+        self.node_id, self.node_secret = saved.get("node_id", ""), saved.get("node_secret", "")
+        self.tokens, self.deferred = saved["tokens"], saved["deferred"]
+        self.has_acls = saved.get("has_acls") is not False
+        if saved["adopted"] is not None:
+            self._adopted = saved["adopted"]
+        is_outdated = self.lock_path.exists() and not self.lock_path.stat().st_mtime
+        for check in (*checks, *(each.previous for each in self.deferred)):
+            if isinstance(check, LocalCheck):
+                check.status = "critical"  # its initial status may be long outdated
         self.update(
             [each for each in services if each.row["ID"] not in self.services],
             [each for each in checks if each.id not in self.checks],
         )
         for check in self.checks.values():
-            if check.expiry and check.id in results:
+            if check.expiry and is_outdated:
+                check.status = "critical"
+            elif check.expiry and check.id in results:
                 status, check.output, expires = results[check.id]
                 left_s = min(expires - time.time(), check.fields["TTL"])
                 check.status = status if left_s > 0 else "critical"
                 self._expire_after(check, left_s)
         # The catalog's overridden tags outlast a restart, unless the file's have been edited.
-        saved_tags = json.loads(content).get("file_tags")
+        saved_tags = saved.get("file_tags")
         for id_, service in self.services.items():
             tags = service.fields.get("Tags")
             service.is_pending = isinstance(saved_tags, dict) and saved_tags.get(id_, tags) != tags
@@ -333,12 +456,16 @@ class LocalState:
 
     async def _save(self) -> str:
         async with self._saving:
+            attributes = self.node_id, self.node_secret, self.has_acls
             try:
-                if not self._is_saved:
-                    self._is_saved = True
+                if not self._is_saved or attributes != self._saved_attributes:
+                    self._is_saved, self._saved_attributes = True, attributes
                     await asyncio.to_thread(self._write, self._document())
             except OSError as error:
                 self._is_saved = False
+                if any(each.expiry and each.status != "passing" for each in self.checks.values()):
+                    with suppress(OSError):  # this needs no free space
+                        os.utime(self.lock_path, (0, 0))
                 _LOG.error("%s", problem := f"cannot write {self._path}: {error.strerror}")
                 return problem
         return ""
@@ -347,6 +474,15 @@ class LocalState:
         to_unix_s = time.time() - asyncio.get_running_loop().time()
         return {
             "format": _FORMAT,
+            "node_id": self.node_id,
+            "node_secret": self.node_secret,
+            "has_acls": self.has_acls,
+            "tokens": self.tokens,
+            "adopted": self._adopted,
+            "deferred": [
+                (key, old and (old.fields, old.from_file), token, needs)
+                for key, old, token, needs in self.deferred
+            ],
             "services": [each.fields for each in self.services.values() if not each.from_file],
             "checks": [each.fields for each in self.checks.values() if not each.from_file],
             "file_tags": {
@@ -364,6 +500,7 @@ class LocalState:
     def _write(self, document: Mapping[str, Any]) -> None:
         write_atomic(self._path, json.dumps(document).encode(), 0o600)
         OsDisk().sync_dir(self._path.parent)
+        self.lock_path.touch(0o600)
 
 
 def _check_limits(services: Mapping[str, LocalService], checks: Collection[LocalCheck]) -> None:
