@@ -36,6 +36,15 @@ class Tokens(NamedTuple):
     agent: str
     files: str
 
+    def of(self, definition: LocalService | LocalCheck) -> str:
+        """Returns the token that registers a service, or a check of the node."""
+        if isinstance(definition, LocalService):
+            fallback = self.files if definition.from_file else self.default
+        else:
+            is_own = definition.from_file or definition.is_maintenance
+            fallback = self.agent if is_own else self.default
+        return definition.fields.get("Token") or fallback
+
 
 class CatalogSync:
     """Keeps one node registered."""
@@ -57,6 +66,8 @@ class CatalogSync:
         self._service_tokens: dict[str, str] = {}
         self._check_owners: dict[str, str] = {}
         """What this process has written, which the agent token may be unable to read."""
+        self._replay_tokens: dict[tuple[str, str], str] = {}
+        """The tokens of the deferred changes that the current pass writes."""
         self._is_outdated = True
         self._outputs_due = 0.0
         self._next_pass = asyncio.Event()
@@ -147,6 +158,7 @@ class CatalogSync:
         if self._is_outdated:
             self._is_outdated = False
             await self._read_catalog()
+        await self._authorize_deferred()
         if with_output := time.monotonic() > self._outputs_due:
             self._outputs_due = time.monotonic() + limits.OUTPUT_SYNC_S
         state = self._state
@@ -160,8 +172,22 @@ class CatalogSync:
             if service := state.services.get(id_):
                 await self._write_service(id_, service, id_ in owners)
         await self._remove_others()
+        self._replay_tokens.clear()
         if not (self.has_joined and self._is_alive()):
             await self._register_node()
+
+    async def _authorize_deferred(self) -> None:
+        """Has the members decide on the changes that were accepted without them."""
+        allowed = []
+        for _, _, token, needs in self._state.deferred:  # which can grow meanwhile
+            try:
+                allowed.append(await self._members.authorize(token, "write", needs) == set(needs))
+            except ApiError as error:
+                if error.status != HTTPStatus.FORBIDDEN:
+                    raise
+                allowed.append(False)
+        if allowed:
+            self._replay_tokens |= self._state.settle(allowed)
 
     def _is_alive(self) -> bool:
         return self._checks.get(ALIVE, {}).get("Status") == "passing"
@@ -201,8 +227,7 @@ class CatalogSync:
     def _tokens_of(self, check: LocalCheck) -> Sequence[str]:
         """Returns the tokens for a check of the node. It was authorized when it was added, so
         maintenance mode and failures must outlast the client's token."""
-        is_own = check.from_file or check.is_maintenance
-        token = check.fields.get("Token") or (self.tokens.agent if is_own else self.tokens.default)
+        token = self.tokens.of(check)
         return (token,) if check.status == "passing" else (token, self.tokens.agent)
 
     def _is_unreported_failure(self, check: LocalCheck) -> bool:
@@ -210,9 +235,7 @@ class CatalogSync:
         return check.status != "passing" and stored not in (check.status, "critical")
 
     async def _write_service(self, id_: str, service: LocalService, has_new_results: bool) -> None:
-        token = service.fields["Token"] or (
-            self.tokens.files if service.from_file else self.tokens.default
-        )
+        token = self.tokens.of(service)
         self._service_tokens[id_] = token
         # Results alone are sent without the service, whose tags may just have been overridden.
         is_current = not service.is_pending and _includes(self._services.get(id_, {}), service.row)
@@ -246,7 +269,8 @@ class CatalogSync:
     async def _remove_others(self) -> None:
         """Deregisters the services and checks that the local state does not have."""
         state, tokens = self._state, self._service_tokens
-        for id_ in self._services.keys() | tokens.keys():
+        replayed = {id_ for kind, id_ in self._replay_tokens if kind == "ServiceID"}
+        for id_ in self._services.keys() | tokens.keys() | replayed:
             is_gone = self.is_leaving or id_ not in state.services
             if is_gone and await self._deregister({"ServiceID": id_}, tokens.get(id_)):
                 self._services.pop(id_, None)
@@ -269,8 +293,14 @@ class CatalogSync:
 
     async def _write(self, verb: str, what: str, body: Row, tokens: Sequence[str]) -> bool:
         """Returns whether the catalog accepts the write with one of the tokens. One rejected
-        definition must not hold up the others, so this raises only `NoMemberError`."""
-        for token in dict.fromkeys(tokens):
+        definition must not hold up the others, so this raises only `NoMemberError`. A deferred
+        change is written with its own token alone."""
+        if self._state.deferred and body.keys() & {"Checks", "ServiceID", "CheckID"}:
+            raise NoMemberError("a change has yet to be authorized")
+        rows = {"ServiceID": body.get("Service", {}).get("ID")}, body, *body.get("Checks", ())
+        keys = [(kind, row.get(kind)) for row in rows for kind in ("ServiceID", "CheckID")]
+        replayed = [self._replay_tokens[each] for each in keys if each in self._replay_tokens]
+        for token in dict.fromkeys(replayed or tokens):
             try:
                 await self._members.call(
                     "PUT", f"catalog/{verb}", token, {**body, "Node": self.node.name}
