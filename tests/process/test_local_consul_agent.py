@@ -3,9 +3,11 @@
 import json
 import os
 import signal
+import socket
 import subprocess
 import threading
 import time
+from base64 import b64decode
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -47,6 +49,7 @@ class Api:
             except ConnectionRefusedError:
                 return 0, b""
             response = connection.getresponse()
+            self.headers = response.headers
             return response.status, response.read()
 
     def get(self, path, method="GET", body=None):
@@ -250,24 +253,132 @@ def test_a_deleted_token_hides_no_failure(site):
     until(lambda: member.checks().get("service:app") == "critical", "a new token restores it")
 
 
-@pytest.mark.slow
-def test_only_reads_and_ttl_updates_are_authorized_without_members(site):
+def save_as_consul(directory, token="", **services):
+    """Replaces the services in Consul's data directory with these IDs and names."""
+    (folder := directory / "services").mkdir(parents=True, exist_ok=True)
+    for each in folder.iterdir():
+        each.unlink()
+    for id_, name in services.items():
+        saved = {"Token": token, "Service": {"ID": id_, "Service": name, "Port": 80}}
+        (folder / id_).write_text(json.dumps(saved))
+
+
+def files_in(directory):
+    return {each: each.is_file() and each.read_bytes() for each in directory.rglob("*")}
+
+
+def test_a_dry_run_and_failed_starts_leave_the_host_to_consul(site):
+    site.secure()
+    local, member, consul = site.local, site.member, site.directory / "consul"
+    node = site.token("node", 'node "host" { policy = "write" } service "web" { policy = "read" }')
+    web, reader = (
+        site.token(name, f'{kind} "web" {{ policy = "write" }}')
+        for name, kind in (("web", "service"), ("reader", "key"))
+    )
+    member.put("kv/web")
+    ran = site.directory / "ran"
+    script = {"name": "script", "args": ["touch", str(ran)], "interval": "1s"}
+    acl = {"enable_token_persistence": True, "tokens": {"agent": reader}}
+    site.write("a", data_dir=str(consul), acl=acl, check=script)
+    save_as_consul(consul, "revoked", old="web")
+    before = files_in(consul)
+
+    dry_run = site.start("--dry-run", wait=False)
+    assert dry_run.wait() == 125
+    assert "the agent token lacks node:write on 'host'" in dry_run.log()
+    assert "cannot use the token of service 'old': ACL not found" in dry_run.log()
+    assert not ran.exists()
+    assert site.start(wait=False).wait() == 125
+    assert (files_in(consul), (site.directory / "state").exists()) == (before, False)
+    assert member.get("catalog/nodes") == []
+
+    (consul / "acl-tokens.json").write_text(json.dumps({"agent": node, "default": reader}))
+    save_as_consul(consul, web, old="web")
+    with socket.create_server(("127.0.0.1", local.port)):
+        assert site.start("--dry-run", wait=False).wait() == 0
+        agent = site.start("--wait-for-port", wait=False)
+        until(lambda: "ready to take over" in agent.log(), "the agent waits", 30)
+        save_as_consul(consul, web, new="web")
+    local.wait()
+    assert list(Api(local.port, web).get("agent/services")) == ["new"]
+    until(lambda: member.get("catalog/service/web"), "the service is registered")
+    assert local.get("kv/web")
+    site.write("b", acl={"tokens": {"default": web}})
+    agent.send(signal.SIGHUP)
+    until(lambda: local.send("GET", "kv/web")[0] == 403, "a new token in a file applies")
+
+
+def test_events_are_filtered_and_responses_are_relayed(site):
     local = site.local
     site.start()
-    writes = (REGISTER, "agent/reload", "agent/maintenance?enable=false")
-    for path in writes:
-        local.put(path, APP)
-    local.get("agent/checks")
-    site.cluster.servers[0].kill()
-    writes += (
-        "agent/service/deregister/app",
-        "agent/service/maintenance/app?enable=true",
-        "agent/check/deregister/service:app",
+    local.put(REGISTER, {"ID": "web-1", "Name": "shop", "Tags": ["blue"]})
+    for query in ("node=^ho", "node=other", "service=web&tag=blu", "service=web&tag=red"):
+        local.put(f"event/fire/deploy?{query}", query.encode())
+
+    def payloads(query=""):
+        return [b64decode(each["Payload"]).decode() for each in local.get(f"event/list{query}")]
+
+    mine = ["node=^ho", "service=web&tag=blu"]
+    assert payloads() == payloads("?name=deploy") == mine
+    index = local.headers["X-Consul-Index"]
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(payloads, f"?index={index}")
+        site.member.put("event/fire/deploy?service=db", b"other")
+        assert payloads(f"?index={index}&wait=200ms") == mine
+        local.put("agent/service/deregister/web-1")
+        local.put(REGISTER, {"Name": "db"})
+        site.member.put("event/fire/deploy", b"all")
+        assert waiting.result() == [*mine, "all"]
+
+    assert local.send("GET", "kv?keys")[0] == 307
+    assert local.headers["Location"] == "/v1/kv/?keys"
+    assert local.send("GET", "catalog/services?dc=unknown")[0] == 500
+    assert local.headers.get_all("Content-Type") == ["text/plain; charset=utf-8"]
+
+
+@pytest.mark.nightly
+def test_changes_during_an_outage_outlast_a_restart_without_acls(site):
+    local, server = site.local, site.cluster.servers[0]
+    agent = site.start()
+    local.put(REGISTER, APP)
+    server.kill()
+    local.put("agent/service/deregister/app")
+    assert local.send("PUT", "agent/reload")[0] == 500
+    agent.stop(signal.SIGKILL)
+    site.start(wait=False)
+    until(lambda: local.send("PUT", REGISTER, {"Name": "new"})[0] == 200, "it is accepted", 30)
+    server.start()
+    site.member.wait()
+    until(lambda: site.member.get("catalog/services") == {"new": []}, "the catalog follows", 30)
+
+
+@pytest.mark.nightly
+def test_changes_during_an_outage_need_a_known_token_that_is_still_valid(site):
+    site.secure()
+    member, server, port = site.member, site.cluster.servers[0], site.local.port
+    web, app, unknown = (
+        Api(port, site.token(name, f'service "{service}" {{ policy = "write" }}'))
+        for name, service in (("web", "web"), ("app", "app"), ("unknown", "web"))
     )
-    with ThreadPoolExecutor(len(writes)) as pool:
-        assert set(pool.map(lambda path: local.send("PUT", path, APP)[0], writes)) == {500}
-    local.put("agent/check/pass/service:app")
-    assert [each["Status"] for each in local.get("agent/checks").values()] == ["passing"]
+    save_as_consul(site.directory / "state", web.token, adopted="web")
+    agent = site.start(f"--token={member.token}")
+    app.put(REGISTER, APP)
+    assert app.send("PUT", REGISTER, {"Name": "web"})[0] == 403
+    member.get(f"acl/token/{app.get('acl/token/self')['AccessorID']}", "DELETE")
+    server.kill()
+    web.put("agent/service/deregister/adopted")
+    web.put(REGISTER, {"ID": "new", "Name": "web"})
+    assert app.send("PUT", "agent/service/deregister/new")[0] == 403
+    assert unknown.send("PUT", "agent/service/deregister/new")[0] == 500
+    app.put("agent/service/deregister/app")
+    app.put(REGISTER, {"ID": "second", "Name": "app"})
+    agent.stop(signal.SIGKILL)
+    server.start()
+    member.wait()
+    site.start(f"--token={member.token}")
+    until(lambda: set(member.get("catalog/node/host")["Services"]) == {"app", "new"}, "sync", 30)
+    assert set(Api(port, member.token).get("agent/services")) == {"app", "new"}
+    assert "service:app" in member.checks()
 
 
 @pytest.mark.slow
@@ -394,6 +505,15 @@ def test_an_old_member_is_reported_and_avoided_but_serves_the_agents_node(tmp_pa
         until(lambda: site.member.checks() == {"serfHealth": "critical"}, "the node fails")
 
 
+def listed_events(api):
+    """Fires events with filters, and returns those that the agent lists."""
+    queries = ("node=x", "node=0.0", "service=store", "service=^db", "service=db&tag=lu")
+    for number, query in enumerate((*queries, "service=db&tag=x", "service=app&tag=blue", "")):
+        api.put(f"event/fire/e{number}?{query}")
+    until(lambda: api.get("event/list?name=e7"), "the last event is listed")
+    return sorted(each["Name"] for each in api.get("event/list"))
+
+
 def visible(api):
     """Returns the local and the catalog's services and checks."""
     fields = ("CheckID", "Name", "Notes", "ServiceID", "ServiceName", "Status")
@@ -445,6 +565,8 @@ def test_consul_behaves_alike_and_its_saved_state_is_adopted(site, tmp_path):
         lambda api: api.cli("maint"),
         lambda api: site.write("b", service={"name": "new"}) or api.cli("reload"),
         lambda api: api.send("GET", "agent/health/service/name/app?format=text"),
+        lambda api: api.put(REGISTER, {"ID": "db-1", "Name": "store", "Tags": ["blue"]}),
+        listed_events,
         lambda api: api.cli("maint", "-enable"),
         lambda api: api.send("GET", "agent/health/service/id/app?format=text"),
     )

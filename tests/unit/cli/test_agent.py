@@ -17,7 +17,7 @@ assert RUN is not None
 ALLOWED_WITH_CONFIG = {"config", "stop_timeout", "stop_with_agent", "metrics_listen", "log_level"}
 LISTENER_FLAGS = (
     *("--consul-endpoints", "--listen-dns", "--dns-endpoints", "--node", "--data-dir"),
-    *("--enable-script-checks", "--host-whitelist"),
+    *("--enable-script-checks", "--host-whitelist", "--dry-run", "--wait-for-port"),
 )
 """Like --listen-consul, these apply to the host rather than to a service."""
 PER_SERVICE_OPTIONS = [

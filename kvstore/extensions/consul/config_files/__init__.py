@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -9,6 +11,7 @@ from typing import Any
 import click
 
 from kvstore.agent.addon import AgentAddon, HostAgent
+from kvstore.agent.commands.common import logging_to_stderr
 from kvstore.agent.config import ConfigError, ServiceConfig
 from kvstore.cli.context import Session
 
@@ -20,6 +23,8 @@ _LISTENER_OPTIONS = (
     "data_dir",
     "enable_script_checks",
     "host_whitelist",
+    "dry_run",
+    "wait_for_port",
 )
 
 
@@ -76,6 +81,16 @@ class _DefinitionFiles(AgentAddon):
             metavar="NAMES",
             help="Host names that --listen-consul accepts in requests.  [default: all]",
         ),
+        click.option(
+            "--dry-run",
+            is_flag=True,
+            help="Validate the files, tokens and data directory for --listen-consul, and exit.",
+        ),
+        click.option(
+            "--wait-for-port",
+            is_flag=True,
+            help="Wait until Consul's agent has released the ports, and then take over at once.",
+        ),
     )
     agent_wide_options = ("listen_consul", *_LISTENER_OPTIONS)
     examples = (
@@ -105,7 +120,14 @@ class _DefinitionFiles(AgentAddon):
     def host_agent(self, options: Mapping[str, Any], session: Session) -> HostAgent:
         from kvstore.extensions.consul.local_agent import LocalAgent
 
-        return LocalAgent(options, session)
+        agent = LocalAgent(options, session)
+        if options["dry_run"]:
+            with logging_to_stderr(session, options["log_level"]):
+                sys.exit(asyncio.run(agent.dry_run()))
+        if options["wait_for_port"]:
+            click.echo("ready to take over; waiting for the ports to be free", err=True)
+            agent.wait_for_ports()
+        return agent
 
 
 ADDON = _DefinitionFiles()

@@ -11,14 +11,16 @@ reads the settings, and starts and stops the parts.
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import logging
 import os
 import socket
 import ssl
+import time
 from collections.abc import Coroutine, Mapping
-from contextlib import AsyncExitStack
-from functools import lru_cache
+from contextlib import AsyncExitStack, suppress
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -27,36 +29,38 @@ from kvstore.agent.commands.common import detect_local_address
 from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.limits import CALL_MAX_S, CALL_MIN_S, HEARTBEATS_PER_TTL
-from kvstore.base.listeners import raise_file_limit
+from kvstore.base.listeners import BACKLOG, raise_file_limit
 from kvstore.base.tls_contexts import member_context
 from kvstore.cli.context import Session
 from kvstore.extensions.consul.config_files.files import Definitions, read_definitions
 from kvstore.extensions.consul.config_files.services import host_definitions
 from kvstore.extensions.consul.local_agent.api import LocalApi
 from kvstore.extensions.consul.local_agent.dns import DnsForwarder
-from kvstore.extensions.consul.local_agent.members import Members
-from kvstore.extensions.consul.local_agent.state import LocalState, state_of_consul
+from kvstore.extensions.consul.local_agent.members import Members, Resource
+from kvstore.extensions.consul.local_agent.state import TOKEN_KINDS, LocalState
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.extensions.consul.nodes import ConsulNode, node_id
+from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.authenticated_api import application_of
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model.addresses import is_wildcard
+from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
-from kvstore.server.binding import bind_all, bind_dns
+from kvstore.server.binding import bind_all, bind_dns, check_free
 from kvstore.server.exits import ServerStopError
 from kvstore.server.urls import ListenUrl, check_advertised, parse_listen
 
 _LOG = logging.getLogger(__name__)
+_PORT_POLL_S: Final = 0.01
 _STARTUP_SETTINGS: Final[Mapping[str, type]] = {
     **dict.fromkeys(("node_name", "advertise_addr", "bind_addr", "data_dir"), str),
     **dict.fromkeys(("enable_script_checks", "leave_on_terminate"), bool),
 }
 SETTINGS: Final[Mapping[str, type]] = {
     **_STARTUP_SETTINGS,
-    **dict.fromkeys(
-        ("acl.tokens.default", "acl.tokens.agent", "acl_token", "acl_agent_token"), str
-    ),
-    "acl.tokens.config_file_service_registration": str,
+    **dict.fromkeys((f"acl.tokens.{each}" for each in TOKEN_KINDS), str),
+    **dict.fromkeys(("acl_token", "acl_agent_token"), str),
+    "acl.enable_token_persistence": bool,
     "node_meta": dict,
 }
 """The settings in Consul's configuration files that have an effect."""
@@ -104,6 +108,12 @@ class LocalAgent:
         self._node = ConsulNode(name, address, node_id(f"agent {name}"), settings.get("node_meta"))
         self._files = host_definitions(self._found, address)
         self._leaves = settings.get("leave_on_terminate", True)
+        default = Path(
+            os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore"
+        )
+        directory = options["data_dir"] or settings.get("data_dir") or default
+        self._path = Path(directory, "kvstore-agent.json")
+        self._consul_directory = Path(settings.get("data_dir") or directory)
         self._tasks: list[asyncio.Task[None]] = []
         self._stack = AsyncExitStack()
 
@@ -129,7 +139,13 @@ class LocalAgent:
                     )
 
     def _tokens(self, found: Definitions) -> Tokens:
-        setting = found.settings.get
+        """As in Consul, a persisted token takes precedence, until the files have a new one."""
+        persisted = {
+            f"acl.tokens.{kind}": token
+            for kind, (token, in_files) in self._state.tokens.items()
+            if found.settings.get(f"acl.tokens.{kind}") in (None, in_files)
+        }
+        setting = (found.settings | persisted).get
         default = setting("acl.tokens.default") or setting("acl_token", "")
         return Tokens(
             # Without a token, a member would identify the client by the agent's certificate.
@@ -143,60 +159,148 @@ class LocalAgent:
         versions = tuple(os.stat(each).st_mtime_ns for each in files if each)
         return _load_tls(*files, self._tls["verify"], versions)
 
+    async def dry_run(self) -> int:
+        """Logs what would fail after a start, and returns the exit code. Changes nothing."""
+        _warn(self._found)
+        scheduler = Scheduler(Prober())
+        try:
+            self._load_state(scheduler)
+        except StartError as error:
+            _LOG.error("%s", error.message)
+            return error.code
+        finally:
+            await scheduler.close()  # before any check has run
+        state = self._state
+        if state.is_provisional and not (self._consul_directory / "node-id").exists():
+            _LOG.warning(
+                "%s is not Consul's data directory; set --data-dir", self._consul_directory
+            )
+        problems = [
+            f"check {each.id!r} would be critical; set --enable-script-checks"
+            for each in state.checks.values()
+            if each.definition.kind == "script" and not (each.from_file or state.allows_scripts)
+        ]
+        if not os.access(next(filter(os.path.exists, self._path.absolute().parents)), os.W_OK):
+            problems.append(f"cannot write {self._path}; run as Consul's user, or set --data-dir")
+        for what, token, access, needs in self._needed_permissions():
+            try:
+                problems += (
+                    f"{what} lacks {kind}:{access} on {name!r}; grant it, or use another token"
+                    for kind, name in needs - await self._members.authorize(token, access, needs)
+                )
+            except ApiError as error:
+                problems.append(f"cannot use {what}: {error.text}")
+                if self._members.are_down:
+                    break
+        self._members.close()
+        for problem in problems:
+            _LOG.error("%s", problem)
+        counts = len(state.services), len(state.checks), len(problems)
+        _LOG.info("dry run, no changes made: %d services, %d checks, %d problems", *counts)
+        return AgentExit.FAILED if problems else AgentExit.STOPPED
+
+    def _needed_permissions(self) -> list[tuple[str, str, str, set[Resource]]]:
+        """Returns the description of each token, the token, and the access that it needs."""
+        tokens, node = self._tokens(self._found), {("node", self._node.name)}
+        services = self._state.services
+        names = {id_: ("service", each.row["Service"]) for id_, each in services.items()}
+        return [
+            ("the agent token", tokens.agent, "write", node),
+            ("the agent token", tokens.agent, "read", set(names.values())),
+            ("the default token", tokens.default, "read", set()),
+            *(
+                (f"the token of service {id_!r}", tokens.of(each), "write", {names[id_]})
+                for id_, each in services.items()
+            ),
+            *(
+                (f"the token of check {each.id!r}", tokens.of(each), "write", node)
+                for each in self._state.checks_of("")
+            ),
+        ]
+
+    def wait_for_ports(self) -> None:
+        """Blocks while another process has the ports. `open` reports any other error."""
+        while True:
+            try:
+                return check_free([*self._listen, *self._listen_dns], "listen-consul")
+            except ServerStopError as error:
+                if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:
+                    return None
+            time.sleep(_PORT_POLL_S)
+
     async def open(self, prober: ProbeRunner) -> None:
         options, stack = self._options, self._stack
         _warn(self._found)
         raise_file_limit()  # each blocking query takes two connections
         stack.callback(self._members.close)
-        self._state = self._open_state(prober)
+        # The ports come first: while Consul's agent has them, its data directory can still change.
+        try:
+            sockets = [*map(stack.enter_context, bind_all(self._listen, "listen-consul"))]
+            dns_sockets = bind_dns(self._listen_dns)
+        except ServerStopError as error:
+            raise StartError(AgentExit.FAILED, error.message) from None
+        for each in sockets:
+            each.listen(BACKLOG)  # clients wait from now on, instead of being refused
+        scheduler = Scheduler(prober)
+        stack.push_async_callback(scheduler.close)
+        self._load_state(scheduler, locks=True)
+        self._members.on_acl_mode = partial(setattr, self._state, "has_acls")
         self._sync = CatalogSync(
             self._state, self._members, self._node, self._tokens(self._found), options["ttl_s"]
         )
+        stack.push_async_callback(self._save_or_discard)
         stack.push_async_callback(self._leave)
         hosts = _items(options["host_whitelist"])
-        api = LocalApi(self._state, self._sync, self._members, self.reload, hosts)
-        server = HttpServer(application_of(api, hosts), "consul")
+        self._api = LocalApi(self._state, self._sync, self._members, self.reload, hosts)
+        server = HttpServer(application_of(self._api, hosts), "consul")
         await server.prepare()
         stack.push_async_callback(server.stop)
-        try:
-            await server.start(bind_all(self._listen, "listen-consul"))
-            self._start(self._dns.serve(bind_dns(self._listen_dns)))
-        except ServerStopError as error:
-            raise StartError(AgentExit.FAILED, error.message) from None
+        await server.start(sockets)
+        self._start(self._dns.serve(dns_sockets))
         _LOG.info("serving Consul's API on %s", options["listen_consul"])
 
-    def _open_state(self, prober: ProbeRunner) -> LocalState:
-        settings, stack = self._found.settings, self._stack
-        default = Path(
-            os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore"
-        )
-        directory = Path(self._options["data_dir"] or settings.get("data_dir") or default)
-        path = directory / "kvstore-agent.json"
-        scheduler = Scheduler(prober)
-        stack.push_async_callback(scheduler.close)
+    def _load_state(self, scheduler: Scheduler, *, locks: bool = False) -> None:
+        settings, path = self._found.settings, self._path
         scripts = self._options["enable_script_checks"] or settings.get(
             "enable_script_checks", False
         )
-        state = LocalState(path, scheduler, allows_scripts=scripts)
+        state = self._state = LocalState(path, scheduler, allows_scripts=scripts)
         try:
             state.apply_files(self._files)
         except ValueError as error:
             raise StartError(AgentExit.USAGE, f"--consul-config: {error}") from None
         try:
-            directory.mkdir(0o700, parents=True, exist_ok=True)
-            lock = os.open(path.with_suffix(".lock"), os.O_CREAT | os.O_WRONLY, 0o600)
-            stack.callback(os.close, lock)
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            consul_directory = Path(settings.get("data_dir") or directory)
-            state.restore(path.read_bytes() if path.exists() else state_of_consul(consul_directory))
+            if locks:
+                self._lock()
+            state.load(self._consul_directory, settings)
         except (OSError, ValueError) as error:
             reason = "another agent is using it" if isinstance(error, BlockingIOError) else error
             raise StartError(
                 AgentExit.FAILED,
                 f"cannot load {path}: {reason}; correct that, or set another --data-dir",
             ) from None
-        stack.push_async_callback(state.try_save)
-        return state
+
+    def _lock(self) -> None:
+        """Locks the state file. If there is none at exit, what this has created is removed."""
+        directories = [each for each in self._path.parents if not each.exists()]
+        self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        lock = os.open(self._state.lock_path, os.O_CREAT | os.O_WRONLY, 0o600)
+        self._stack.callback(os.close, lock)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+        @self._stack.callback
+        def clean_up() -> None:
+            with suppress(OSError):
+                if not self._path.exists() and os.fstat(lock).st_mtime:
+                    self._state.lock_path.unlink()
+                    for each in directories:
+                        each.rmdir()
+
+    async def _save_or_discard(self) -> None:
+        """A first start that has not registered the node leaves the host as it was."""
+        await self._state.try_save()  # also waits for a write that is in progress
+        if self._state.is_provisional and not self._sync.has_joined:
+            self._path.unlink(missing_ok=True)
 
     def _start(self, *work: Coroutine[Any, Any, None]) -> None:
         self._tasks += map(asyncio.create_task, work)
@@ -209,6 +313,8 @@ class LocalAgent:
             sync.send_heartbeats(),
             self._members.monitor(self._prefer_dns),
             self._state.maintain(),
+            self._api.refresh_decisions(),
+            self._api.watch_events(),
         )
         await asyncio.gather(*self._tasks)
 

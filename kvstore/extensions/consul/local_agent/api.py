@@ -16,7 +16,7 @@ from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
 from typing import Any, Final
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote, urlencode
 
 from aiohttp import web
 
@@ -31,15 +31,18 @@ from kvstore.extensions.consul.check_definitions import STATUSES
 from kvstore.extensions.consul.check_states import CheckState
 from kvstore.extensions.consul.cluster import CONSUL_VERSION, DEBUG_CONFIG
 from kvstore.extensions.consul.config_files.services import embedded_checks
-from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS
+from kvstore.extensions.consul.events import index_of
+from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS, Pattern, PatternError
 from kvstore.extensions.consul.forwarding import REQUEST_HEADERS, relay_response
 from kvstore.extensions.consul.local_agent.members import (
     AGENT_HEADER,
     MemberRequest,
     Members,
     NoMemberError,
+    Resource,
 )
 from kvstore.extensions.consul.local_agent.state import (
+    Deferred,
     LocalCheck,
     LocalService,
     LocalState,
@@ -62,12 +65,8 @@ from kvstore.frontends.http.cross_origin import LOCAL_NAME, READ_METHODS, Origin
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.addresses import is_wildcard
 
-Resource = tuple[str, str]
-"""The kind and the name of what an ACL rule protects."""
 _IDEMPOTENT: Final = ("/v1/session/renew/", "/v1/session/destroy/")
 _FORWARDED_AGENT_PATHS: Final = ("/v1/agent/members", "/v1/agent/version")
-_AUTHORIZE_BATCH: Final = 64
-"""Consul's limit for `internal/acl/authorize`."""
 
 
 class _LocalOrigins(OriginPolicy):
@@ -79,6 +78,10 @@ class _LocalOrigins(OriginPolicy):
 
     def _requires_credentials(self) -> bool:
         return False
+
+
+def _digest(value: object) -> bytes:
+    return sha256(ascii(value).encode()).digest()
 
 
 class LocalApi(HttpApi):
@@ -94,7 +97,11 @@ class LocalApi(HttpApi):
     ) -> None:
         self._state, self._sync, self._members, self._reload_files = state, sync, members, reload
         self._origins = _LocalOrigins(hosts)
-        self._decisions: BoundedCache[bytes, bool] = BoundedCache(limits.DECISIONS_MAX)
+        self._decisions: BoundedCache[tuple[bytes, bytes], bool] = BoundedCache(
+            limits.DECISIONS_MAX
+        )
+        """By the digests of the token and of the permission."""
+        self._event_matches: BoundedCache[str, bool] = BoundedCache(2 * limits.EVENTS_MAX)
         self._routes: dict[str, tuple[str, Callable[[ConsulRequest], Awaitable[ConsulResult]]]] = {
             "self": ("GET", self._self),
             "reload": ("PUT", self._reload),
@@ -144,6 +151,8 @@ class LocalApi(HttpApi):
         req.token = req.token or self._sync.tokens.default
         if not req.token.isprintable():
             raise ApiError(HTTPStatus.FORBIDDEN, "ACL not found")
+        if path == "/v1/event/list" and request.method == "GET":
+            return await self._response(req, await self._list_events(req))
         if not path.startswith("/v1/agent/") or path in _FORWARDED_AGENT_PATHS:
             return await self._forward(req, path)
         path = path.removeprefix("/v1/agent/")
@@ -153,8 +162,11 @@ class LocalApi(HttpApi):
                     text = f"method {request.method} not allowed"
                     raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, {"Allow": method})
                 req.name = path.removeprefix(route)
-                return await respond(req, await handler(req), has_leader=True)
+                return await self._response(req, await handler(req))
         raise ApiError(HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint")
+
+    async def _response(self, req: ConsulRequest, result: ConsulResult) -> web.Response:
+        return await respond(req, result, has_leader=True, denies=self._state.has_acls)
 
     async def _forward(self, req: ConsulRequest, path: str) -> web.StreamResponse:
         request, node = req.request, self._sync.node.name
@@ -194,70 +206,107 @@ class LocalApi(HttpApi):
         if not self._sync.has_joined:
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "Missing node registration")
 
+    # ---- events ----------------------------------------------------------------------------
+
+    async def _list_events(self, req: ConsulRequest) -> ConsulResult:
+        """Lists the events for this host. An event for another host wakes no blocking query."""
+        query = urlencode({each: req.text(each) for each in ("name", "stale") if req.has(each)})
+        events, index = await self._events(req.token, query, "0")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(req.wait_s):
+                while index_of(events) == req.index:
+                    events, index = await self._events(req.token, query, index)
+        return ConsulResult(events, index_of(events))
+
+    async def watch_events(self) -> None:
+        """Applies the filters of each event when it is fired, as Consul does, until canceled."""
+        index = "0"
+        while True:
+            try:
+                _, index = await self._events(self._sync.tokens.agent, "", index)
+            except ApiError:  # then the filters apply when a client first lists the event
+                await asyncio.sleep(limits.SYNC_INTERVAL_MAX_S)
+
+    async def _events(self, token: str, query: str, index: str) -> tuple[list[Row], str]:
+        """Returns this host's events and the members' index, once that differs from `index`."""
+        wait_s = 0.0 if index == "0" else limits.WAIT_DEFAULT_S
+        path = f"event/list?index={index}&{query}"
+        events, index = await self._members.call("GET", path, token, wait_s=wait_s)
+        return [each async for each in time_sliced(events) if self._is_for_host(each)], index
+
+    def _is_for_host(self, event: Row) -> bool:
+        """The first result stays, because a list that changes makes clients repeat old events."""
+        if self._event_matches.get(event["ID"]) is None:
+            matches = False
+            with suppress(PatternError):
+                node, service, tag = (
+                    Pattern(event[f"{each}Filter"]).search for each in ("Node", "Service", "Tag")
+                )
+                has_service = not (event["ServiceFilter"] or event["TagFilter"]) or any(
+                    service(id_) and (not event["TagFilter"] or any(map(tag, each.row["Tags"])))
+                    for id_, each in self._state.services.items()
+                )
+                matches = has_service and node(self._sync.node.name)
+            self._event_matches.put(event["ID"], matches)
+        return bool(self._event_matches.get(event["ID"]))
+
     # ---- authorization ---------------------------------------------------------------------
 
     async def _allowed(
-        self,
-        req: ConsulRequest,
-        access: str,
-        resources: Iterable[Resource],
-        *,
-        is_ttl_update: bool = False,
-    ) -> set[Resource]:
-        """Returns the resources to which the client has this access.
-
-        While no member responds, their last decisions apply to reads, and to TTL updates so that an
-        outage does not fail every TTL check. Other writes fail: the token may have been revoked.
-        """
-        keys = {
-            each: sha256(ascii((req.token, access, each)).encode()).digest() for each in resources
-        }
-        known = {each: self._decisions.get(key) for each, key in keys.items()}
-        may_repeat = (access == "read" or is_ttl_update) and None not in known.values()
+        self, token: str, access: str, resources: Iterable[Resource]
+    ) -> tuple[set[Resource], bool]:
+        """Returns the resources to which a token has this access, and whether a member has just
+        confirmed that. While none responds, their last decisions apply."""
+        client, has_acls = _digest(token), self._state.has_acls
+        keys = {each: (client, _digest((access, each))) for each in resources}
+        is_known = not has_acls or None not in map(self._decisions.get, keys.values())
+        wait_s = limits.RETRY_S if self._members.are_down else limits.SYNC_WAIT_S
         try:
-            async with asyncio.timeout(limits.SYNC_WAIT_S if may_repeat else None):
-                decisions = await self._authorize(req.token, access, list(keys))
+            async with asyncio.timeout(wait_s if is_known else None):
+                allowed = await self._members.authorize(token, access, keys)
         except (NoMemberError, TimeoutError):
-            if not may_repeat:
+            if not is_known:
                 raise
-            return {each for each in keys if known[each]}
-        except ApiError:
-            for key in keys.values():
-                self._decisions.drop(key)
+            return {each for each in keys if not has_acls or self._decisions.get(keys[each])}, False
+        except ApiError as error:
+            for key in self._decisions.list_keys() if error.status == HTTPStatus.FORBIDDEN else ():
+                if key[0] == client:
+                    self._decisions.drop(key)
             raise
-        for each, key in keys.items():
-            self._decisions.put(key, each in decisions)
-        return decisions
+        for each, key in keys.items() if self._state.has_acls else ():
+            self._decisions.put(key, each in allowed)
+        return allowed, True
 
-    async def _authorize(
-        self, token: str, access: str, resources: Sequence[Resource]
-    ) -> set[Resource]:
-        allowed = set()
-        for start in range(0, len(resources) or 1, _AUTHORIZE_BATCH):
-            batch = resources[start : start + _AUTHORIZE_BATCH]
-            body = [{"Resource": kind, "Segment": name, "Access": access} for kind, name in batch]
-            rows, _ = await self._members.call("POST", "internal/acl/authorize", token, body)
-            allowed |= {each for each, row in zip(batch, rows, strict=True) if row["Allow"] is True}
-        return allowed
+    async def refresh_decisions(self) -> None:
+        """Keeps the permissions of the services' tokens known for an outage, until canceled."""
+        while True:
+            needs: dict[str, set[Resource]] = {}
+            for id_, each in self._state.services.items() if self._state.has_acls else ():
+                token = each.fields["Token"] or self._sync.tokens.default
+                needs.setdefault(token, set()).add(self._owner(id_))
+            for token, resources in needs.items():
+                with suppress(ApiError):
+                    await self._allowed(token, "write", resources)
+            await asyncio.sleep(limits.SYNC_INTERVAL_MAX_S)
 
     async def _require(
-        self,
-        req: ConsulRequest,
-        access: str,
-        needed: Callable[[], Collection[Resource]],
-        *,
-        is_ttl_update: bool = False,
-    ) -> None:
+        self, req: ConsulRequest, access: str, needed: Callable[[], Collection[Resource]]
+    ) -> bool:
         """Raises unless the client has access to all that is `needed`, which can change while the
-        members decide. The caller must not wait before it acts."""
+        members decide. The caller must not wait before it acts. Returns whether a member has
+        confirmed the access."""
         allowed: set[Resource] = set()
+        is_confirmed = True
         while missing := set(needed()) - allowed:
-            allowed |= await self._allowed(req, access, missing, is_ttl_update=is_ttl_update)
+            granted, is_current = await self._allowed(req.token, access, missing)
+            allowed |= granted
+            is_confirmed &= is_current
             for kind, name in missing - allowed:
                 raise ApiError(
                     HTTPStatus.FORBIDDEN,
                     f"Permission denied: token lacks permission '{kind}:{access}' on \"{name}\"",
                 )
+        return is_confirmed
 
     def _owner(self, service_id: str) -> Resource:
         """Returns the resource of a service, or of the node for ""."""
@@ -295,12 +344,38 @@ class LocalApi(HttpApi):
             )
         return check
 
+    async def _change(
+        self,
+        req: ConsulRequest,
+        needed: Callable[[], Collection[Resource]],
+        apply: Callable[[], None],
+    ) -> ConsulResult:
+        """Authorizes, applies and saves a change of definitions. It is deferred if no member
+        responds, or if earlier changes are, so that undoing one of those leaves it in place."""
+        state = self._state
+        if await self._require(req, "write", needed) and not state.deferred:
+            apply()
+            return await self._commit()
+        if len(state.deferred) >= limits.DEFERRED_MAX:
+            raise NoMemberError(f"{len(state.deferred)} changes are already waiting for a member")
+        before, needs = state.definitions(), sorted(set(needed()))
+        apply()
+        after = state.definitions()
+        state.deferred += (
+            Deferred(key, before.get(key), req.token, needs)
+            for key in before | after
+            if before.get(key) is not after.get(key)
+        )
+        return await self._commit()
+
     async def _commit(self) -> ConsulResult:
+        self._state.is_provisional = False
         if problem := await self._state.try_save():
             raise ApiError(
                 HTTPStatus.INTERNAL_SERVER_ERROR, f"{problem}; a restart would undo this change"
             )
-        await self._sync.flush()
+        if not self._members.are_down:
+            await self._sync.flush()
         return EMPTY
 
     async def _register(self, req: ConsulRequest) -> ConsulResult:
@@ -326,29 +401,35 @@ class LocalApi(HttpApi):
             previous = [self._owner(id_)] if id_ in state.services else []
             return [("service", body["Name"]), *previous, *self._previous_owners(checks)]
 
-        await self._require(req, "write", needed)
-        replaced = state.checks_of(id_) if req.flag("replace-existing-checks") else ()
-        state.update([service], checks, without_checks=[each.id for each in replaced])
+        def apply() -> None:
+            replaced = state.checks_of(id_) if replaces_checks else ()
+            state.update([service], checks, without_checks=[each.id for each in replaced])
+
+        replaces_checks = req.flag("replace-existing-checks")
         warning = (
             {} if sidecar is None else {"Warning": f'299 - "{member_api.SIDECAR_UNSUPPORTED}"'}
         )
-        return (await self._commit()).with_headers(warning)
+        return (await self._change(req, needed, apply)).with_headers(warning)
 
     async def _deregister(self, req: ConsulRequest) -> ConsulResult:
-        await self._require(req, "write", lambda: [self._owner(req.require_name("service ID"))])
-        self._state.update(without_services=[req.name])
-        return await self._commit()
+        return await self._change(
+            req,
+            lambda: [self._owner(req.require_name("service ID"))],
+            partial(self._state.update, without_services=[req.name]),
+        )
 
     async def _set_maintenance(self, subject: str, req: ConsulRequest) -> ConsulResult:
         reason = member_api.maintenance_reason(req, subject)
         id_ = maintenance_id(req.require_name("service ID") if subject == "service" else "")
-        await self._require(req, "write", lambda: [self._owner(req.name)])
-        if reason is None:
-            self._state.update(without_checks=[id_])
-        elif id_ not in self._state.checks:  # Consul keeps the first reason
-            fields = {"CheckID": id_, "ServiceID": req.name, "Maintenance": reason}
-            self._state.update(checks=[LocalCheck(fields)])
-        return await self._commit()
+
+        def apply() -> None:
+            if reason is None:
+                self._state.update(without_checks=[id_])
+            elif id_ not in self._state.checks:  # Consul keeps the first reason
+                fields = {"CheckID": id_, "ServiceID": req.name, "Maintenance": reason}
+                self._state.update(checks=[LocalCheck(fields)])
+
+        return await self._change(req, lambda: [self._owner(req.name)], apply)
 
     async def _add_check(self, req: ConsulRequest) -> ConsulResult:
         body = {"ServiceID": "", **read(AGENT_CHECK, await req.object())}
@@ -356,16 +437,18 @@ class LocalApi(HttpApi):
             raise ValueError("Missing check name")
         body.update(CheckID=body.get("ID") or body["Name"], Token=self._stored_token(req))
         check = self._new_check(body)
-        await self._require(
-            req, "write", lambda: [self._owner(check.service_id), *self._previous_owners([check])]
+        return await self._change(
+            req,
+            lambda: [self._owner(check.service_id), *self._previous_owners([check])],
+            partial(self._state.update, checks=[check]),
         )
-        self._state.update(checks=[check])
-        return await self._commit()
 
     async def _remove_check(self, req: ConsulRequest) -> ConsulResult:
-        await self._require(req, "write", lambda: [self._owner(self._check(req.name).service_id)])
-        self._state.update(without_checks=[req.name])
-        return await self._commit()
+        return await self._change(
+            req,
+            lambda: [self._owner(self._check(req.name).service_id)],
+            partial(self._state.update, without_checks=[req.name]),
+        )
 
     async def _update_check(self, status: str, req: ConsulRequest) -> ConsulResult:
         output = req.text("note")
@@ -374,12 +457,7 @@ class LocalApi(HttpApi):
             status, output = body.get("Status", ""), body.get("Output", "")
         if status not in STATUSES:
             raise ValueError(f"Invalid check status: '{status}'")
-        await self._require(
-            req,
-            "write",
-            lambda: [self._owner(self._check(req.name).service_id)],
-            is_ttl_update=True,
-        )
+        await self._require(req, "write", lambda: [self._owner(self._check(req.name).service_id)])
         check = self._check(req.name)
         if check.definition.kind != "ttl":
             raise ApiError(
@@ -391,7 +469,8 @@ class LocalApi(HttpApi):
         return EMPTY if status == before else await self._commit()
 
     async def _reload(self, req: ConsulRequest) -> ConsulResult:
-        await self._require(req, "write", lambda: [("agent", self._sync.node.name)])
+        if not await self._require(req, "write", lambda: [("agent", self._sync.node.name)]):
+            raise NoMemberError("no member can authorize the reload; send SIGHUP instead")
         try:
             self._reload_files()
         except (ValueError, OSError) as error:
@@ -421,7 +500,7 @@ class LocalApi(HttpApi):
         self, req: ConsulRequest, schema: Any, rows: Sequence[tuple[str, Resource, Row]]
     ) -> ConsulResult:
         predicate = await filter_of(req, schema)
-        allowed = await self._allowed(req, "read", [owner for _, owner, _ in rows])
+        allowed, _ = await self._allowed(req.token, "read", [owner for _, owner, _ in rows])
         return ConsulResult(
             {
                 id_: row

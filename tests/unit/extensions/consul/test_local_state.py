@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+import json
+import shutil
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.extensions.consul.local_agent.state import LocalCheck, LocalService, LocalState
+from kvstore.extensions.consul.local_agent.state import (
+    Deferred,
+    LocalCheck,
+    LocalService,
+    LocalState,
+)
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.frontends.http.api_base import ApiError
@@ -46,3 +53,104 @@ async def test_results_are_written_with_the_token_of_a_check(tmp_path):
     state.update_ttl(state.checks["c"], "passing", "")
     await sync._write_service("web", state.services["web"], True)
     assert written == [("service", "critical"), ("check", "passing")]
+
+
+def loaded(directory):
+    state = LocalState(directory / "state.json", Mock(), allows_scripts=False)
+    state.load(directory, {})
+    return state
+
+
+def save_service(directory, id_):
+    (directory / "services").mkdir(exist_ok=True)
+    (directory / "services" / id_).write_text(json.dumps({"Service": {"ID": id_, "Service": "a"}}))
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda directory: save_service(directory, "old"), {"old", "own"}),
+        (lambda directory: shutil.rmtree(directory / "services"), {"old", "own"}),
+        (lambda directory: save_service(directory, "new"), {"old", "new"}),
+        (lambda directory: (directory / "services/old").unlink(), set()),
+    ],
+    ids=["rewritten", "cleaned up", "registered", "deregistered"],
+)
+@on_loop
+async def test_consul_is_adopted_again_only_if_it_has_served_the_host(tmp_path, change, expected):
+    save_service(tmp_path, "old")
+    first = loaded(tmp_path)
+    first.update([LocalService({"Service": "own", "Token": ""})])
+    await first.try_save()
+    first.node_id, first.node_secret = "id", "secret"
+    await first.try_save()
+    change(tmp_path)
+    second = loaded(tmp_path)
+    assert (set(second.services), second.node_id, second.node_secret) == (expected, "id", "secret")
+
+
+@on_loop
+async def test_a_state_file_of_1_0_0_takes_precedence_over_consuls(tmp_path):
+    save_service(tmp_path, "old")
+    saved = {"format": 1, "services": [{"Service": "own"}], "checks": [], "results": {}}
+    (tmp_path / "state.json").write_text(json.dumps(saved))
+    assert list(loaded(tmp_path).services) == ["own"]
+
+
+@pytest.mark.parametrize(
+    ("status", "recovers", "expected"),
+    [("critical", False, "critical"), ("passing", False, "passing"), ("warning", True, "warning")],
+)
+@on_loop
+async def test_a_result_that_was_not_saved_is_not_undone(tmp_path, status, recovers, expected):
+    path, obstacle = tmp_path / "state", tmp_path / "state.new"
+    state = state_with(path, "a")
+    state.update_ttl(state.checks["c"], "passing", "")
+    assert not await state.try_save()
+    obstacle.mkdir()
+    state.update_ttl(state.checks["c"], status, "")
+    assert await state.try_save()
+    obstacle.rmdir()
+    if recovers:
+        await state.try_save()
+    restarted = state_with(path, "a")
+    restarted.restore(path.read_bytes())
+    assert restarted.checks["c"].status == expected
+
+
+@pytest.mark.parametrize(
+    ("tokens", "port", "writes"),
+    [
+        (("valid", "valid"), None, [("catalog/deregister", "valid")]),
+        (("revoked", "valid"), None, [("catalog/deregister", "valid")]),
+        (("valid", "revoked"), 2, [("catalog/register", "valid")]),
+        (("revoked", "revoked"), 1, [("catalog/register", "first")]),
+    ],
+)
+@on_loop
+async def test_a_deferred_change_is_replayed_with_its_token(tmp_path, tokens, port, writes):
+    state, key, needs = loaded(tmp_path), ("ServiceID", "web"), [("service", "web")]
+    state.deferred = [
+        Deferred(
+            key, LocalService({"Service": "web", "Port": number, "Token": owner}), token, needs
+        )
+        for number, owner, token in ((1, "first", tokens[0]), (2, tokens[0], tokens[1]))
+    ]
+    state.update()
+    await state.try_save()
+    state = loaded(tmp_path)
+
+    async def authorize(token, _access, resources):
+        if token == "revoked":
+            raise ApiError(403, "ACL not found")
+        return set(resources)
+
+    members = Mock(call=AsyncMock(), authorize=authorize)
+    sync = CatalogSync(state, members, ConsulNode("n", "10.0.0.1"), Tokens("", "agent", ""), 10)
+    sync._read_catalog = AsyncMock()  # as for an agent token that cannot see the service
+    await sync._reconcile()
+    sent = [
+        each.args[1:3] for each in members.call.call_args_list if "AgentTTL" not in each.args[3]
+    ]
+    assert sent == writes
+    assert [each.row["Port"] for each in state.services.values()] == ([port] if port else [])
