@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
+from kvstore.base.background import in_background
 from kvstore.errors import Code, EtcdError
 from kvstore.store.backup.time_marks import MARK, MAX_GAP_MS, TimeMark, unpack_marks
 from kvstore.store.node.node import Node
@@ -131,10 +132,5 @@ async def recording_marks(node: Node) -> AsyncIterator[None]:
     recorder = MarkRecorder(node)
     node.register_rpc(_RPC, recorder.serve)
     node.runtime.backups.time_marks = recorder
-    task = asyncio.create_task(recorder.run(), name="time marks")
-    try:
+    async with in_background(recorder.run, "time marks"):
         yield
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task

@@ -12,6 +12,7 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.base.background import in_background
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.job import BackupJobs, JobError
 from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest, next_member
@@ -48,12 +49,8 @@ class Scheduler(Collector):
     async def running(self) -> AsyncIterator[None]:
         """Runs the schedule. On exit, abandons a backup in progress."""
         self._node.register_rpc(BACKUP_STATUS, self._report)
-        task = asyncio.create_task(self._run(), name="backup schedule")
-        try:
+        async with in_background(self._run, "backup schedule"):
             yield
-        finally:
-            task.cancel()
-            await asyncio.wait([task])
 
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily(

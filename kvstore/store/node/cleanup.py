@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from statistics import median_high, median_low
 from typing import Final
 
+from kvstore.base.background import in_background
 from kvstore.errors import EtcdError
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import integer_of
@@ -24,8 +25,9 @@ _CLOCK_RPC: Final = "wall_clock"
 _CLOCK_TIMEOUT_S: Final = 1.0
 
 
-@asynccontextmanager
-async def cleaning_up(node: Node, cleanup: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
+def cleaning_up(
+    node: Node, cleanup: Callable[[], Awaitable[None]]
+) -> AbstractAsyncContextManager[None]:
     """Runs `cleanup` soon after the start, and then periodically."""
 
     async def run() -> None:
@@ -39,12 +41,7 @@ async def cleaning_up(node: Node, cleanup: Callable[[], Awaitable[None]]) -> Asy
                 _LOG.exception("cannot delete expired records")
             await asyncio.sleep(_INTERVAL_S)
 
-    task = asyncio.create_task(run(), name="cleanup")
-    try:
-        yield
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+    return in_background(run, "cleanup")
 
 
 def serve_clock(node: Node) -> None:
