@@ -61,6 +61,9 @@ class Extension(NamedTuple):
     """Its part of a running member: a `kvstore.server.component.Configure` function."""
     always_on: bool = False
     """Whether `component` is loaded even if none of its flags is set."""
+    background: str = ""
+    """Its work on every member, even if the component is off: a cheap-to-import
+    `kvstore.server.component.Component`."""
     rpcs: Mapping[str, Mapping[str, str]] = _NONE
     """For each gRPC service, its methods by `AccessRule`, such as {"admin": "Put Delete"}."""
     tables: str = ""

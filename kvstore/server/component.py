@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvstore.base.extension import installed
+from kvstore.base.extension import declared, installed
 from kvstore.base.metrics import Metrics
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.registry import Registry
@@ -70,4 +70,4 @@ def build_components(settings: Settings, notes: list[str]) -> tuple[Component, .
         flags = {flag.name for group in extension.flags.values() for flag in group}
         if extension.component and (extension.always_on or flags & settings.explicit.keys()):
             components.append(extension.load(extension.component)(settings, notes))
-    return tuple(filter(None, components))
+    return (*filter(None, components), *declared("background"))

@@ -18,6 +18,7 @@ EXTENSION = Extension(
     listeners=("listen-consul",),
     local_port=LocalPort("Consul", 8500),
     component="component:configure_consul",
+    background="declarations:expire_checks",
     rpcs={"kvstore.consul.v1.Consul": {"admin": "ImportAcl"}},
     dns_names="dns:serving_names",
     owned_keys="key_copies:ConsulKeyOwner",

@@ -3,9 +3,9 @@
     a TTL check's lease expires        ─► the check becomes critical
     critical for longer than allowed   ─► deregistration (DeregisterCriticalServiceAfter)
 
-Every member that serves the Consul API does this, the leader first. The writes are idempotent, so a
-second member finds nothing left to do. After a conflict, a write is retried only if the check
-still has no lease, because the conflict may be the client's next update.
+Every member does this, the leader first. The writes are idempotent, so a second member finds
+nothing left to do. After a conflict, a write is retried only if the check still has no lease,
+because the conflict may be the client's next update.
 
 A round starts by catching up, and each write is conditional on the revision that it was decided on.
 A wrong or jumping clock must not deregister a live service, so the time for which a check has been
@@ -32,6 +32,8 @@ from kvstore.extensions.consul.check_states import (
 )
 from kvstore.extensions.consul.nodes import AGENT_FAILED, ALIVE, ConsulNode
 from kvstore.extensions.consul.registration import Registrar
+from kvstore.extensions.consul.session_checks import SessionChecks
+from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -44,6 +46,19 @@ from kvstore.store.node.cleanup import Ages, earliest_clock_ms
 from kvstore.store.node.users import MEMBER
 
 _LOG = logging.getLogger(__name__)
+
+
+async def run_without_api(context: ServerContext) -> None:
+    """Expires checks, and invalidates the sessions that depend on them, until canceled."""
+    view = ConsulView(context.node, context.registry.catalog)
+    view.start()
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(view.keys.run())
+            tasks.create_task(CheckReaper(context, view, Registrar(context, view)).run())
+            tasks.create_task(SessionChecks(context, view, Leases(context.node)).run())
+    finally:
+        view.stop()
 
 
 class CheckReaper:

@@ -1,18 +1,46 @@
-"""Consul's catalog tables and audit rules, which members load even if the Consul API is off."""
+"""Consul's tables, check expiry and audit rules, which members load even if the API is off."""
 
 from __future__ import annotations
 
-from typing import Final
+import asyncio
+from typing import TYPE_CHECKING, Final
 
+from kvstore.base.async_import import load
 from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, listed
+from kvstore.base.background import in_background
 from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
 from kvstore.registry.catalog_tables import TableSpec
+
+if TYPE_CHECKING:
+    from kvstore.server.component import ComponentContext
 
 TABLES: Final = (
     TableSpec(CONSUL_CATALOG_PREFIX),  # node records and the keys of TTL checks
     TableSpec(NODES_PREFIX, name_of=lambda key: node_of_key(key).lower()),
 )
 """DNS serves node records on every member."""
+
+
+# ---- check expiry -------------------------------------------------------------------------------
+
+
+def expire_checks(context: ComponentContext) -> None:
+    """Lets a member without the API expire checks too, because those that serve it may be down."""
+    catalog, changed = context.registry.catalog, asyncio.Event()
+
+    async def run() -> None:
+        """Loads the code only once the cluster has a node or a TTL check."""
+        catalog.subscribe_table(CONSUL_CATALOG_PREFIX, lambda _changes: changed.set())
+        while not catalog.table(CONSUL_CATALOG_PREFIX).by_key:
+            await changed.wait()
+            changed.clear()
+        await load("kvstore.extensions.consul.check_expiry")
+        from kvstore.extensions.consul.check_expiry import run_without_api
+
+        await run_without_api(context.http_context())
+
+    if not context.sockets["listen-consul"]:
+        context.while_serving.append(in_background(run, "consul checks"))
 
 
 # ---- audit rules --------------------------------------------------------------------------------

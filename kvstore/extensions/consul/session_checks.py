@@ -1,7 +1,7 @@
 """Invalidates a session when one of its checks fails or is deregistered, or its node is.
 
-Every member that serves the Consul API does this; revoking a lease is idempotent. The decision
-depends only on the current state, so a member that starts later finds what the others left undone.
+Every member does this; revoking a lease is idempotent. The decision depends only on the current
+state, so a member that starts later finds what the others left undone.
 
 A member's view of the catalog can lag behind its copy of the sessions. A session is therefore
 evaluated only after the view has caught up with the session's creation. Otherwise, a check that was
