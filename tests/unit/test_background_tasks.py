@@ -80,7 +80,7 @@ WITHOUT_SUCH_TASKS = {
     *("extensions/zookeeper/session.py", "frontends/grpc/authentication.py"),
     *("frontends/grpc/keys.py", "registry/changes.py", "registry/health_reserve.py"),
     *("registry/heartbeats.py", "store/node/member_changes.py", "store/node/node.py"),
-    "store/node/users.py",
+    *("extensions/consul/registration.py", "store/node/users.py"),
     # They only add or update.
     *("extensions/mesh/ext_authz/grant_server.py", "extensions/mesh/ext_authz/usage_recorder.py"),
     "server/root_password.py",

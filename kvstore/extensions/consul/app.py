@@ -6,16 +6,17 @@ name, which may itself contain slashes. Writes are authorized by the client's to
 
 from __future__ import annotations
 
-import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from functools import partial
 from http import HTTPStatus
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from urllib.parse import unquote
 
 from aiohttp import web
 
+from kvstore.base.background import in_background
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
@@ -31,6 +32,7 @@ from kvstore.extensions.consul.kv import KvEndpoints
 from kvstore.extensions.consul.kv_store import KeyStore
 from kvstore.extensions.consul.lock_delays import LockDelays
 from kvstore.extensions.consul.lookups import ServiceReader
+from kvstore.extensions.consul.nodes import SECRET_HEADER, NameReservedError
 from kvstore.extensions.consul.prepared_queries import QueryEndpoints
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest
@@ -104,6 +106,8 @@ class Router(AuthenticatedApi):
         match error:
             case ApiError():
                 api_error = error
+            case NameReservedError():
+                api_error = ApiError(HTTPStatus.CONFLICT, str(error))
             case ValidationError():
                 api_error = ApiError(HTTPStatus.BAD_REQUEST, str(error))
             case BodyTooLargeError():
@@ -159,8 +163,9 @@ class Router(AuthenticatedApi):
         req = ConsulRequest(request, name, self._require_user)
         if query:
             self._check(req)
-        # As in Consul, the status is public.
-        access = Access.OPEN if path.startswith("status/") else Access.ACL
+        # As in Consul, the status is public. The handler of a heartbeat verifies its secret.
+        is_heartbeat = path == "catalog/register" and bool(request.headers.get(SECRET_HEADER))
+        access = Access.OPEN if is_heartbeat or path.startswith("status/") else Access.ACL
         return Route(partial(self._serve, handler, req), access, req.token)
 
     async def _serve(
@@ -234,10 +239,18 @@ class RouteGroup(Protocol):
         """Handlers by method and path."""
 
 
-async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+def _run_with(
+    app: web.Application, work: Mapping[str, Callable[[], Coroutine[Any, Any, None]]]
+) -> None:
+    """Runs background tasks, given by name, for as long as the application."""
+    stack = AsyncExitStack()
+
+    async def start(_app: web.Application) -> None:
+        for name, run in work.items():
+            await stack.enter_async_context(in_background(run, name))
+
+    app.on_startup.append(start)
+    app.on_cleanup.append(lambda _app: stack.aclose())
 
 
 def service_groups(
@@ -249,23 +262,19 @@ def service_groups(
     reader = ServiceReader(context, view)
     snapshots = SnapshotEndpoints(context, view.keys)
 
-    tasks: list[asyncio.Task[None]] = []
-
     async def start(_app: web.Application) -> None:
         view.start()
-        tasks.append(asyncio.create_task(view.keys.run(), name="consul nodes"))
-        tasks.append(asyncio.create_task(reaper.run(), name="consul checks"))
 
     async def stop(_app: web.Application) -> None:
         await snapshots.stop()
         view.stop()
-        await _cancel(tasks)
 
     async def release_blocked_queries(_app: web.Application) -> None:
         view.change_index.close()
 
     app.on_startup.append(start)
     app.on_cleanup.append(stop)
+    _run_with(app, {"consul nodes": view.keys.run, "consul checks": reaper.run})
     app.on_shutdown.append(release_blocked_queries)
     return (
         AgentWrites(context, registrar),
@@ -293,22 +302,18 @@ def key_groups(
     session_checks = SessionChecks(context, view, leases)
     acls = AclEndpoints(context)
 
-    tasks: list[asyncio.Task[None]] = []
-
-    async def start(_app: web.Application) -> None:
-        tasks.append(asyncio.create_task(delays.run(), name="consul lock delays"))
-        tasks.append(asyncio.create_task(session_checks.run(), name="consul sessions"))
-        tasks.append(asyncio.create_task(store.index.run(), name="consul keys"))
-
-    async def stop(_app: web.Application) -> None:
-        await _cancel(tasks)
-
     async def release_blocked_queries(_app: web.Application) -> None:
         watches.stop()
         acls.change_index.close()
 
-    app.on_startup.append(start)
-    app.on_cleanup.append(stop)
+    _run_with(
+        app,
+        {
+            "consul lock delays": delays.run,
+            "consul sessions": session_checks.run,
+            "consul keys": store.index.run,
+        },
+    )
     app.on_shutdown.append(release_blocked_queries)
     return (
         KvEndpoints(store, watches),

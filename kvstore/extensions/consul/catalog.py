@@ -7,6 +7,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.consul import filtering
 from kvstore.extensions.consul.acl import (
     is_visible,
@@ -19,7 +20,14 @@ from kvstore.extensions.consul.check_states import has_result
 from kvstore.extensions.consul.forwarding import WrongDatacenterError
 from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, by_id, joined, rows_of
 from kvstore.extensions.consul.model.services import instance_of, tags_of
-from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, agent_heartbeat
+from kvstore.extensions.consul.nodes import (
+    ALIVE,
+    SECRET_HEADER,
+    ConsulNode,
+    NameReservedError,
+    agent_heartbeat,
+    agent_id,
+)
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody, server_error
@@ -176,6 +184,8 @@ class CatalogEndpoints:
     async def _register(self, req: ConsulRequest) -> ConsulResult:
         body = read(CATALOG_REGISTRATION, await req.object())
         name, address = body.get("Node", ""), body.get("Address", "")
+        if secret := req.request.headers.get(SECRET_HEADER):  # the client is not authenticated
+            return await self._heartbeat(name, address, secret)
         self._check_datacenter(body)
         if not name:
             raise server_error("Must provide node")
@@ -194,8 +204,24 @@ class CatalogEndpoints:
         own = [check for owner, check in checks if owner == service_id]
         store = partial(self._store, body, service, requested, checks)
         owners = {service_id or "", *(each for each, _ in checks)}
-        with self._registrar.keeping_alive(name, owners, (ALIVE,) if "AgentTTL" in body else ()):
+        before, is_agent = self._view.node(name), "AgentTTL" in body
+        with self._registrar.keeping_alive(name, owners, (ALIVE,) if is_agent else ()):
             await self._registrar.on_current_state(store, requested, own)
+        if is_agent and service is None and len(checks) == 1:
+            node = self._view.node_or_default(name)
+            if body.get("ID", "") not in ("", node.id):
+                raise NameReservedError(name)  # between the writes of the node and its check
+            if node is before and node.has_live_agent and checks[0][1].definition.id == ALIVE:
+                note_kind(None)  # the heartbeat of an agent of 1.0.0
+        return _TRUE
+
+    async def _heartbeat(self, name: str, address: str, secret: str) -> ConsulResult:
+        note_kind(None)
+        if not await self._registrar.heartbeat(name, agent_id(name, secret), address):
+            raise ApiError(
+                HTTPStatus.FORBIDDEN,
+                f"Permission denied: no node {name!r:.100} has this secret and address",
+            )
         return _TRUE
 
     async def _store(

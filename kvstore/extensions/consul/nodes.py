@@ -24,6 +24,19 @@ ALIVE: Final = "serfHealth"
 """The check that every agent node has. Nodes registered directly in the catalog lack it."""
 MAINTENANCE: Final = "_node_maintenance"
 TTL_PREFIX: Final = CONSUL_CATALOG_PREFIX + b"ttl/"
+SECRET_HEADER: Final = "X-Kvstore-Node-Secret"
+"""Makes `catalog/register` a heartbeat, which needs no token. Members of 1.0.0 ignore it."""
+_MARK_DIGITS: Final = 6
+
+
+class NameReservedError(ValidationError):
+    """Another agent is sending heartbeats for a node of this name."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"node name {name!r:.100} is reserved by another agent; stop that agent and wait for "
+            "its heartbeats to expire, or choose another name"
+        )
 
 
 def ttl_key(node: str, check_id: str) -> bytes:
@@ -68,11 +81,26 @@ class ConsulNode(NamedTuple):
         """Whether the node has any state that must be stored."""
         return self.external or bool(self.checks) or self.maintenance is not None
 
+    @property
+    def has_live_agent(self) -> bool:
+        """Whether a local agent sends heartbeats for the node."""
+        check = self.check(ALIVE)
+        return check is not None and check.definition.ttl_s > 0 and check.status != "critical"
+
     def with_attributes(self, new: ConsulNode) -> ConsulNode:
-        """Returns this node with the attributes of `new`, retaining its checks."""
+        """Returns this node with the attributes of `new`, retaining its checks and the ID of a live
+        agent. Raises `NameReservedError` if `new` has another ID, except for an agent of 1.0.0,
+        whose ID changes when it is upgraded."""
+        is_reserved = (
+            self.has_live_agent
+            and is_agent_id(self.name, self.id)
+            and self.id != agent_id(self.name, "")
+        )
+        if is_reserved and new.id not in ("", self.id):
+            raise NameReservedError(self.name)
         return self._replace(
             address=new.address,
-            id=new.id,
+            id=self.id if is_reserved else new.id,
             meta=new.meta,
             tagged=new.tagged,
             external=True,
@@ -210,6 +238,23 @@ def node_id(name: str) -> str:
     """Derives a stable UUID from the name of a node that has no ID."""
     digits = sha256(name.encode("utf-8", "replace")).hexdigest()
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-8{digits[17:20]}-{digits[20:32]}"
+
+
+def agent_id(name: str, secret: str) -> str:
+    """Returns the ID of a local agent's node. Agents of 1.0.0 have no secret.
+
+    The ID is a hash of the secret, so members can verify a secret without storing it. Its last
+    digits depend only on the name, and distinguish it from the ID of a node without an agent.
+    """
+    of_name = node_id(f"agent {name}")
+    if not secret:
+        return of_name
+    return node_id(f"secret {name} {secret}")[:-_MARK_DIGITS] + of_name[-_MARK_DIGITS:]
+
+
+def is_agent_id(name: str, id_: str) -> bool:
+    """Returns whether a node's ID comes from `agent_id`."""
+    return id_.endswith(agent_id(name, "")[-_MARK_DIGITS:])
 
 
 ALIVE_AGENT: Final = CheckState(

@@ -45,7 +45,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.node_keys import NodeUpdate as ChangeNode
-from kvstore.extensions.consul.nodes import ALIVE, MAINTENANCE, ConsulNode
+from kvstore.extensions.consul.nodes import ALIVE, ALIVE_AGENT, MAINTENANCE, ConsulNode
 from kvstore.extensions.consul.snapshot_state import is_consul_registration
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
@@ -57,6 +57,7 @@ from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.changes import IF_TERM, InstanceUpdate, caught_up_term
 from kvstore.registry.errors import TERM_ENDED
 from kvstore.registry.write_path import ConflictError
+from kvstore.store.node.users import MEMBER
 
 T = TypeVar("T")
 _Owner: TypeAlias = ConsulNode | Instance
@@ -452,6 +453,24 @@ class Registrar:
                     else instance
                 ),
             )
+
+    async def heartbeat(self, name: str, id_: str, address: str) -> bool:
+        """Restarts a node's `serfHealth` without the client's permissions, because the client has
+        proved its right to the ID. Returns False unless the node has this ID and address."""
+
+        def matches() -> bool:
+            node = self._keys.nodes.get(name)
+            return node is not None and (node.id, node.address) == (id_, address)
+
+        previous = PRINCIPAL.set(MEMBER)
+        try:
+            with self.keeping_alive(name, (), (ALIVE,) if matches() else ()):
+                await self.catch_up()
+                return matches() and await self.update_check(
+                    name, ALIVE, ALIVE_AGENT.status, ALIVE_AGENT.output, store_output=True
+                )
+        finally:
+            PRINCIPAL.reset(previous)
 
     async def deregister_node(self, node: str) -> None:
         """Deregisters a node with all its services and checks."""
