@@ -2,8 +2,8 @@
 
 `plan` compares the snapshot with the store and raises if it cannot be restored. `apply` writes the
 differences in many small log entries, so a restore is not atomic, but repeating it completes it.
-Sessions, their locks and registrations from other APIs are never changed, even if they appear while
-the restore runs: every write is conditional on that.
+Sessions, their locks, the nodes and services of live agents, and registrations from other APIs are
+never changed, even if they appear while the restore runs: every write is conditional on that.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from kvstore.extensions.consul.snapshot_state import (
     node_in,
 )
 from kvstore.extensions.consul.storage import kv_prefix, unchanged_since, write
-from kvstore.frontends.grpc.keys import delete_op, put_op
+from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance, Reason, encode_stored, node_of
-from kvstore.model.names import ValidationError, instance_key
+from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import CatalogEntry
@@ -76,6 +76,8 @@ class Restore:
         self._prefixes = {**PREFIXES, KEY: kv_prefix(context)}
         self._revision = 0
         self._changes: dict[bytes, list[_Change]] = {KEY: [], QUERY: [], NODE: [], SERVICE: []}
+        self._restored_nodes: set[str] = set()
+        """Their heartbeat checks have the saved status, which says nothing about their agents."""
         self.skipped = 0
         """The number of differing records that a session, a lease or another API holds."""
 
@@ -139,12 +141,11 @@ class Restore:
                 if kind == SERVICE:
                     await self._write_services(batch)
                     continue
-                if kind == NODE:
-                    await self._restart_node_ttls(batch)
-                if not await self._write(batch):
-                    # A key was locked after planning. Find it, and write the others.
+                write_batch = self._write_nodes if kind == NODE else self._write
+                if not await write_batch(batch):
+                    # A key was locked after planning, or a node is in use. Write the others.
                     for change in batch:
-                        self.skipped += not await self._write((change,))
+                        self.skipped += not await write_batch((change,))
 
     def _batches(self, changes: Sequence[_Change]) -> Iterator[list[_Change]]:
         max_bytes = min(limits.RESTORE_BATCH_BYTES, self._node.config.max_request_bytes)
@@ -159,9 +160,10 @@ class Restore:
         if batch:
             yield batch
 
-    async def _write(self, changes: Sequence[_Change]) -> bool:
-        """Writes keys, queries or nodes. Returns False if a key is now locked or has a lease."""
-        request = TxnRequest()
+    async def _write(self, changes: Sequence[_Change], conditions: Sequence[Compare] = ()) -> bool:
+        """Writes keys, queries or nodes. Returns False if a condition fails, or if a key is now
+        locked or has a lease."""
+        request = TxnRequest(compare=conditions)
         for record, delete in changes:
             key = self._prefixes[record.kind] + record.name
             request.success.append(delete_op(key) if delete else put_op(key, record.value))
@@ -173,10 +175,31 @@ class Restore:
                 request.success.append(put_op(key, note) if note and not delete else delete_op(key))
         return bool(await write(self._node, request))
 
-    async def _restart_node_ttls(self, changes: Sequence[_Change]) -> None:
-        for node in (node_in(each.record) for each in changes if not each.delete):
-            for check in (each.definition for each in node.checks if each.definition.ttl_s):
-                await self._node_keys.report(node.name, check.id, check.ttl_s)
+    def _has_live_agent(self, name: str) -> bool:
+        node = self._node_keys.nodes.get(name)
+        return node is not None and node.has_live_agent and name not in self._restored_nodes
+
+    async def _write_nodes(self, changes: Sequence[_Change]) -> bool:
+        """Writes nodes and restarts their TTLs. Returns False if one of them has a live agent."""
+        names = [node_in(each.record).name for each in changes]
+
+        async def attempt() -> bool:
+            await self._node_keys.refresh()
+            if any(map(self._has_live_agent, names)):
+                return False
+            current = [(node_key(name), self._node_keys.nodes.get(name)) for name in names]
+            conditions = [unchanged(key, node.revision if node else 0) for key, node in current]
+            for node in (node_in(each.record) for each in changes if not each.delete):
+                for check in (each.definition for each in node.checks if each.definition.ttl_s):
+                    await self._node_keys.report(node.name, check.id, check.ttl_s)
+            if not await self._write(changes, conditions):
+                raise ConflictError
+            self._restored_nodes.update(
+                each for each, change in zip(names, changes, strict=True) if not change.delete
+            )
+            return True
+
+        return await self._writes.run([*map(node_key, names)], attempt)
 
     async def _write_services(self, changes: Sequence[_Change]) -> None:
         results = await asyncio.gather(*map(self._write_service, changes), return_exceptions=True)
@@ -188,8 +211,14 @@ class Restore:
         saved = instance_in(change.record)
 
         async def attempt() -> None:
+            await self._node_keys.refresh()
             entry = self._catalog.entry(saved.name)
-            if entry is not None and not is_consul_registration(entry.instance):
+            current = saved if entry is None else entry.instance
+            if (
+                current is None
+                or not is_consul_registration(current)
+                or any(self._has_live_agent(node_of(each)) for each in (saved, current))
+            ):
                 self.skipped += not change.delete
                 return
             if not change.delete:
