@@ -14,6 +14,7 @@ import asyncio
 import fcntl
 import logging
 import os
+import secrets
 import socket
 import ssl
 from collections.abc import Coroutine, Mapping
@@ -37,7 +38,7 @@ from kvstore.extensions.consul.local_agent.dns import DnsForwarder
 from kvstore.extensions.consul.local_agent.members import Members
 from kvstore.extensions.consul.local_agent.state import LocalState, state_of_consul
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
-from kvstore.extensions.consul.nodes import ConsulNode, node_id
+from kvstore.extensions.consul.nodes import ConsulNode, agent_id
 from kvstore.frontends.http.authenticated_api import application_of
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model.addresses import is_wildcard
@@ -101,7 +102,7 @@ class LocalAgent:
             raise ConfigError(
                 f"cannot evaluate the address template {address!r:.80}; set --address"
             )
-        self._node = ConsulNode(name, address, node_id(f"agent {name}"), settings.get("node_meta"))
+        self._node = ConsulNode(name, address, meta=settings.get("node_meta"))
         self._files = host_definitions(self._found, address)
         self._leaves = settings.get("leave_on_terminate", True)
         self._tasks: list[asyncio.Task[None]] = []
@@ -149,6 +150,7 @@ class LocalAgent:
         raise_file_limit()  # each blocking query takes two connections
         stack.callback(self._members.close)
         self._state = self._open_state(prober)
+        self._node = self._node._replace(id=agent_id(self._node.name, self._state.node_secret))
         self._sync = CatalogSync(
             self._state, self._members, self._node, self._tokens(self._found), options["ttl_s"]
         )
@@ -195,6 +197,9 @@ class LocalAgent:
                 AgentExit.FAILED,
                 f"cannot load {path}: {reason}; correct that, or set another --data-dir",
             ) from None
+        if not state.node_secret:
+            state.node_secret = secrets.token_hex(16)
+            state.node_id = agent_id(self._node.name, "") if path.exists() else ""  # from 1.0.0
         stack.push_async_callback(state.try_save)
         return state
 

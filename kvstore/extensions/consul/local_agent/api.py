@@ -132,6 +132,7 @@ class LocalApi(HttpApi):
             raise ApiError(
                 HTTPStatus.LOOP_DETECTED, "this is an agent; set --consul-endpoints to members"
             )
+        await self._sync.require_admission()
         if request.method not in READ_METHODS and (denial := self._origins.denial(request)):
             raise ApiError(HTTPStatus.FORBIDDEN, denial[0])
         raw, mark, query = request.raw_path.partition("?")

@@ -23,6 +23,7 @@ from kvstore.errors import CATALOGUE, Code
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.remote import describe_os_error, encode_request
+from kvstore.extensions.consul.nodes import SECRET_HEADER
 from kvstore.frontends.http.api_base import ApiError
 
 _LOG = logging.getLogger(__name__)
@@ -69,11 +70,20 @@ class Members:
         """The member of each idempotent request that has no response yet."""
 
     async def call(
-        self, method: str, path: str, token: str, body: Any = None, *, wait_s: float = 0.0
+        self,
+        method: str,
+        path: str,
+        token: str,
+        body: Any = None,
+        *,
+        wait_s: float = 0.0,
+        secret: str = "",
     ) -> tuple[Any, str]:
         """Makes an idempotent request, and returns its result and index. Raises `ApiError`."""
         content = b"" if body is None else json.dumps(body).encode()
         headers = {"X-Consul-Token": token} if token else {}
+        if secret:
+            headers[SECRET_HEADER] = secret
         request = MemberRequest(
             method,
             f"/v1/{path}",

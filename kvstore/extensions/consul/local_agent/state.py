@@ -29,6 +29,7 @@ from kvstore.extensions.consul.nodes import ALIVE, MAINTENANCE
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.checks.limits import CHECKS_MAX
 from kvstore.model.checks.scheduler import Scheduler
+from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import (
     CheckStatus,
     ProbeResult,
@@ -105,6 +106,8 @@ class LocalCheck:
         self.since = time.monotonic()
         """When the status last changed."""
         self.expiry: asyncio.TimerHandle | None = None
+        self.is_decided = self.probe is None
+        """Whether the status comes from enough results, or is still the initial one."""
 
 
 def maintenance_id(service_id: str) -> str:
@@ -175,6 +178,9 @@ class LocalState:
         self.changed = asyncio.Event()
         """Set and replaced when something changes that the catalog must have."""
         self.allows_scripts = allows_scripts
+        self.node_secret = ""
+        self.node_id = ""
+        """The ID with which the node was last registered."""
         self._path = path
         self._scheduler = scheduler
         self._saving = asyncio.Lock()
@@ -247,7 +253,7 @@ class LocalState:
         elif check.probe:
             tally, on_result = (
                 ThresholdState(_THRESHOLDS[check.status]),
-                partial(self._on_probe, check),
+                partial(self._on_probe, check, check.probe),
             )
             self._scheduler.add(check.id, check.probe, LOCAL_HOST, on_result, tally=tally)
         elif not check.is_maintenance:
@@ -258,12 +264,21 @@ class LocalState:
         if check.expiry:
             check.expiry.cancel()
 
-    def _on_probe(self, check: LocalCheck, tally: ThresholdState, result: ProbeResult) -> None:
-        probe = None if check.definition.kind == "script" else check.probe
+    def _on_probe(
+        self, check: LocalCheck, spec: Check, tally: ThresholdState, result: ProbeResult
+    ) -> None:
+        probe = None if check.definition.kind == "script" else spec
         output = consul_output(
             check.definition, probe, f"{result.summary}\n{result.output}".strip()
         )
-        self._set_result(check, _STATUSES[tally.status], output)
+        needed = spec.healthy_after if tally.good else spec.unhealthy_after
+        self._set_result(check, _STATUSES[tally.status], output, tally.streak >= needed)
+
+    def resume(self, check: LocalCheck, status: str, output: str) -> None:
+        """Continues a check from the result that it had before the agent started."""
+        if status != check.status:
+            self._set_result(check, status, output)
+            self._start(self.checks.pop(check.id))
 
     def update_ttl(self, check: LocalCheck, status: str, output: str) -> None:
         """Sets the result of a TTL check, and restarts its TTL."""
@@ -280,7 +295,12 @@ class LocalState:
             seconds, self._set_result, check, "critical", output
         )
 
-    def _set_result(self, check: LocalCheck, status: str, output: str) -> None:
+    def _set_result(
+        self, check: LocalCheck, status: str, output: str, is_decided: bool = True
+    ) -> None:
+        if is_decided and not check.is_decided:
+            check.is_decided = True
+            self.notify()
         if status != check.status:
             check.since = time.monotonic()
             level = logging.INFO if status == "passing" else logging.WARNING
@@ -322,7 +342,9 @@ class LocalState:
                 check.status = status if left_s > 0 else "critical"
                 self._expire_after(check, left_s)
         # The catalog's overridden tags outlast a restart, unless the file's have been edited.
-        saved_tags = json.loads(content).get("file_tags")
+        saved = json.loads(content)
+        self.node_id, self.node_secret = saved.get("node_id", ""), saved.get("node_secret", "")
+        saved_tags = saved.get("file_tags")
         for id_, service in self.services.items():
             tags = service.fields.get("Tags")
             service.is_pending = isinstance(saved_tags, dict) and saved_tags.get(id_, tags) != tags
@@ -347,6 +369,8 @@ class LocalState:
         to_unix_s = time.time() - asyncio.get_running_loop().time()
         return {
             "format": _FORMAT,
+            "node_id": self.node_id,
+            "node_secret": self.node_secret,
             "services": [each.fields for each in self.services.values() if not each.from_file],
             "checks": [each.fields for each in self.checks.values() if not each.from_file],
             "file_tags": {
