@@ -2,15 +2,15 @@
 
 One task writes the differences, each with the token of its definition. A blocking query reports
 changes by others, such as a snapshot restore. Heartbeats keep `serfHealth` passing; if they stop,
-the members mark the node's services as critical and invalidate its sessions.
+the members mark the node's services as critical and invalidate its sessions. They carry the node's
+secret, so they outlast the agent's token. While another agent has the node, nothing is written.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, NamedTuple
@@ -21,8 +21,8 @@ from kvstore.agent.registration import RegistrationRejectedError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.local_agent.members import Members, NoMemberError
 from kvstore.extensions.consul.local_agent.state import LocalCheck, LocalService, LocalState
-from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
-from kvstore.extensions.consul.rows import Row, node_row
+from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, NameReservedError, is_agent_id
+from kvstore.extensions.consul.rows import Row, node_row, worst
 from kvstore.frontends.http.api_base import ApiError
 
 _LOG = logging.getLogger(__name__)
@@ -48,9 +48,19 @@ class CatalogSync:
         self.is_leaving = False
         """Whether the services are withdrawn from the catalog."""
         self.has_joined = False
-        """Whether this process has registered the node."""
+        """Whether the node belongs to this process."""
+        self.rejection = ""
+        """Why the agent cannot have its node, or "" unless it was rejected."""
+        self._clock = asyncio.get_running_loop().time
+        self._first_attempt = asyncio.Event()
+        """Set when the first attempt to get the node has ended."""
+        self._held_until = 0.0
+        """Until this time, no other agent can have taken the node."""
+        self._is_catalog_unknown = True
+        """Whether it is unknown what the catalog had before this process started."""
         self._state, self._members, self._ttl_s = state, members, ttl_s
         self._name = quote(node.name, safe="")
+        self._stored_node: Row = {}
         self._services: dict[str, Row] = {}
         self._checks: dict[str, Row] = {}
         """What the catalog has, as far as the agent knows."""
@@ -70,9 +80,15 @@ class CatalogSync:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._next_pass.wait(), limits.SYNC_WAIT_S)
 
+    async def require_admission(self) -> None:
+        """Raises `ApiError` if the node was rejected. At startup, waits until that is known, or
+        until no member has responded."""
+        await self._first_attempt.wait()
+        if self.rejection:
+            raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, self.rejection)
+
     async def run(self) -> None:
         """Runs until canceled. Raises RegistrationRejectedError."""
-        await self._wait_for_first_results()
         delay_s = limits.RETRY_S
         while True:
             changed, done = self._state.changed, self._next_pass
@@ -81,13 +97,10 @@ class CatalogSync:
             try:
                 await self._reconcile()
             except ApiError as error:
-                problem = f"cannot register node {self.node.name!r}: {error.text}"
-                if error.status == HTTPStatus.FORBIDDEN and not self.has_joined:
-                    raise RegistrationRejectedError(
-                        f"{problem}; set acl.tokens.agent or --token to a token with node:write"
-                    ) from None
-                self._problems.add(problem)
+                self._on_node_error(error)
                 longest_s = limits.SYNC_INTERVAL_MIN_S
+            finally:
+                self._first_attempt.set()
             done.set()
             for problem in self._problems - self._logged:
                 _LOG.warning("%s; retrying", problem)
@@ -99,15 +112,18 @@ class CatalogSync:
             with suppress(TimeoutError):
                 await asyncio.wait_for(changed.wait(), delay_s if self._problems else None)
 
-    async def _wait_for_first_results(self) -> None:
-        """Keeps a restart from reporting healthy services as critical."""
-        checks = self._state.checks.values()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(limits.SYNC_INTERVAL_MIN_S):
-                while any(
-                    each.probe and each.status == "critical" and not each.output for each in checks
-                ):
-                    await self._state.changed.wait()
+    def _on_node_error(self, error: ApiError) -> None:
+        """Raises RegistrationRejectedError if the agent has started without permission."""
+        problem = f"cannot register node {self.node.name!r}: {error.text}"
+        is_denied = error.status == HTTPStatus.FORBIDDEN and self._has_lapsed()
+        is_fatal = is_denied and not (self.has_joined or self.rejection)
+        if is_denied:
+            problem += "; set acl.tokens.agent or --token to a token with node:write"
+        if is_denied or error.status == HTTPStatus.CONFLICT:
+            self.rejection, self.has_joined, self._held_until = problem, False, 0.0
+        if is_fatal:
+            raise RegistrationRejectedError(problem) from None
+        self._problems.add(problem)
 
     async def watch(self) -> None:
         """Starts a comparison whenever the node changes in the catalog, and periodically."""
@@ -124,11 +140,13 @@ class CatalogSync:
         """Runs until canceled. A node known to have failed waits for `run` to update it."""
         interval_s = self._ttl_s / HEARTBEATS_PER_TTL
         while True:
-            due = time.monotonic() + interval_s
+            due = self._clock() + interval_s
+            if self._has_lapsed():  # a member of 1.0.0 would displace a successor
+                await self.flush()
             if self.has_joined and self._is_alive():
-                with suppress(ApiError):
-                    await self._register_node()
-            await asyncio.sleep(due - time.monotonic())
+                with suppress(ApiError):  # the comparison reports it
+                    await self._send_node(self._state.node_secret)
+            await asyncio.sleep(due - self._clock())
 
     async def leave(self) -> None:
         """Deregisters the node, which invalidates its sessions. The tasks must have ended."""
@@ -144,24 +162,48 @@ class CatalogSync:
     # ---- one pass --------------------------------------------------------------------------
 
     async def _reconcile(self) -> None:
-        if self._is_outdated:
+        if self._is_outdated or self._has_lapsed():
             self._is_outdated = False
-            await self._read_catalog()
-        if with_output := time.monotonic() > self._outputs_due:
-            self._outputs_due = time.monotonic() + limits.OUTPUT_SYNC_S
+            await self._or_heartbeat(self._read_catalog())
+        self._first_attempt.set()
+        if with_output := self._clock() > self._outputs_due:
+            self._outputs_due = self._clock() + limits.OUTPUT_SYNC_S
         state = self._state
         outdated = [each for each in state.checks.values() if self._differs(each, with_output)]
         # The node's checks go first and removals last, so that nothing is briefly too healthy.
+        withdraws = self.is_leaving
         for check in outdated:
-            if not check.service_id:
-                await self._write_checks(f"check {check.id!r}", {}, [check], self._tokens_of(check))
+            if not check.service_id and not (self._is_catalog_unknown and _lack_results([check])):
+                what, tokens = f"check {check.id!r}", self._tokens_of(check)
+                if not await self._write_checks(what, {}, [check], tokens):
+                    # The services' own tokens can still take a failed host out of traffic.
+                    withdraws |= check.status == "critical" and self._is_unreported_failure(check)
         owners = {each.service_id for each in outdated}
-        for id_ in () if self.is_leaving else list(state.services):
-            if service := state.services.get(id_):
+        for id_ in () if withdraws else list(state.services):
+            service = state.services.get(id_)
+            if service and not (self._is_catalog_unknown and _lack_results(state.checks_of(id_))):
                 await self._write_service(id_, service, id_ in owners)
-        await self._remove_others()
-        if not (self.has_joined and self._is_alive()):
-            await self._register_node()
+        await self._remove_others(withdraws)
+        is_current = _includes(self._stored_node, self._node_row())
+        if not (self.has_joined and self._is_alive() and (is_current or self._is_catalog_unknown)):
+            await self._or_heartbeat(self._put_node())
+
+    def _has_lapsed(self) -> bool:
+        return self._clock() > self._held_until
+
+    async def _or_heartbeat(self, step: Awaitable[None]) -> None:
+        """Runs a step that needs the agent's token. If that is denied, the pass continues as long
+        as the node's secret is valid, because services have tokens of their own."""
+        try:
+            await step
+        except ApiError as error:
+            if error.status != HTTPStatus.FORBIDDEN:
+                raise
+            try:
+                await self._put_node(self._state.node_secret)
+            except ApiError as second:
+                raise (error if second.status == HTTPStatus.FORBIDDEN else second) from None
+            self._problems.add(f"cannot update the node with the agent's token: {error.text}")
 
     def _is_alive(self) -> bool:
         return self._checks.get(ALIVE, {}).get("Status") == "passing"
@@ -169,21 +211,21 @@ class CatalogSync:
     async def _read_catalog(self) -> None:
         call, token = self._members.call, self.tokens.agent
         if not self.datacenter:
-            self.datacenter = (await call("GET", "catalog/datacenters", token))[0][0]
+            self.datacenter = (await call("GET", "catalog/datacenters", ""))[0][0]
         found, _ = await call("GET", f"catalog/node-services/{self._name}?consistent", token)
         checks, _ = await call("GET", f"health/node/{self._name}?consistent", token)
         found = found or {}
         self._services = {each["ID"]: each for each in found.get("Services") or ()}
         self._checks = {each["CheckID"]: each for each in checks}
-        node = found.get("Node") or {}
-        if node.get("ID") != self.node.id:
-            await self._register_node()
-        elif node["Address"] != self.node.address and self._is_alive():
-            self.has_joined = False
-            raise ApiError(
-                HTTPStatus.CONFLICT,
-                f"the agent at {node['Address']} has this name; stop it, or change --node",
-            )
+        self._stored_node = node = found.get("Node") or {}
+        has_agent = is_agent_id(self.node.name, node.get("ID", ""))
+        has_failed = self._checks.get(ALIVE, {}).get("Status") == "critical"
+        if has_agent and self._is_alive() and not self._is_own(node):
+            raise ApiError(HTTPStatus.CONFLICT, str(NameReservedError(self.node.name)))
+        if node and self._is_catalog_unknown:
+            self._is_catalog_unknown = False
+            if not has_failed:
+                self._resume_checks(has_agent)
         for id_, service in self._state.services.items():
             if (
                 service.row["EnableTagOverride"]
@@ -191,6 +233,31 @@ class CatalogSync:
                 and id_ in self._services
             ):
                 service.row["Tags"] = self._services[id_]["Tags"]
+            service.is_pending |= not has_agent  # an imported copy may look the same
+        # A failed node is registered last, because that makes its services healthy again.
+        if not has_failed and not (self.has_joined and _includes(node, self._node_row())):
+            await self._put_node()
+
+    def _is_own(self, node: Row) -> bool:
+        """Returns whether a live node is this agent's. Another address is that of a clone with the
+        same state file, unless the agent's heartbeats have been keeping clones out."""
+        return node["ID"] in (self.node.id, self._state.node_id) and (
+            node["Address"] == self.node.address or not self._has_lapsed()
+        )
+
+    def _resume_checks(self, has_agent: bool) -> None:
+        """Gives the checks that still lack results their status in the catalog. An imported copy
+        has no such checks, so they get its status."""
+        for check in [each for each in self._state.checks.values() if not each.is_decided]:
+            if row := self._checks.get(check.id):
+                self._state.resume(check, row["Status"], row["Output"])
+            elif not has_agent and check.service_id in ("", *self._services):
+                status = worst(
+                    each["Status"]
+                    for each in self._checks.values()
+                    if check.service_id in ("", each["ServiceID"])
+                )
+                self._state.resume(check, status, "")
 
     def _differs(self, check: LocalCheck, with_output: bool) -> bool:
         stored, row = self._checks.get(check.id, {}), _catalog_check(check)
@@ -243,11 +310,11 @@ class CatalogSync:
             self._checks.update((row["CheckID"], row) for row in rows)
         return written
 
-    async def _remove_others(self) -> None:
-        """Deregisters the services and checks that the local state does not have."""
+    async def _remove_others(self, withdraws: bool) -> None:
+        """Deregisters what the local state does not have, and all services if it `withdraws`."""
         state, tokens = self._state, self._service_tokens
         for id_ in self._services.keys() | tokens.keys():
-            is_gone = self.is_leaving or id_ not in state.services
+            is_gone = withdraws or id_ not in state.services
             if is_gone and await self._deregister({"ServiceID": id_}, tokens.get(id_)):
                 self._services.pop(id_, None)
                 tokens.pop(id_, None)
@@ -283,21 +350,34 @@ class CatalogSync:
         self._problems.add(f"cannot {verb} {what}: {self._last_error}")
         return False
 
-    async def _register_node(self) -> None:
-        node = self.node
-        body = {
-            "ID": node.id,
-            "Node": node.name,
-            "Address": node.address,
-            "TaggedAddresses": node_row(node, "")["TaggedAddresses"],
-            "NodeMeta": node.meta,
-            "AgentTTL": f"{self._ttl_s}s",
-        }
-        await self._members.call("PUT", "catalog/register", self.tokens.agent, body)
+    def _node_row(self) -> Row:
+        row = {**node_row(self.node, ""), "ID": self.node.id}
+        return {name: row[name] for name in ("ID", "Node", "Address", "TaggedAddresses", "Meta")}
+
+    async def _send_node(self, secret: str) -> None:
+        """Registers the node. With its secret, this is only a heartbeat."""
+        body, started = {**self._node_row(), "AgentTTL": f"{self._ttl_s}s"}, self._clock()
+        body["NodeMeta"] = body.pop("Meta")
+        await self._members.call("PUT", "catalog/register", self.tokens.agent, body, secret=secret)
+        self._held_until = started + self._ttl_s
+
+    async def _put_node(self, secret: str = "") -> None:
+        """Like `_send_node`, and records that the node is this agent's."""
+        node, row = self.node, self._node_row()
+        await self._send_node(secret)
+        self._checks[ALIVE] = {"Status": "passing", "ServiceID": ""}
+        if not secret:
+            self._stored_node, self._is_catalog_unknown = row, False
         if not self.has_joined:
             _LOG.info("registered node %r with the address %s", node.name, node.address)
-        self.has_joined = True
-        self._checks[ALIVE] = {"Status": "passing", "ServiceID": ""}
+            self.has_joined, self.rejection, self._state.node_id = True, "", node.id
+            await self._state.try_save()
+
+
+def _lack_results(checks: Sequence[LocalCheck]) -> bool:
+    """Returns whether these checks are critical only because their first results are pending."""
+    critical = [each for each in checks if each.status == "critical"]
+    return bool(critical) and not any(each.is_decided for each in critical)
 
 
 def _includes(stored: Mapping[str, Any], row: Mapping[str, Any]) -> bool:
