@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from kvstore.base.async_import import load
+from kvstore.base.background import in_background
 from kvstore.base.extension import declared
 from kvstore.base.listeners import BACKLOG
 from kvstore.base.metrics import Metrics
@@ -313,28 +314,20 @@ async def serving_api(context: ComponentContext, name: str, module: str) -> Asyn
         await server.stop()
 
 
-@contextlib.asynccontextmanager
-async def serving_probes(
+def serving_probes(
     listeners: Sequence[Listener],
     tls: TlsWrapper | None,
     hosts: Sequence[str],
     waits_for: Callable[[], str],
     node: Node | None = None,
-) -> AsyncIterator[None]:
+) -> contextlib.AbstractAsyncContextManager[None]:
     """Serves health probes on the bound sockets while the context is active, and leaves them open.
 
     An initial member may wait hours for its peers, and a large store may need a rebuild. Liveness
     probes must pass meanwhile, so that the process is not killed. If a started `node` is given,
     /metrics is served too.
     """
-    serving = asyncio.get_running_loop().create_task(
-        _serve_probes(listeners, tls, hosts, waits_for, node)
-    )
-    try:
-        yield
-    finally:
-        serving.cancel()
-        await asyncio.gather(serving, return_exceptions=True)
+    return in_background(lambda: _serve_probes(listeners, tls, hosts, waits_for, node), "probes")
 
 
 async def _serve_probes(

@@ -53,10 +53,11 @@ async def run_without_api(context: ServerContext) -> None:
     view = ConsulView(context.node, context.registry.catalog)
     view.start()
     try:
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(view.keys.run())
-            tasks.create_task(CheckReaper(context, view, Registrar(context, view)).run())
-            tasks.create_task(SessionChecks(context, view, Leases(context.node)).run())
+        await asyncio.gather(
+            view.keys.run(),
+            CheckReaper(context, view, Registrar(context, view)).run(),
+            SessionChecks(context, view, Leases(context.node)).run(),
+        )
     finally:
         view.stop()
 

@@ -5,10 +5,10 @@ Every member with --listen-dns serves them, even without Consul's API.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from kvstore.base.background import in_background
 from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache
@@ -30,11 +30,9 @@ async def serving_names(server: DnsServer, context: ComponentContext) -> AsyncIt
         context.metrics.registry.register(cache)
         may_read = responder.authorized_catalog.may_read
         responder.enable_remote(RemoteAnswerBuilder(server.settings, datacenters, cache, may_read))
-    watching = asyncio.create_task(queries.run(), name="prepared queries")
-    try:
-        yield
-    finally:
-        if cache is not None:
-            cache.stop()
-        watching.cancel()
-        await asyncio.wait((watching,))
+    async with in_background(queries.run, "prepared queries"):
+        try:
+            yield
+        finally:
+            if cache is not None:
+                cache.stop()

@@ -214,7 +214,6 @@ class CatalogSync:
             self.datacenter = (await call("GET", "catalog/datacenters", ""))[0][0]
         found, _ = await call("GET", f"catalog/node-services/{self._name}?consistent", token)
         checks, _ = await call("GET", f"health/node/{self._name}?consistent", token)
-        found = found or {}
         self._services = {each["ID"]: each for each in found.get("Services") or ()}
         self._checks = {each["CheckID"]: each for each in checks}
         self._stored_node = node = found.get("Node") or {}
