@@ -15,6 +15,7 @@ import errno
 import fcntl
 import logging
 import os
+import secrets
 import socket
 import ssl
 import time
@@ -39,7 +40,7 @@ from kvstore.extensions.consul.local_agent.dns import DnsForwarder
 from kvstore.extensions.consul.local_agent.members import Members, Resource
 from kvstore.extensions.consul.local_agent.state import TOKEN_KINDS, LocalState
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
-from kvstore.extensions.consul.nodes import ConsulNode, node_id
+from kvstore.extensions.consul.nodes import ConsulNode, agent_id
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.authenticated_api import application_of
 from kvstore.frontends.http.server import HttpServer
@@ -105,7 +106,7 @@ class LocalAgent:
             raise ConfigError(
                 f"cannot evaluate the address template {address!r:.80}; set --address"
             )
-        self._node = ConsulNode(name, address, node_id(f"agent {name}"), settings.get("node_meta"))
+        self._node = ConsulNode(name, address, meta=settings.get("node_meta"))
         self._files = host_definitions(self._found, address)
         self._leaves = settings.get("leave_on_terminate", True)
         default = Path(
@@ -245,6 +246,11 @@ class LocalAgent:
         stack.push_async_callback(scheduler.close)
         self._load_state(scheduler, locks=True)
         self._members.on_acl_mode = partial(setattr, self._state, "has_acls")
+        state, name = self._state, self._node.name
+        if not state.node_secret:
+            state.node_secret = secrets.token_hex(16)
+            state.node_id = "" if state.is_provisional else agent_id(name, "")  # from 1.0.0
+        self._node = self._node._replace(id=agent_id(name, state.node_secret))
         self._sync = CatalogSync(
             self._state, self._members, self._node, self._tokens(self._found), options["ttl_s"]
         )

@@ -35,6 +35,7 @@ from kvstore.extensions.consul.nodes import ALIVE, MAINTENANCE
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.checks.limits import CHECKS_MAX
 from kvstore.model.checks.scheduler import Scheduler
+from kvstore.model.checks.spec import Check
 from kvstore.model.checks.thresholds import (
     CheckStatus,
     ProbeResult,
@@ -112,6 +113,8 @@ class LocalCheck:
         self.since = time.monotonic()
         """When the status last changed."""
         self.expiry: asyncio.TimerHandle | None = None
+        self.is_decided = self.probe is None
+        """Whether the status comes from enough results, or is still the initial one."""
 
 
 class Deferred(NamedTuple):
@@ -224,8 +227,9 @@ class LocalState:
         self.changed = asyncio.Event()
         """Set and replaced when something changes that the catalog must have."""
         self.allows_scripts = allows_scripts
-        self.node_id = ""
         self.node_secret = ""
+        self.node_id = ""
+        """The ID with which the node was last registered."""
         self.has_acls = True
         """Whether the members had ACLs enabled when they last responded."""
         self.tokens: dict[str, tuple[str, str | None]] = {}
@@ -342,7 +346,7 @@ class LocalState:
         elif check.probe:
             tally, on_result = (
                 ThresholdState(_THRESHOLDS[check.status]),
-                partial(self._on_probe, check),
+                partial(self._on_probe, check, check.probe),
             )
             self._scheduler.add(check.id, check.probe, LOCAL_HOST, on_result, tally=tally)
         elif not check.is_maintenance:
@@ -353,12 +357,21 @@ class LocalState:
         if check.expiry:
             check.expiry.cancel()
 
-    def _on_probe(self, check: LocalCheck, tally: ThresholdState, result: ProbeResult) -> None:
-        probe = None if check.definition.kind == "script" else check.probe
+    def _on_probe(
+        self, check: LocalCheck, spec: Check, tally: ThresholdState, result: ProbeResult
+    ) -> None:
+        probe = None if check.definition.kind == "script" else spec
         output = consul_output(
             check.definition, probe, f"{result.summary}\n{result.output}".strip()
         )
-        self._set_result(check, _STATUSES[tally.status], output)
+        needed = spec.healthy_after if tally.good else spec.unhealthy_after
+        self._set_result(check, _STATUSES[tally.status], output, tally.streak >= needed)
+
+    def resume(self, check: LocalCheck, status: str, output: str) -> None:
+        """Continues a check from the result that it had before the agent started."""
+        if status != check.status:
+            self._set_result(check, status, output)
+            self._start(self.checks.pop(check.id))
 
     def update_ttl(self, check: LocalCheck, status: str, output: str) -> None:
         """Sets the result of a TTL check, and restarts its TTL."""
@@ -375,7 +388,12 @@ class LocalState:
             seconds, self._set_result, check, "critical", output
         )
 
-    def _set_result(self, check: LocalCheck, status: str, output: str) -> None:
+    def _set_result(
+        self, check: LocalCheck, status: str, output: str, is_decided: bool = True
+    ) -> None:
+        if is_decided and not check.is_decided:
+            check.is_decided = True
+            self.notify()
         if status != check.status:
             check.since = time.monotonic()
             level = logging.INFO if status == "passing" else logging.WARNING
