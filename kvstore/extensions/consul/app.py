@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Final, Protocol
@@ -18,6 +19,7 @@ from aiohttp import web
 
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.errors import EtcdError
+from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
 from kvstore.extensions.consul.catalog import CatalogEndpoints
@@ -83,6 +85,7 @@ class Router(AuthenticatedApi):
 
     def __init__(self, context: ServerContext) -> None:
         super().__init__(context)
+        self._member = context.node
         self._require_user = context.authenticator.require_user
         self._registry: RegistryService = context.registry
         self._forwarder = DatacenterForwarder(context)
@@ -168,6 +171,10 @@ class Router(AuthenticatedApi):
     ) -> web.StreamResponse:
         request = req.request
         req.permissions = client.permissions
+        if is_foreign := req.index and await self._has_foreign_index(req):
+            req.index = 0
+            await asyncio.sleep(min(req.requested_wait_s(), limits.FOREIGN_INDEX_WAIT_S))
+            await req.authenticate(self._authenticator)
         was_open = not self._authenticator.enabled
         result: ConsulResult | WrongDatacenterError
         try:
@@ -179,9 +186,26 @@ class Router(AuthenticatedApi):
         may_repeat = request.method == "GET" and not req.index
         if was_open and may_repeat and self._authenticator.enabled:
             return await self._respond(request)  # its token was ignored, so lists would be empty
-        offer_result(req, result, self._registry)
+        if not is_foreign:
+            offer_result(req, result, self._registry)
         has_leader, denies = self._registry.has_leader, self._authenticator.enabled
         return await respond(req, result, has_leader=has_leader, denies=denies)
+
+    async def _has_foreign_index(self, req: ConsulRequest) -> bool:
+        """Returns whether no member has reached the client's index, which then comes from Consul or
+        from before a restore. No change would exceed it."""
+        # The index of the event list is a hash.
+        if not self._is_ahead(req) or req.request.path == "/v1/event/list":
+            return False
+        with suppress(EtcdError, TimeoutError):
+            async with asyncio.timeout(min(req.requested_wait_s(), limits.FOREIGN_INDEX_WAIT_S)):
+                await self._member.linearize()
+            return self._is_ahead(req)
+        return False
+
+    def _is_ahead(self, req: ConsulRequest) -> bool:
+        member, is_acl = self._member, req.request.path.startswith("/v1/acl/")
+        return req.index > (member.users.state.acl.revision if is_acl else member.revision)
 
     def _find(self, path: str) -> tuple[dict[str, Handler], str]:
         """Returns the path's handlers by method, and the name that follows the route."""

@@ -11,6 +11,8 @@ WAIT_MAX_S: Final = 600.0
 """Default and maximum wait time of a blocking query."""
 WAIT_JITTER_DIVISOR: Final = 16
 """Up to 1/16 of the wait time is added as jitter, so that queries do not time out together."""
+FOREIGN_INDEX_WAIT_S: Final = 2.0
+"""Wait time of a query with another cluster's index. It paces clients that never lower theirs."""
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Maximum size of a request body. Some endpoints have a lower limit."""
 FIELD_CHARS_MAX: Final = 64 * 1024
@@ -144,6 +146,10 @@ OUTPUT_SYNC_S: Final = 300.0
 """Delay of a change to a check's output alone, like Consul's `check_update_interval`."""
 DECISIONS_MAX: Final = 10_000
 """Authorization decisions that are kept for the time in which no member responds."""
+RELAYED_INDEXES_MAX: Final = 50_000
+"""Indexes that the agent recognizes as this cluster's."""
+UNKNOWN_INDEX_WAIT_S: Final = 0.5
+"""Wait time of a query with any other index. Short, because its client has just lost its agent."""
 DNS_TIMEOUT_S: Final = 4.0
 DNS_NEXT_MEMBER_S: Final = 0.3
 """Time without a response after which a DNS query is also sent to the next member."""

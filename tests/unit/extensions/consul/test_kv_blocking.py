@@ -64,6 +64,26 @@ async def test_only_a_change_wakes(tmp_path: Path) -> None:
 
 
 @on_loop
+async def test_another_clusters_index_does_not_block(tmp_path: Path) -> None:
+    clock = asyncio.get_running_loop().time
+    async with http_frontends(tmp_path, make_app) as frontends:
+        await frontends.put("/v1/kv/a", data=b"one")
+        await frontends.put("/v1/event/fire/deploy")
+
+        async def timed(path: str, index: int) -> tuple[int, int]:
+            started = clock()
+            response = await frontends.get(f"/v1/{path}?index={index}&wait=16s")
+            return round(clock() - started), index_of(response)
+
+        for path in ("kv/a", "kv/missing", "session/list", "health/service/web", "catalog/nodes"):
+            current = index_of(await frontends.get(f"/v1/{path}"))
+            # A client that keeps its index is paced the second time too.
+            assert [await timed(path, 10**6) for _ in range(2)] == [(2, current)] * 2
+            assert (await timed(path, current))[0] >= 16
+        assert (await timed("event/list", index_of(await frontends.get("/v1/event/list"))))[0] >= 16
+
+
+@on_loop
 async def test_creation_and_deletion_wake_queries(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         node = next(iter(frontends.world.nodes.by_name.values()))
