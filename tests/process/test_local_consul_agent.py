@@ -137,6 +137,19 @@ def site(tmp_path):
         yield started
 
 
+def test_an_index_from_consul_hides_no_change(site):
+    """Consul's index may lie between the last change and the store's revision."""
+    site.member.put("kv/mode", b"new")
+    site.member.put("kv/other", b"")
+    index = site.member.get("kv/other")[0]["ModifyIndex"]
+    site.start()
+    assert site.local.send("GET", f"kv/mode?raw&index={index}&wait=10m") == (200, b"new")
+    index = site.local.get("kv/mode")[0]["ModifyIndex"]
+    started = time.monotonic()
+    site.local.get(f"kv/mode?index={index}&wait=1500ms")
+    assert time.monotonic() - started >= 1.5
+
+
 def test_the_catalog_follows_the_host_through_restores_reloads_and_restarts(site):
     local, member = site.local, site.member
     empty = member.send("GET", "snapshot")[1]

@@ -95,6 +95,7 @@ class LocalApi(HttpApi):
         self._state, self._sync, self._members, self._reload_files = state, sync, members, reload
         self._origins = _LocalOrigins(hosts)
         self._decisions: BoundedCache[bytes, bool] = BoundedCache(limits.DECISIONS_MAX)
+        self._indexes: BoundedCache[int, bool] = BoundedCache(limits.RELAYED_INDEXES_MAX)
         self._routes: dict[str, tuple[str, Callable[[ConsulRequest], Awaitable[ConsulResult]]]] = {
             "self": ("GET", self._self),
             "reload": ("PUT", self._reload),
@@ -172,7 +173,7 @@ class LocalApi(HttpApi):
             headers["X-Consul-Token"] = req.token
         forwarded = MemberRequest(
             request.method,
-            re.sub(r"(?<=[?&]near=)_agent(?=&|$)", quote(node, safe=""), request.raw_path),
+            re.sub(r"(?<=[?&]near=)_agent(?=&|$)", quote(node, safe=""), await self._target(req)),
             headers,
             body,
             is_idempotent=request.method in READ_METHODS or path.startswith(_IDEMPOTENT),
@@ -183,9 +184,20 @@ class LocalApi(HttpApi):
         try:
             reservation.resize(len(body))  # it is kept for a retry
             async with self._members.send(forwarded) as connection:
-                return await relay_response(request, connection)
+                response = await relay_response(request, connection)
+                if index := response.headers.get("X-Consul-Index"):
+                    self._indexes.put(hash((request.path, index)), True)
+                return response
         finally:
             reservation.release()
+
+    async def _target(self, req: ConsulRequest) -> str:
+        """Returns the path and query to forward, without an index that this process has not
+        relayed. That may be Consul's, and then does not tell which changes the client has seen."""
+        if not req.index or self._indexes.get(hash((req.request.path, str(req.index)))):
+            return req.request.raw_path
+        await asyncio.sleep(min(req.requested_wait_s(), limits.UNKNOWN_INDEX_WAIT_S))
+        return re.sub(r"(?<=[?&]index=)\d+", "0", req.request.raw_path)
 
     async def _require_node(self) -> None:
         """Waits for the node's registration, without which a session would outlive the agent."""
