@@ -177,6 +177,8 @@ class CatalogSync:
         self._checks = {each["CheckID"]: each for each in checks}
         node = found.get("Node") or {}
         if node.get("ID") != self.node.id:
+            for service in self._state.services.values():
+                service.is_pending = True  # the catalog may have an imported copy
             await self._register_node()
         elif node["Address"] != self.node.address and self._is_alive():
             self.has_joined = False
