@@ -46,7 +46,7 @@ from kvstore.extensions.consul.model.services import (
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.node_keys import NodeUpdate as ChangeNode
 from kvstore.extensions.consul.nodes import ALIVE, MAINTENANCE, ConsulNode
-from kvstore.extensions.consul.snapshot_state import is_consul_registration
+from kvstore.extensions.consul.snapshot_state import is_consul_copy, is_consul_registration
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
 from kvstore.model.instances import Instance, check, consul_data, node_of
@@ -362,7 +362,10 @@ class Registrar:
             permit_key(self._member, node_key(node))
         for entry in self._view.on_node(node):
             id_ = service_id_of(entry.valid_instance)
-            if service_id in ("", id_) and is_consul_registration(entry.instance):
+            is_replaced_copy = service_id == id_ and is_consul_copy(entry.valid_instance)
+            if is_replaced_copy or (
+                service_id in ("", id_) and is_consul_registration(entry.instance)
+            ):
                 await self.deregister(node, id_, or_node=True)
         if not service_id:
             await self._remove_node(node)

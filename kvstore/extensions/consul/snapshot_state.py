@@ -93,6 +93,11 @@ def is_consul_registration(instance: Instance | None) -> bool:
     return "node" in data and not data.get(AGENT_MANAGED)
 
 
+def is_consul_copy(instance: Instance) -> bool:
+    """Returns whether `service import` has copied an instance from Consul."""
+    return _IMPORT_MARK in instance.extra and "node" in consul_data(instance)
+
+
 def instance_in(record: Record) -> Instance:
     """Parses a service record. Raises `ValidationError`."""
     return decode(record.value, split_key(PREFIXES[SERVICE] + record.name))
