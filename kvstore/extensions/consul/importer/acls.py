@@ -58,8 +58,8 @@ _DIFFERENCES: Final = {
     ),
 }
 _NODE_NAMES: Final = (
-    "node rules match an imported instance by its host's address instead of its name, until "
-    "`kvstore agent run --listen-consul` runs on that host"
+    "node rules match an instance that registers directly with a member by its host's address "
+    "instead of its name; run `kvstore agent run --listen-consul` on that host"
 )
 
 
