@@ -39,6 +39,10 @@ class SourceKind(ABC):
     origin: str
     """Identifies the source in the instances that are imported from it."""
 
+    @staticmethod  # noqa: B027
+    async def clean(client: AsyncClient, origin: str) -> None:
+        """Removes what was imported along with the instances that --clean has removed."""
+
     @abstractmethod
     def open(
         self, client: AsyncClient, reporter: ImportReporter

@@ -129,6 +129,7 @@ async def test_one_time_import_from_consul(cluster: Cluster) -> None:
         _, err = await run(cluster, "--clean")
         assert err == "3 removed\n"
         assert not await found(here, "web")
+        assert not [pair async for pair in here.scan("/kvstore/consul/")], "nor nodes or marks"
 
 
 @in_real_time("starts processes")
@@ -152,6 +153,23 @@ async def test_consul_keys_are_copied_and_never_overwritten(cluster: Cluster) ->
             ["differs", "app/c"],
         ]
         assert "keys: 2 different, 1 unchanged\n" in err
+
+        consul.pairs |= dict.fromkeys(("changed", "deleted", "deleted here"), (b"old", 1))
+        await run(cluster, *source)
+        await here.delete("/consul/kv/deleted here")
+        consul.pairs = {
+            "changed": (b"new", 0),
+            "deleted here": (b"new", 0),
+            "huge": (bytes(3 << 20), 0),
+        }
+        out, _ = await run(cluster, *source)
+        assert "rejected  huge" in out
+        assert {pair.key[11:]: pair.value async for pair in here.scan("/consul/kv/")} == {
+            b"app/a": b"changed here",
+            b"app/c": b"3",
+            b"changed": b"new",
+        }
+        assert not [pair async for pair in here.scan("/kvstore/consul/notes/changed")]
 
 
 @in_real_time("starts processes")
@@ -181,7 +199,6 @@ async def test_consul_is_synced_until_an_application_has_migrated(cluster: Clust
                 "pay", id=two.id, address=two.address, port=8080, ttl=30
             )
             other = await here.registry.register("pay", id="x", address="10.0.0.3", port=8080)
-            await consul.find("pay-3", "warning")
 
             async def has_moved() -> bool:
                 return {each.id for each in await found(here, "pay")} == {two.id, "x"}

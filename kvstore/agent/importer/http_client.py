@@ -69,8 +69,8 @@ class SourceClient:
         self._session = aiohttp.ClientSession(
             headers=headers,
             connector=tcp_connector(
-                # Two extra connections for the blocking queries.
-                limit=limits.MAX_CONCURRENCY + 2,
+                # As many again for the blocking queries.
+                limit=2 * limits.MAX_CONCURRENCY,
                 ssl=web_context(access.cacert or None),
             ),
             cookie_jar=aiohttp.DummyCookieJar(),

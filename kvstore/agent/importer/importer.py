@@ -33,11 +33,11 @@ from kvstore.model.names import (
     split_key,
 )
 
-_PREFIX: Final = SERVICES_PREFIX + f"{DEFAULT_NAMESPACE}/".encode()
+DEFAULT_PREFIX: Final = SERVICES_PREFIX + f"{DEFAULT_NAMESPACE}/".encode()
 
 
 async def read_local(
-    client: AsyncClient, prefix: bytes = _PREFIX
+    client: AsyncClient, prefix: bytes = DEFAULT_PREFIX
 ) -> dict[InstanceName, LocalInstance]:
     """Returns all local instances under `prefix`, by default those in the default namespace."""
     instances = {}
@@ -80,7 +80,7 @@ class Importer:
         client: AsyncClient,
         origin: str,
         now_ms: Callable[[], int],
-        prefix: bytes = _PREFIX,
+        prefix: bytes = DEFAULT_PREFIX,
         *,
         trust_empty: bool = False,
     ) -> None:
@@ -112,8 +112,11 @@ class Importer:
         if self._trust_empty:
             # Such a source lists all that exists, and may give a name to another instance later.
             self._moved.clear()
-        self._moved.update(result.moved)
+        # A host that has switched may return to the source.
+        self._moved = self._moved.union(result.moved) - snapshot.switched
         self._first = self._first and not snapshot.instances
+        if snapshot.after_copy is not None:
+            await snapshot.after_copy()
         return result
 
     async def clean(self, *, dry_run: bool = False) -> ImportPlan:

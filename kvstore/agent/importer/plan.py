@@ -96,7 +96,9 @@ def plan(
         name = instance.name
         before = local.get(name)
         registered = before is not None and not is_copy(before.instance)
-        if registered or name in moved or _endpoint(instance) in direct_endpoints:
+        # A routable copy stays, because the new agent may not have registered its service yet.
+        switched = name in snapshot.switched and (before is None or instance.status not in ROUTABLE)
+        if registered or switched or name in moved or _endpoint(instance) in direct_endpoints:
             result.moved.append(name)
             continue
         desired.add(name)

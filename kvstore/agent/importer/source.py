@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple, Protocol
 
 from kvstore.model.instances import Instance
+from kvstore.model.names import InstanceName
 
 
 class SourceError(Exception):
@@ -21,6 +22,10 @@ class SourceSnapshot(NamedTuple):
     """Instances that cannot be converted, with the reason for each."""
     complete: bool = True
     """False if the source may have filtered the results. Missing instances are then not removed."""
+    switched: frozenset[InstanceName] = frozenset()
+    """The instances on hosts whose agent now registers them here."""
+    after_copy: Callable[[], Awaitable[None]] | None = None
+    """Copies what depends on the imported instances."""
 
 
 class Source(Protocol):

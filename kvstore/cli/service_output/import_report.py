@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from kvstore.agent.importer.plan import ImportPlan, display_name
@@ -27,6 +27,7 @@ class ImportReporter:
         self._format = output_format
         self._prefix = "dry run, no changes made: " if dry_run else ""
         self._reported: set[_Line] = set()
+        self._printed: set[_Line] = set()
 
     def report(self, plan: ImportPlan, *, totals: bool) -> None:
         """Prints changes to stdout and, if `totals` is set, totals to stderr."""
@@ -38,12 +39,23 @@ class ImportReporter:
             counts = Counter(line.what for line in lines)
             print_notes(self._prefix + _format_totals(counts, plan.unchanged))
 
-    def report_keys(self, copied: int, same: int, different: Sequence[str]) -> None:
-        """Prints the result of copying the source's keys."""
-        reason = "already exists with a different value or flags; not overwritten"
-        self._show([_Line("differs", name, reason) for name in different])
-        counts = Counter({"copied": copied, "different": len(different)})
-        print_notes(f"{self._prefix}keys: {_format_totals(counts, same)}")
+    def report_keys(
+        self, outcomes: Mapping[str, str], reasons: Mapping[str, str], *, totals: bool
+    ) -> None:
+        """Prints the keys whose outcome has a reason, and totals if a key has changed."""
+        for name, outcome in outcomes.items():
+            if outcome in reasons:
+                self.report_once(outcome, name, reasons[outcome])
+        counts = Counter("different" if each == "differs" else each for each in outcomes.values())
+        same = counts.pop("unchanged", 0)
+        if totals or counts.keys() & {"copied", "changed", "removed"}:
+            print_notes(f"{self._prefix}keys: {_format_totals(counts, same)}")
+
+    def report_once(self, outcome: str, name: str, reason: str) -> None:
+        """Prints a line unless it has been printed before."""
+        if (line := _Line(outcome, name, reason)) not in self._printed:
+            self._printed.add(line)
+            self._show([line])
 
     def report_node(self, outcome: str, path: str, reason: str) -> None:
         """Prints the result of copying one node of a tree."""

@@ -7,7 +7,6 @@ holds or depends on. `kvstore.extensions.consul.model.keys` describes the keys.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
 from typing import Final
 
 from kvstore.extensions.consul.check_definitions import CheckDefinition
@@ -15,6 +14,7 @@ from kvstore.extensions.consul.check_states import definitions_of, leased_checks
 from kvstore.extensions.consul.model.keys import (
     DELAYS,
     EVENTS,
+    IMPORTED,
     LOCKS,
     NOTES,
     QUERIES,
@@ -25,7 +25,7 @@ from kvstore.extensions.consul.model.keys import (
     assemble_entry,
     note_of,
 )
-from kvstore.extensions.consul.model.prepared_queries import stored_query
+from kvstore.extensions.consul.model.prepared_queries import lookup_name
 from kvstore.extensions.consul.nodes import ALIVE, TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.model.instances import Instance, consul_data, node_of
 from kvstore.model.key_copies import (
@@ -59,6 +59,7 @@ class ConsulKeyOwner(KeyOwner):
         prefix, session = self.prefix, Excluded("belongs to a Consul session")
         return (
             Row.of(NOTES, Excluded("written with its Consul key", derived=True)),
+            Row.of(IMPORTED, Excluded("the state of an import from Consul", derived=True)),
             Row.of(LOCKS, session),
             Row.of(DELAYS, session),
             Row.of(SESSIONS, session),
@@ -197,16 +198,9 @@ def check_query(pending: PendingWrites, copy: Copy) -> str:
     """Skips a prepared query that belongs to a session, or whose name another query has."""
     if any(kv is not None and kv.lease for kv in (copy.original, pending.get(copy.key))):
         return "belongs to a Consul session"
-    names = {_lookup_name(kv.value) for kv in pending.scan(QUERIES) if kv.key != copy.key}
-    is_taken = copy.original and _lookup_name(copy.original.value) in names - {None}
+    names = {lookup_name(kv.value) for kv in pending.scan(QUERIES) if kv.key != copy.key}
+    is_taken = copy.original and lookup_name(copy.original.value) in names - {None}
     return "another prepared query has its name" if is_taken else ""
-
-
-@lru_cache(maxsize=10_000)
-def _lookup_name(value: bytes) -> str | None:
-    """Returns the name that selects a query. An empty one selects a template for all names."""
-    query = stored_query(value)
-    return query["Name"].lower() if query and (query["Name"] or query["Template"]["Type"]) else None
 
 
 def check_node(pending: PendingWrites, copy: Copy) -> str:

@@ -26,8 +26,10 @@ def node_row(node: ConsulNode, datacenter: str) -> Row:
     id_, tagged = node.id, dict(node.tagged or {})
     if not node.external:  # a Consul agent sets these itself
         family = "ipv6" if ":" in node.address else "ipv4"
-        id_ = node_id(node.name)
-        tagged = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address)
+        id_ = id_ or node_id(node.name)
+        tagged = tagged or dict.fromkeys(
+            ("lan", f"lan_{family}", "wan", f"wan_{family}"), node.address
+        )
     return {
         "ID": id_,
         "Node": node.name,

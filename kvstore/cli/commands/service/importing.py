@@ -129,6 +129,8 @@ async def _run(session: Session, kind: SourceKind | None, options: dict[str, Any
         importer = Importer(client, kind.origin if kind else "", now_ms)
         if kind is None or options["clean"]:
             reporter.report(await importer.clean(dry_run=dry_run), totals=True)
+            for each in () if dry_run else _KINDS.values():
+                await each.clean(client, kind.origin if kind else "")
             return
         try:
             async with kind.open(client, reporter) as source:

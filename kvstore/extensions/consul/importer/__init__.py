@@ -1,4 +1,4 @@
-"""Reads the catalog, keys and ACLs of a Consul cluster, for `service import`."""
+"""Reads the catalog, keys, queries and ACLs of a Consul cluster, for `service import`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ConsulSourceKind(HttpSourceKind):
         "acl:write and you are an administrator, policies, roles and tokens are imported too."
     )
     options = (
-        click.option("--keys", is_flag=True, help="Also copy Consul's key-value store (once)."),
+        click.option("--keys", is_flag=True, help="Also copy Consul's key-value store."),
         click.option(
             "--consul-kv-prefix",
             "prefix",
@@ -53,12 +53,21 @@ class ConsulSourceKind(HttpSourceKind):
         self, http: SourceClient, client: AsyncClient, reporter: ImportReporter
     ) -> Source:
         from kvstore.extensions.consul.importer.acls import AclImporter
-        from kvstore.extensions.consul.importer.catalog import ConsulSource
-        from kvstore.extensions.consul.importer.keys import copy_keys
+        from kvstore.extensions.consul.importer.catalog import ConsulSource, NodeImporter
+        from kvstore.extensions.consul.importer.keys import KeyImporter
 
-        if (options := self._options)["keys"]:
-            keys = await copy_keys(client, http, options["prefix"], dry_run=options["dry_run"])
-            reporter.report_keys(keys.copied, keys.same, keys.different)
+        options, dry_run = self._options, self._options["dry_run"]
+        keys = KeyImporter(http, client, reporter, self.origin, options["prefix"], dry_run)
         return ConsulSource(
-            http, AclImporter(http, client, reporter, dry_run=options["dry_run"]).copy
+            http,
+            AclImporter(http, client, reporter, dry_run=dry_run).copy,
+            keys.copy_queries,
+            keys.copy if options["keys"] else None,
+            nodes=NodeImporter(client, self.origin, dry_run=dry_run),
         )
+
+    @staticmethod
+    async def clean(client: AsyncClient, origin: str) -> None:
+        from kvstore.extensions.consul.importer.catalog import NodeImporter
+
+        await NodeImporter(client, origin).copy({})

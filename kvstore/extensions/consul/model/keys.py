@@ -7,6 +7,7 @@
     /kvstore/consul/sessions/ID    a session, on its lease
     /kvstore/consul/events/ID      an event, on its own lease
     /kvstore/consul/queries/ID     a prepared query
+    /kvstore/consul/imported/…     the mark of a copy from `service import`
 
 The first prefix is set by `--consul-kv-prefix`. Two rules let a client write the value without
 knowing about the other keys:
@@ -48,6 +49,7 @@ DELAYS: Final = ROOT + b"delays/"
 SESSIONS: Final = ROOT + b"sessions/"
 EVENTS: Final = ROOT + b"events/"
 QUERIES: Final = ROOT + b"queries/"
+IMPORTED: Final = ROOT + b"imported/"
 PENDING: Final = -1
 """Placeholder for the revision of the write in progress."""
 

@@ -85,6 +85,13 @@ def stored_query(value: bytes) -> Query | None:
         return None
 
 
+@lru_cache(maxsize=10_000)
+def lookup_name(value: bytes) -> str | None:
+    """Returns the name that selects a query. An empty one selects a template for all names."""
+    query = stored_query(value)
+    return query["Name"].lower() if query and (query["Name"] or query["Template"]["Type"]) else None
+
+
 def _read(fields: Mapping[str, Any], raw: Any, where: str) -> dict[str, Any]:
     """Parses an object with case-insensitive field names and fills in defaults."""
     if not isinstance(raw, dict):
