@@ -159,9 +159,9 @@ class Importer:
                 if last_error:
                     on_problem("both registries are reachable again")
                 last_error, backoff_s = "", limits.BACKOFF_MIN_S
-                took_s = clock() - started_at
+                delay_s = (clock() - started_at) * limits.ROUND_DELAY_FACTOR
                 await asyncio.sleep(
-                    max(limits.ROUND_DELAY_MIN_S, took_s * limits.ROUND_DELAY_FACTOR)
+                    min(max(limits.ROUND_DELAY_MIN_S, delay_s), limits.ROUND_DELAY_MAX_S)
                 )
                 await source.changed()
                 continue

@@ -18,6 +18,8 @@ BACKOFF_MAX_S: Final = 30.0
 """Maximum delay of the exponential backoff while a registry is unavailable."""
 ROUND_DELAY_MIN_S: Final = 0.2
 """Minimum delay between full reads."""
+ROUND_DELAY_MAX_S: Final = 2.0
+"""Maximum delay between full reads, because revocations and failed checks wait for the next."""
 ROUND_DELAY_FACTOR: Final = 5
 """Multiple of a round's duration to wait before the next, which limits the load on the source."""
 MAX_CONCURRENCY: Final = 8
