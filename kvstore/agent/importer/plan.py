@@ -114,7 +114,7 @@ def plan(
         for name, each in local.items()
         if name not in desired and is_copy(each.instance, origin)
     ]
-    is_authoritative = snapshot.complete and (snapshot.instances or not first)
+    is_authoritative = snapshot.complete and (snapshot.instances or snapshot.skipped or not first)
     for name in missing:
         if is_authoritative or name in result.moved:
             result.changes.append(InstanceChange(name, local[name].revision, None))
