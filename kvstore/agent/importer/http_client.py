@@ -81,16 +81,23 @@ class SourceClient:
         await self._session.close()
 
     async def get(
-        self, path: str, *, wait_s: float = 0.0, accept: tuple[int, ...] = (), text: bool = False
+        self,
+        path: str,
+        *,
+        wait_s: float = 0.0,
+        accept: tuple[int, ...] = (),
+        text: bool = False,
+        anonymous: bool = False,
     ) -> SourceResponse:
         """Sends a GET request. `wait_s` extends the timeout for blocking queries. With `text`,
-        the body is not parsed as JSON.
+        the body is not parsed as JSON. With `anonymous`, no token is sent.
 
         Raises SourceError on failure, including any status other than 200 that is not in `accept`.
         """
         try:
             async with self._session.get(
                 self.base_url + path,
+                headers={"X-Consul-Token": ""} if anonymous else None,
                 timeout=aiohttp.ClientTimeout(total=wait_s + limits.REQUEST_TIMEOUT_S),
                 # A redirect could leak the credentials to another server.
                 allow_redirects=False,

@@ -22,6 +22,10 @@ ROUND_DELAY_MAX_S: Final = 2.0
 """Maximum delay between full reads, because revocations and failed checks wait for the next."""
 ROUND_DELAY_FACTOR: Final = 5
 """Multiple of a round's duration to wait before the next, which limits the load on the source."""
+ACL_SLICE_S: Final = 1.0
+"""How long to copy ACLs before reading the source's lists again, if reading them is fast."""
+MEMBER_TIMEOUT_S: Final = 3.0
+"""Timeout for reading one member's flags."""
 MAX_CONCURRENCY: Final = 8
 """Maximum number of concurrent source requests, and of concurrent local writes."""
 ATTEMPTS: Final = 3

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from shlex import quote
 from typing import NamedTuple
 
 from kvstore.agent.importer.plan import ImportPlan, display_name
+from kvstore.cli.exits import CliError
 from kvstore.cli.go_format import to_json
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output.columns import sanitize
@@ -22,11 +25,27 @@ class _Line(NamedTuple):
 class ImportReporter:
     """Prints import results, without repeating lines from the previous round."""
 
-    def __init__(self, output_format: str, *, dry_run: bool) -> None:
-        """`output_format` is the --write-out format."""
+    def __init__(self, output_format: str, *, dry_run: bool, accepted: Sequence[str] = ()) -> None:
+        """`output_format` is the --write-out format, and `accepted` the patterns of --accept."""
+        self._accepted = accepted
+        self.left_out: dict[str, list[str]] = {}
+        """By type, the names of the items whose copy or absence would change someone's access."""
         self._format = output_format
         self._prefix = "dry run, no changes made: " if dry_run else ""
         self._reported: set[_Line] = set()
+
+    def accepts(self, name: str) -> bool:
+        """Returns whether the operator has accepted the consequences for an item."""
+        return any(name == each or fnmatchcase(name, each) for each in self._accepted)
+
+    def check_left_out(self) -> None:
+        """Raises CliError if an item in `left_out` has not been accepted."""
+        names = [x for each in self.left_out.values() for x in each if not self.accepts(x)]
+        if names:
+            raise CliError(
+                f"the import is incomplete: resolve the {len(names)} left out that would widen or "
+                f"lose access, or accept each by name, as in --accept={quote(names[0])}"
+            )
 
     def report(self, plan: ImportPlan, *, totals: bool) -> None:
         """Prints changes to stdout and, if `totals` is set, totals to stderr."""
