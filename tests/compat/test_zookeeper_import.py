@@ -334,3 +334,56 @@ def test_secured_and_large_nodes(tmp_path: Path) -> None:
         member.run(*copy, "--raise-revision", KVSTORE_SOURCE_USER=SUPER_CREDENTIAL)
         assert dump(here, "/s") == dump(source, "/s")
         assert here.exists(f"/s/{0:01000}").czxid > source.last_zxid
+
+
+def test_preflight_of_an_unusual_ensemble(tmp_path: Path, member: Member) -> None:
+    options = [*SMALL_JVM, "-Dzookeeper.skipACL=yes"]
+    settings = {"maxSessionTimeout": 120_000, "4lw.commands.whitelist": "srvr"}
+    ann = make_digest_acl("ann", "sécret", all=True)
+    with (
+        real_zookeeper(tmp_path, settings=settings, jvm_options=options) as real,
+        connected(real.hosts) as source,
+        connected(member.hosts) as here,
+    ):
+        source.create("/open")
+        source.create("/private", acl=[ann])
+        source.create("/readable", acl=[ann, make_acl("world", "anyone", read=True)])
+        source.create("/zookeeper/quota/open")
+        for path in ("/private", "/readable"):
+            copy = ("import-zookeeper", real.hosts + path)
+            outcomes, errors = member.run(*copy, code=1)
+            assert outcomes == {path: "left out"} and not here.exists(path)
+            assert member.run(*copy, f"--accept={path}")[0] == {path: "copied"}
+        assert "--zookeeper-max-session-timeout=120s" in errors and "quotas in /open" in errors
+        assert member.run("import-zookeeper", f"{real.hosts}/open")[0] == {"/open": "copied"}
+        _, errors = member.run("service", "import", "--from=zookeeper", real.hosts, "--dry-run")
+        assert "maxSessionTimeout is 120s" in errors
+
+
+def test_no_owner_is_locked_out(tmp_path: Path, member: Member) -> None:
+    options = [*SMALL_JVM, "-Dzookeeper.DigestAuthenticationProvider.digestAlg=SHA-256"]
+    settings = {"authProvider.1": "org.apache.zookeeper.server.auth.SASLAuthenticationProvider"}
+    readable = make_acl("world", "anyone", read=True)
+    with (
+        real_zookeeper(tmp_path, settings=settings, jvm_options=options) as real,
+        connected(real.hosts) as source,
+    ):
+        source.create("/a/digest", acl=OPEN_ACL_UNSAFE, makepath=True)
+        source.create("/a/digest/child")
+        source.set_acls("/a/digest", [make_acl("auth", "", all=True)])
+        source.create("/a/sasl", acl=[readable, make_acl("sasl", "ann", all=True)])
+        copy, user = ("import-zookeeper", f"{real.hosts}/a"), {"KVSTORE_SOURCE_USER": DIGESTS[0]}
+        outcomes, _ = member.run(*copy, code=1, **user)
+        assert outcomes == {"/a": "copied", "/a/digest": "left out", "/a/sasl": "left out"}
+        assert list(member.run(*copy, "--accept=/a/*", **user)[0].values()) == ["copied"] * 3
+
+
+def test_ensemble_that_requires_a_login(tmp_path: Path, member: Member) -> None:
+    settings = {"enforce.auth.enabled": "true", "enforce.auth.schemes": "digest"}
+    settings["maxSessionTimeout"] = "90000"
+    with real_zookeeper(tmp_path, settings=settings) as real, connected(real.hosts) as source:
+        source.create("/a", acl=[make_digest_acl("ann", "sécret", all=True)])
+        copy = ("import-zookeeper", f"{real.hosts}/a")
+        outcomes, errors = member.run(*copy, KVSTORE_SOURCE_USER=DIGESTS[0])
+        assert outcomes == {"/a": "copied"}
+        assert "skipACL" in errors and "maxSessionTimeout is 90s" in errors

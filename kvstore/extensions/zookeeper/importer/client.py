@@ -8,6 +8,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import compress
 from typing import Any, Final, NamedTuple
 
@@ -80,8 +81,11 @@ class ZooKeeperClient:
     Requests raise NodeMissingError, AccessDeniedError or SourceError.
     """
 
-    def __init__(self, ensemble: Ensemble, credentials: ZooKeeperCredentials) -> None:
-        """Raises ImportError if kazoo, or the library that it needs for SASL, is missing."""
+    def __init__(
+        self, ensemble: Ensemble, credentials: ZooKeeperCredentials, timeout_s: float = 0.0
+    ) -> None:
+        """With `timeout_s`, the session requests that timeout and sets `granted_timeout_s`. Raises
+        ImportError if kazoo, or the library that it needs for SASL, is missing."""
         from kazoo import client, exceptions
 
         if credentials.sasl:
@@ -90,13 +94,18 @@ class ZooKeeperClient:
         self.ensemble = ensemble
         self.changed = asyncio.Event()
         """Set when a watch fires or the connection is lost."""
-        self._credentials = credentials
+        self._credentials, self._timeout_s = credentials, timeout_s
         self._new_client = client.KazooClient
         self._errors = exceptions
         self._kazoo: Any = None
         self._loop = asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(limits.ZOOKEEPER_PIPELINE)
         self._log = _LastProblem()
+
+    def without_login(self, timeout_s: float) -> ZooKeeperClient:
+        """Returns another client, which has only this one's address and certificate."""
+        credentials = self._credentials._replace(digests=(), sasl=None)
+        return ZooKeeperClient(self.ensemble, credentials, timeout_s)
 
     async def connect(self) -> None:
         """Opens a session unless one is connected, and brings its server up to date."""
@@ -108,10 +117,11 @@ class ZooKeeperClient:
     async def _open(self) -> None:
         digests, cacert, cert, key, sasl = self._credentials
         self._log.text, self._log.login_failed = "no response", False
-        logger = logging.Logger("kazoo", logging.WARNING)
+        logger = logging.Logger("kazoo", logging.NOTSET if self._timeout_s else logging.WARNING)
         logger.addHandler(self._log)
         self._kazoo = self._new_client(
             await self._resolvable_servers(),
+            timeout=self._timeout_s or limits.ZOOKEEPER_CONNECT_S,
             auth_data=[("digest", each) for each in digests],
             sasl_options=sasl and _sasl_options(*sasl),
             logger=logger,
@@ -160,6 +170,11 @@ class ZooKeeperClient:
         """The highest zxid that the session has seen. After `connect`, it is the ensemble's."""
         return int(self._kazoo.last_zxid)
 
+    @property
+    def granted_timeout_s(self) -> float:
+        """The session timeout that the server has granted, or 0 if it has not."""
+        return self._log.timeout_ms / 1000
+
     async def close(self) -> None:
         """Closes the session, if there is one."""
         kazoo, self._kazoo = self._kazoo, None
@@ -172,11 +187,9 @@ class ZooKeeperClient:
             await asyncio.to_thread(stopping.join, timeout_s)
 
     def _stop(self, kazoo: Any) -> None:
-        try:
+        with suppress(self._errors.KazooException, OSError):  # the session expires by itself
             kazoo.stop()
             kazoo.close()
-        except (self._errors.KazooException, OSError):
-            return  # the session expires by itself
 
     async def data(self, path: str, *, watch: bool = False) -> tuple[bytes | None, Any]:
         """Returns a node's data and Stat."""
@@ -224,6 +237,14 @@ class ZooKeeperClient:
             ) from None
 
 
+async def check_chroot(client: ZooKeeperClient) -> None:
+    """Raises SourceError if the ensemble's chroot does not exist."""
+    chroot = client.ensemble.chroot
+    with suppress(AccessDeniedError):
+        if chroot and await client.stat(chroot) is None:
+            raise SourceError(f"{chroot} does not exist in ZooKeeper; check the chroot")
+
+
 def _sasl_options(user: str, password: str) -> dict[str, object]:
     # DIGEST-MD5 hashes a password as Latin-1 if it can, but pure-sasl always uses UTF-8.
     encoding = "latin-1" if max(password, default="") <= "\xff" else "utf-8"
@@ -232,12 +253,17 @@ def _sasl_options(user: str, password: str) -> dict[str, object]:
 
 
 class _LastProblem(logging.Handler):
-    """Keeps kazoo's last warning, because its exceptions do not say why a connection failed."""
+    """Keeps what kazoo only logs: why a connection failed, and the session's timeout."""
 
     text = ""
     login_failed = False
+    timeout_ms = 0
 
     def emit(self, record: logging.LogRecord) -> None:
+        if "negotiated session timeout" in str(record.msg):
+            self.timeout_ms = int(record.getMessage().split("timeout:")[1].split()[0])
+        if record.levelno < logging.WARNING:
+            return
         cause = record.exc_info and record.exc_info[1]
         self.text = str(cause) if cause else record.getMessage()
         self.login_failed |= self.text.startswith("AUTH_FAILED")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -36,7 +37,16 @@ _TTL_MAX_MS = 2**40 - 1
         "kvstore import-zookeeper zk1:2181 --overwrite --container='/locks/*' --ttl='/jobs/*=1h'",
     ),
 )
-@click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
+@click.option(
+    "--dry-run", is_flag=True, help="Show the changes and what will not carry over; write nothing."
+)
+@click.option(
+    "--accept",
+    multiple=True,
+    metavar="PATH",
+    help="Copy this node although that changes who has access, or do without it if it cannot be "
+    "copied. * matches any text, including slashes. Repeatable.",
+)
 @click.option(
     "--overwrite", is_flag=True, help="Replace the data and ACL of existing nodes that differ."
 )
@@ -81,9 +91,9 @@ def import_zookeeper(session: Session, /, servers: str, **options: Any) -> None:
     """Copy the nodes of the ZooKeeper ensemble at SERVERS, with their ACLs and sequence counters.
 
     SERVERS is a connection string: HOST:PORT,HOST:PORT[/CHROOT]. With a chroot, only that subtree
-    is copied, to the same path. Ephemeral nodes are skipped, nothing is deleted, and running the
-    command again only applies the differences. It exits with status 1 if a node could not be
-    copied.
+    and its ancestors are copied, to the same paths. Ephemeral nodes are skipped, nothing is
+    deleted, and running the command again only applies the differences. It exits with status 1 if
+    a node could not be copied, or was left out because its copy would change who has access.
 
     ZooKeeper does not reveal which nodes are containers or have a TTL, so they become persistent
     unless --container or --ttl matches. A PATTERN is a full path, including the chroot, in which *
@@ -104,7 +114,7 @@ def import_zookeeper(session: Session, /, servers: str, **options: Any) -> None:
         ttls_ms,
         options["raise_revision"],
     )
-    asyncio.run(_run(session, *parse_source(servers, options), tree))
+    asyncio.run(_run(session, *parse_source(servers, options), tree, options["accept"]))
 
 
 def _parse_ttl(text: str) -> tuple[str, int]:
@@ -119,23 +129,33 @@ def _parse_ttl(text: str) -> tuple[str, int]:
 
 
 async def _run(
-    session: Session, ensemble: Ensemble, credentials: ZooKeeperCredentials, options: TreeOptions
+    session: Session,
+    ensemble: Ensemble,
+    credentials: ZooKeeperCredentials,
+    options: TreeOptions,
+    accepted: tuple[str, ...],
 ) -> None:
     from kvstore.cli.service_output.import_report import ImportReporter
     from kvstore.cli.service_output.present import print_notes
     from kvstore.client import NotSupportedError
+    from kvstore.extensions.zookeeper.importer.preflight import Preflight
     from kvstore.extensions.zookeeper.importer.tree import INCOMPLETE, TreeCopier
 
-    reporter = ImportReporter(session.output_format, dry_run=options.dry_run)
-    counts = Counter[str]()
+    reporter = ImportReporter(session.output_format, dry_run=options.dry_run, accepted=accepted)
+    counts, failed = Counter[str](), Counter[str]()
 
     def report(outcome: str, path: str, reason: str) -> None:
         counts[outcome] += 1
+        failed[outcome] += outcome in INCOMPLETE and not reporter.accepts(path)
         if outcome != "unchanged":
             reporter.report_node(outcome, path, reason)
 
-    async with zookeeper_client(ensemble, credentials) as source, session.connect_async() as client:
-        copier = TreeCopier(source, client, options, report)
+    async with (
+        zookeeper_client(ensemble, credentials) as source,
+        session.connect_async() as client,
+        aclosing(Preflight(source)) as preflight,
+    ):
+        copier = TreeCopier(source, client, options, report, preflight, reporter.accepts)
         try:
             await copier.run()
         except NotSupportedError as error:
@@ -155,6 +175,6 @@ async def _run(
                 reporter.report_totals(counts)
     for pattern in sorted(copier.unused_patterns):
         print_notes(f"warning: the pattern {pattern} matched no node")
-    if failed := sum(counts[outcome] for outcome in INCOMPLETE):
-        remedy = "; use --overwrite to replace those that differ" if counts["differs"] else ""
-        raise CliError(f"the copy is incomplete: {failed} of the nodes were not copied{remedy}")
+    if count := failed.total():
+        remedy = "; use --overwrite to replace those that differ" if failed["differs"] else ""
+        raise CliError(f"the copy is incomplete: {count} of the nodes were not copied{remedy}")

@@ -16,6 +16,7 @@ from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,
     ZooKeeperClient,
+    check_chroot,
     child_path,
 )
 from kvstore.extensions.zookeeper.model import from_node
@@ -62,17 +63,12 @@ class ZooKeeperSource:
 
     async def changed(self) -> None:
         """Waits until a watch fires or the connection is lost."""
-        try:
+        with suppress(TimeoutError):
             # A change of an ACL triggers no watch.
             await asyncio.wait_for(self._client.changed.wait(), limits.WAIT_S)
-        except TimeoutError:
-            return
 
     async def _read_nodes(self) -> list[tuple[str, bytes]]:
-        chroot = self._client.ensemble.chroot
-        with suppress(AccessDeniedError):
-            if chroot and await self._client.stat(chroot) is None:
-                raise SourceError(f"{chroot} does not exist in ZooKeeper; check the chroot")
+        await check_chroot(self._client)
         interfaces = await self._children([self._dubbo_path])
         providers = await self._children(child_path(each, "providers") for each in interfaces)
         paths = await self._children(await self._children([self._services_path]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -92,6 +92,7 @@ class ZooKeeperSourceKind(SourceKind):
             if not _PATH.fullmatch(path):
                 raise bad_args(f"invalid {option} {path!r}: expected a path such as /services")
         self._ensemble, self._credentials = parse_source(url, options)
+        self._dry_run = options["dry_run"]
         self.origin = f"zookeeper {self._ensemble}"
         if self._paths != (SERVICES_PATH, DUBBO_PATH):
             # Imports of different paths must not remove each other's copies.
@@ -100,8 +101,12 @@ class ZooKeeperSourceKind(SourceKind):
     @asynccontextmanager
     async def open(self, client: AsyncClient, reporter: ImportReporter) -> AsyncIterator[Source]:
         from kvstore.extensions.zookeeper.importer.instances import ZooKeeperSource
+        from kvstore.extensions.zookeeper.importer.preflight import Preflight
 
         async with zookeeper_client(self._ensemble, self._credentials) as zookeeper:
+            if self._dry_run:
+                async with aclosing(Preflight(zookeeper)) as preflight:
+                    await preflight.check_settings(client)
             yield ZooKeeperSource(zookeeper, *self._paths)
 
 

@@ -14,18 +14,19 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.agent.importer import limits
-from kvstore.agent.importer.source import SourceError
 from kvstore.client.aio import AsyncClient
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,
     ZooKeeperClient,
+    check_chroot,
     child_path,
 )
+from kvstore.extensions.zookeeper.importer.preflight import Preflight, is_open
 from kvstore.pb import zookeeper_pb2 as pb
 
-INCOMPLETE: Final = ("differs", "denied", "rejected")
+INCOMPLETE: Final = ("differs", "denied", "rejected", "left out")
 """The outcomes that leave a persistent node of the source without an equal copy."""
 
 _SYSTEM: Final = "/zookeeper"
@@ -59,8 +60,12 @@ class TreeCopier:
         client: AsyncClient,
         options: TreeOptions,
         report: Callable[[str, str, str], None],
+        preflight: Preflight | None = None,
+        accepts: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        """`report` receives the outcome, the path and a reason for each node."""
+        """`report` receives the outcome, the path and a reason for each node. `accepts` returns
+        whether the operator wants a path copied although that changes who has access."""
+        self._preflight, self._accepts = preflight, accepts
         self._source = source
         self._client = client
         self._options = options
@@ -85,13 +90,17 @@ class TreeCopier:
         await self._send([])  # fails early if the member cannot import
         await self._source.connect()
         root = self._source.ensemble.chroot or "/"
-        if not await self._exists(root):
-            raise SourceError(f"{root} does not exist in ZooKeeper; check the chroot")
+        await check_chroot(self._source)
+        if self._preflight:
+            await self._preflight.check_settings(self._client)
         await self._raise_revision()  # first, so that no node gets a lower zxid than it had
         for ancestor in _ancestors(root):
-            if (node := await self._read(ancestor)) is None:
+            node = await self._read(ancestor)
+            if node is None and not self._accepts(ancestor):
                 return
-            await self._add(node._replace(children=None))
+            # The root exists here too, so only its restrictions matter.
+            if node and not (ancestor == "/" and is_open(node.message.acl)):
+                await self._add(node._replace(children=None))
         pending: list[Iterator[str]] = [iter([root])]
         while paths := _next_paths(pending):
             for node in filter(None, await asyncio.gather(*map(self._read, paths))):
@@ -114,12 +123,6 @@ class TreeCopier:
                 await self._client.call(Unary.of(request, Effect.REPEATABLE, as_is))
             self.raised_to = revision
 
-    async def _exists(self, path: str) -> bool:
-        try:
-            return await self._source.stat(path) is not None
-        except AccessDeniedError:
-            return True
-
     async def _read(self, path: str) -> _SourceNode | None:
         """Returns a node to copy. Otherwise reports why it is left out, with its descendants."""
         if path == _SYSTEM or not self._rejected.isdisjoint(_ancestors(path)):
@@ -138,7 +141,7 @@ class TreeCopier:
             self._report("denied", path, "no READ permission; its subtree is not copied")
             return None
         if stat.ephemeralOwner:
-            self._report("skipped", path, "ephemeral; its owner creates it again")
+            self._report("skipped", path, "ephemeral; move its owner and any contenders together")
             return None
         if any(scheme == "digest" and id_.endswith(":x") for _, scheme, id_ in acl):
             reason = "no ADMIN permission, so its ACL is masked; its subtree is not copied"
@@ -176,12 +179,21 @@ class TreeCopier:
         node.ttl_ms = 0 if node.container else ttl_ms
 
     async def _add(self, node: _SourceNode) -> None:
-        size = node.message.ByteSize()
-        if len(self._batch) == limits.TREE_BATCH_NODES or self._batch_bytes + size > min(
-            limits.TREE_BATCH_BYTES, self._max_node_bytes // 2
+        path, size = node.message.path, node.message.ByteSize()
+        ancestors = _ancestors(path)
+        if (
+            len(self._batch) == limits.TREE_BATCH_NODES
+            or self._batch_bytes + size > min(limits.TREE_BATCH_BYTES, self._max_node_bytes // 2)
+            # A node is written only once its ancestors are known to protect it.
+            or any(x.path in ancestors and not is_open(x.acl) for x, _ in self._batch)
         ):
             await self._flush()
-        if not self._rejected.isdisjoint(_ancestors(node.message.path)):
+        if not self._rejected.isdisjoint(ancestors):
+            return
+        reason = await self._preflight.lockout(node.message) if self._preflight else ""
+        if reason and not self._accepts(path):
+            self._rejected.add(path)
+            self._report("left out", path, f"{reason}, or use --accept; its subtree is not copied")
             return
         if size > self._max_node_bytes:
             self._record(node, _too_large(size, self._max_node_bytes))
@@ -208,7 +220,8 @@ class TreeCopier:
         if not self._rejected.isdisjoint(_ancestors(path)):
             return
         outcome, reason = pb.NodeResult.Outcome.Name(result.outcome).lower(), result.reason
-        if outcome == "rejected":
+        is_unprotected = outcome == "differs" and "ACL" in reason and not is_open(node.message.acl)
+        if outcome == "rejected" or (is_unprotected and not self._accepts(path)):
             self._rejected.add(path)
             reason += "; its subtree is not copied"
         elif node.children is not None:
@@ -256,5 +269,5 @@ def _too_large(size: int, limit: int) -> pb.NodeResult:
 
 
 def _ancestors(path: str) -> list[str]:
-    """Returns the ancestors from the top down, without the root."""
-    return [path[:index] for index, letter in enumerate(path) if letter == "/" and index]
+    """Returns the ancestors from the top down."""
+    return [path[:index] or "/" for index, letter in enumerate(path[:-1]) if letter == "/"]

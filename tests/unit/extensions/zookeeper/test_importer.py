@@ -96,7 +96,7 @@ async def member(directory: Path) -> AsyncIterator[tuple[Tree, str]]:
             await front.stop(0)
 
 
-async def copy(source: Any, address: str, **options: Any) -> dict[str, str]:
+async def copy(source: Any, address: str, *accepted: str, **options: Any) -> dict[str, str]:
     outcomes: dict[str, str] = {}
 
     def report(outcome: str, path: str, _reason: str) -> None:
@@ -104,7 +104,8 @@ async def copy(source: Any, address: str, **options: Any) -> dict[str, str]:
         outcomes[path] = outcome
 
     async with AsyncClient(address) as client:
-        await TreeCopier(source, client, TreeOptions(**options), report).run()
+        tree = TreeOptions(**options)
+        await TreeCopier(source, client, tree, report, accepts=accepted.__contains__).run()
     return {path: outcome for path, outcome in outcomes.items() if outcome != "unchanged"}
 
 
@@ -145,6 +146,22 @@ async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> N
 
 
 @in_real_time("uses grpcio")
+async def test_subtree_is_copied_only_below_the_acls_that_protect_it(tmp_path: Path) -> None:
+    source = Source({"/": AccessDeniedError(), "/a": b"", "/a/b": b""}, "/a/b")
+    restricted = [(31, "ip", "10.0.0.1")]
+    source.acls = {"/": restricted, "/a": restricted}
+    async with member(tmp_path) as (tree, address):
+        assert await copy(source, address) == {"/": "denied"}
+        assert (await copy(source, address, "/", dry_run=True))["/a/b"] == "copied"
+        source.nodes["/"] = b""
+        await tree.write([Create("/a")])
+        assert await copy(source, address) == {"/": "copied", "/a": "differs"}
+        root, node = await tree.read(lambda view: (view.export("/"), view.export("/a/b")))
+        assert root and list(root.acl) == restricted and node is None
+        assert await copy(source, address, "/a") == {"/a": "differs", "/a/b": "copied"}
+
+
+@in_real_time("uses grpcio")
 async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
     source: Any = Source({"/": b"", "/a": b""})
     source.zxid = 0x5_0000_1234
@@ -159,7 +176,7 @@ async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
 
 @in_real_time("uses grpcio")
 async def test_concurrent_write_is_not_overwritten(tmp_path: Path) -> None:
-    source = Source({"/a": b"", "/a/b": b"source", "/other": b""}, "/a/b")
+    source = Source({"/": b"", "/a": b"", "/a/b": b"source", "/other": b""}, "/a/b")
     async with member(tmp_path) as (tree, address):
         write = tree.write
 
