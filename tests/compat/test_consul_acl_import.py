@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -71,23 +72,25 @@ class Migration:
     def variables(self) -> dict[str, str]:
         return {"CONSUL_HTTP_TOKEN": MANAGEMENT_TOKEN, "KVSTORE_TOKEN": self.target.token}
 
-    def run(self, *flags: str, host: str = "127.0.0.1", **variables: str) -> str:
+    def run(self, *flags: str, host: str = "127.0.0.1", code: int = 0, **variables: str) -> str:
         env = environment(**self.variables | variables)
         done = subprocess.run(
             self.command(*flags, host=host), env=env, capture_output=True, text=True
         )
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
 
 
 @contextmanager
 def migration(
-    directory: Path, *flags: str, secured: bool = True, **acl: object
+    directory: Path, *flags: str, secured: bool = True, config: dict | None = None, **acl: object
 ) -> Iterator[Migration]:
     (port,) = free_ports(1)
     flags = (f"--listen-consul=127.0.0.1:{port}", *flags)
     with (
-        real_consul(require("consul"), directory / "consul", with_acls(**acl)) as consul,
+        real_consul(
+            require("consul"), directory / "consul", with_acls(**acl) | (config or {})
+        ) as consul,
         make_cluster(directory / "kvstore", extra=flags) as cluster,
         closing(Api("Consul", consul.http_port, 0)) as source,
         closing(Api("kvstore", port, 0)) as target,
@@ -186,8 +189,9 @@ def test_token_is_not_copied_without_a_policy(tmp_path: Path) -> None:
         source.policy("scoped", "a/secret", "deny", Datacenters=["dc1"])
         source.issue("a", "taken", id_=accessor)
         source.issue("a", "scoped", id_=ANONYMOUS)
-        output = both.run()
+        output = both.run(code=1)
         assert "has this name" in output and "--datacenter=dc1" in output
+        both.run("--accept=token *", "--accept=policy taken", "--accept=policy scoped")
         assert target.writable(secret) == target.writable("") == []
 
 
@@ -200,7 +204,7 @@ def test_source_token_without_acl_write(tmp_path: Path) -> None:
         both.run()
         _, later = source.issue("b")
         source.issue("reader", "b", id_=accessor)
-        output = both.run(CONSUL_HTTP_TOKEN=reader)
+        output = both.run(code=1, CONSUL_HTTP_TOKEN=reader)
         assert output.count("secret is hidden") == 1 and "agent:read" in output
         assert target.writable(later) == target.writable("<hidden>") == []
         assert "ACLs are not imported" in both.run(CONSUL_HTTP_TOKEN=later)
@@ -228,3 +232,97 @@ def test_differences_are_reported(tmp_path: Path) -> None:
         assert "root role" in output and "1 unchanged" in output
         output = both.run()
         assert "default_policy is allow" in output and "enable_key_list_policy is set" in output
+
+
+def test_rules_of_consul_enterprise_need_acceptance(tmp_path: Path) -> None:
+    with migration(tmp_path) as both:
+        source, target = both.source, both.target
+        rules = 'key_prefix "a/" { policy = "write" }\n'
+        nested = rules + 'namespace "default" { key "a/secret" { policy = "deny" } }'
+        source.put("acl/policy", Name="nested", Rules=nested)
+        source.put("acl/policy", Name="typo", Rules=rules + 'kye "b/1" { policy = "deny" }')
+        (_, secret), (accessor, other) = source.issue("nested"), source.issue("typo")
+        output = both.run("--dry-run", code=1)
+        assert "left out  policy nested" in output and "--accept='policy nested'" in output
+        assert "of policy typo have no effect in kvstore: kye" in output
+        assert "have no effect in kvstore: namespace" in both.run("--accept=policy nested")
+        assert target.writable(secret) == list(KEYS[:2])
+        with started(both.command("--follow"), tmp_path / "log", **both.variables) as importer:
+            until(lambda: not target.writable(secret), "the acceptance is withdrawn")
+            assert target.writable(other)
+            source.delete("token", accessor)
+            until(lambda: not target.writable(other), "the revocation")
+            importer.send_signal(signal.SIGINT)
+            assert importer.wait(30) == 1
+        assert "migration complete" not in (tmp_path / "log").read_text()
+
+
+@pytest.mark.parametrize("dns_user", [False, True])
+def test_dns_exposes_no_hidden_service(tmp_path: Path, dns_user: bool) -> None:
+    flags = [f"--listen-dns=127.0.0.1:{free_ports(1)[0]}", *["--dns-user=dns"] * dns_user]
+    with migration(tmp_path, *flags) as both:
+        source, target = both.source, both.target
+        for name in ("Public_Web", "payroll"):
+            source.put("catalog/register", Node="n", Address="10.0.0.1", Service={"Service": name})
+
+        def copied() -> set[str]:
+            return set(target.request("GET", "/v1/catalog/services").data)
+
+        source.put("acl/policy", Name="web", Rules='service "Public_Web" { policy = "read" }')
+        source.put("acl/policy", Name="nodes", Rules='node_prefix "" { policy = "read" }')
+        source.issue("web", id_=ANONYMOUS)
+        assert "service public-web  Consul hides" in both.run("--dry-run", code=int(not dns_user))
+        source.issue("web", "nodes", id_=ANONYMOUS)
+        output = both.run(code=int(not dns_user))
+        assert "service payroll  Consul hides" in output and "service public-web" not in output
+        assert copied() == {"Public_Web", *["payroll"] * dns_user}
+        both.run("--accept=service payroll")
+        assert copied() == {"Public_Web", "payroll"}
+        source.issue(id_=ANONYMOUS)
+        both.run(code=int(not dns_user))
+        assert bool(copied()) == dns_user
+
+
+def test_preflight_lists_what_does_not_carry_over(tmp_path: Path) -> None:
+    with migration(tmp_path, config={"recursors": ["127.0.0.1:1"], "domain": "corp"}) as both:
+        source = both.source
+        for behavior in ("release", "delete"):
+            session = source.put("session/create", Behavior=behavior)["ID"]
+            source.put(f"kv/{behavior}?acquire={session}")
+        source.put("kv/free")
+        source.put("config", Kind="service-defaults", Name="web", Protocol="http")
+        source.put("agent/service/register", Name="web", Check={"AliasService": "db"})
+        proxy = {"DestinationServiceName": "web"}
+        source.put("agent/service/register", Name="p", Kind="connect-proxy", Port=1, Proxy=proxy)
+        query = {"Name": "q", "Service": {"Service": "web", "Connect": True}}
+        assert source.request("POST", "/v1/query", query).status == 200
+        until(lambda: source.request("GET", "/v1/catalog/service/p").data)
+        with Client(both.cluster.endpoints, token=both.target.token) as client:
+            revision = client.range("x").header.revision
+            output = both.run("--dry-run", "-w", "json")
+            assert client.range("x").header.revision == revision
+        lines = [json.loads(each) for each in output.splitlines() if each.startswith("{")]
+        warnings = {each["name"]: each["text"] for each in lines if each["what"] == "warning"}
+        assert warnings.keys() == {
+            *("lock release", "lock delete", "keys", "host 127.0.0.1", "service p", "query: q"),
+            *("setting DNSDomain", "setting DNSRecursors", "config/service-defaults: web"),
+            "health/state/any: 127.0.0.1/service:web",
+        }
+        assert "the key does not" in warnings["lock delete"]
+        assert "service manager" in warnings["host 127.0.0.1"]
+
+
+def test_follow_completes_a_burst_of_tokens(tmp_path: Path) -> None:
+    with migration(tmp_path) as both:
+        source, target = both.source, both.target
+        with started(both.command("--follow"), tmp_path / "log", **both.variables) as importer:
+            until(lambda: "ACLs:" in (tmp_path / "log").read_text(), "the first round", 60)
+            importer.send_signal(signal.SIGSTOP)
+            issued = {source.issue()[0] for _ in range(400)}
+            importer.send_signal(signal.SIGCONT)
+
+            def missing() -> set[str]:
+                listed = target.request("GET", "/v1/acl/tokens").data
+                return issued - {each["AccessorID"] for each in listed}
+
+            until(lambda: not missing(), "the last slice", 60)

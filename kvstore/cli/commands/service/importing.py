@@ -59,7 +59,9 @@ _HELP: Final = (
 @click.option(
     "--follow", is_flag=True, help="Keep synchronizing until interrupted, for a gradual migration."
 )
-@click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
+@click.option(
+    "--dry-run", is_flag=True, help="Show the changes and what will not carry over; write nothing."
+)
 @with_options(option for each in _KINDS.values() for option in each.options)
 @click.option(
     "--clean",
@@ -124,7 +126,9 @@ async def _run(session: Session, kind: SourceKind | None, options: dict[str, Any
     from kvstore.cli.service_output.import_report import ImportReporter
 
     dry_run = options["dry_run"]
-    reporter = ImportReporter(session.output_format, dry_run=dry_run)
+    reporter = ImportReporter(
+        session.output_format, dry_run=dry_run, accepted=options.get("accept", ())
+    )
     async with session.connect_async() as client:
         importer = Importer(client, kind.origin if kind else "", now_ms)
         if kind is None or options["clean"]:
@@ -139,6 +143,7 @@ async def _run(session: Session, kind: SourceKind | None, options: dict[str, Any
                     reporter.report(plan, totals=True)
         except SourceError as error:
             raise CliError(str(error), BAD_CONNECTION) from None
+    reporter.check_left_out()
 
 
 async def _follow(importer: Importer, source: Source, reporter: ImportReporter) -> None:
@@ -153,4 +158,5 @@ async def _follow(importer: Importer, source: Source, reporter: ImportReporter) 
             "them with `kvstore service import --clean`"
         )
     else:
+        reporter.check_left_out()
         print_notes("migration complete: no imported instances remain")

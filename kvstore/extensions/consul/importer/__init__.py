@@ -29,6 +29,13 @@ class ConsulSourceKind(HttpSourceKind):
     options = (
         click.option("--keys", is_flag=True, help="Also copy Consul's key-value store (once)."),
         click.option(
+            "--accept",
+            multiple=True,
+            metavar="NAME",
+            help="Copy this item of Consul's although that changes who has access, or do without "
+            "it if it cannot be copied. * matches any text. Repeatable.",
+        ),
+        click.option(
             "--consul-kv-prefix",
             "prefix",
             default="/consul/kv/",
@@ -36,7 +43,7 @@ class ConsulSourceKind(HttpSourceKind):
             help="Destination prefix for --keys. Must match the members' --consul-kv-prefix.",
         ),
     )
-    exclusive = ("keys",)
+    exclusive = ("keys", "accept")
     has_tokens = True
     variables: ClassVar[dict[str, str]] = {
         "source_token": "CONSUL_HTTP_TOKEN",
@@ -55,10 +62,14 @@ class ConsulSourceKind(HttpSourceKind):
         from kvstore.extensions.consul.importer.acls import AclImporter
         from kvstore.extensions.consul.importer.catalog import ConsulSource
         from kvstore.extensions.consul.importer.keys import copy_keys
+        from kvstore.extensions.consul.importer.preflight import Preflight
 
         if (options := self._options)["keys"]:
             keys = await copy_keys(client, http, options["prefix"], dry_run=options["dry_run"])
             reporter.report_keys(keys.copied, keys.same, keys.different)
-        return ConsulSource(
-            http, AclImporter(http, client, reporter, dry_run=options["dry_run"]).copy
+        acls = AclImporter(
+            http, client, reporter, dry_run=options["dry_run"], follow=options["follow"]
         )
+        source = ConsulSource(http, acls.copy)
+        warn_of_keys = options["dry_run"] and not options["keys"]
+        return Preflight(source, http, client, reporter, warn_of_keys=warn_of_keys)

@@ -3,16 +3,21 @@
 A copy's `Imported` field has the version of its original and the source's URL. Only copies are
 changed or removed. A token is copied with all its policies or not at all, because a missing policy
 may be the one that denies something.
+
+Copying takes several milliseconds per record. While following, it proceeds in slices, each of which
+starts with the source's latest revocations.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections import Counter
 from hashlib import sha256
 from typing import Any, Final, TypeAlias
 from uuid import NAMESPACE_OID, uuid5
 
+from kvstore.agent.importer import limits
 from kvstore.agent.importer.http_client import SourceClient
 from kvstore.agent.importer.source import SourceError
 from kvstore.cli.service_output.import_report import ImportReporter
@@ -57,6 +62,9 @@ _DIFFERENCES: Final = {
         "deny and enable_key_list_policy is off"
     ),
 }
+_DELETED: Final = "Consul no longer returns it"
+_ENTERPRISE: Final = {"namespace", "namespace_prefix", "partition", "partition_prefix", "sentinel"}
+"""The settings of a policy that Consul Enterprise enforces and kvstore ignores."""
 _NODE_NAMES: Final = (
     "node rules match an imported instance by its host's address instead of its name, until "
     "`kvstore agent run --listen-consul` runs on that host"
@@ -67,18 +75,38 @@ class AclImporter:
     """Makes the copies from one source match their originals."""
 
     def __init__(
-        self, http: SourceClient, client: AsyncClient, reporter: ImportReporter, *, dry_run: bool
+        self,
+        http: SourceClient,
+        client: AsyncClient,
+        reporter: ImportReporter,
+        *,
+        dry_run: bool,
+        follow: bool = False,
     ) -> None:
+        self._follow = follow
         self._http, self._client, self._reporter, self._dry_run = http, client, reporter, dry_run
         self._indexes: dict[str, str] = {}
         """The source's indexes at the last complete copy, by path."""
         self._reported: set[object] = set()
-        self._counts: Counter[str] = Counter()
+        self._outcomes: dict[tuple[str, str], str] = {}
+        """The first outcome of each record since the last complete copy, by kind and ID."""
+        self._visited: dict[tuple[str, str], str] = {}
+        """For each record that this slice has handled, its name if it is left out, or else ""."""
         self._datacenters = "", ""
         """The names of the source's datacenter and this one."""
 
     async def copy(self) -> dict[str, str]:
         """Returns the paths to watch and their indexes. Raises SourceError or EtcdError."""
+        indexes = await self._copy_slice()
+        # The first instances appear only when their clients' tokens work.
+        while indexes is None and not self._indexes:
+            indexes = await self._copy_slice()
+        # A query with index 0 does not block, so the next round follows at once.
+        return dict.fromkeys(self._indexes, "0") if indexes is None else indexes
+
+    async def _copy_slice(self) -> dict[str, str] | None:
+        """Like `copy`, but returns None if records remain."""
+        started_at = asyncio.get_running_loop().time()
         source, indexes = {}, {}
         for kind, path in _LISTS.items():
             try:
@@ -95,21 +123,23 @@ class AclImporter:
             source[kind] = {each[ID_FIELDS[kind]]: each for each in response.data or ()}
             indexes[path] = response.headers.get("X-Consul-Index", "")
         try:
-            if indexes != self._indexes:
-                await self._reconcile(source)
-                self._indexes = indexes
+            if indexes != self._indexes and not await self._reconcile(source, started_at):
+                return None
+            self._indexes = indexes
         except EtcdError as error:
             if error.code not in _UNUSABLE:
                 raise
             self._warn(f"ACLs are not imported: {_UNUSABLE[error.code] or error.message}")
         return indexes
 
-    async def _reconcile(self, source: _Records) -> None:
+    async def _reconcile(self, source: _Records, started_at: float) -> bool:
+        """Returns False if the slice is over before all records are copied."""
         local: _Records = {}
         for kind in _LISTS:
             listed = await self._call(kind)
             local[kind] = {each[ID_FIELDS[kind]]: each for each in map(json.loads, listed.records)}
-        self._counts.clear()
+        clock = asyncio.get_running_loop().time
+        slice_s = max(limits.ACL_SLICE_S, (clock() - started_at) * limits.ROUND_DELAY_FACTOR)
         # Revocations come first, so that no failure delays them.
         await self._remove_missing("token", source, local)
         await self._compare_settings(listed.datacenter)
@@ -123,22 +153,39 @@ class AclImporter:
                     "ModifyIndex": token["ModifyIndex"],
                 }
                 token["Policies"] = [*(token.get("Policies") or ()), {"ID": policy_id}]
-        for kind in reversed(_LISTS):
-            for id_, original in source[kind].items():
-                try:
-                    await self._copy(kind, id_, source, local[kind])
-                except (ValueError, ApiError) as error:
-                    original["LeftOut"] = True
-                    self._report("left out", kind, id_, original, str(error))
-                    before = local[kind].get(id_, {})
-                    # Only the anonymous token has the same ID in different Consul clusters.
-                    is_copy = self._is_own(before) if id_ == ANONYMOUS_ID else "Imported" in before
-                    if kind == "token" and is_copy:
-                        await self._remove(kind, id_, before)
+        self._visited.clear()
+        deadline, handled = clock() + slice_s, len(self._outcomes)
+        records = [(kind, id_) for kind in reversed(_LISTS) for id_ in source[kind]]
+        # A change to an existing copy may be a revocation too.
+        for kind, id_ in sorted(records, key=lambda each: each[1] not in local[each[0]]):
+            if self._follow and clock() > deadline and len(self._outcomes) > handled:
+                return False
+            await self._visit(kind, id_, source, local)
         for kind in ("role", "policy"):
             await self._remove_missing(kind, source, local)
         if not self._indexes:
-            self._reporter.report_totals(self._counts, "ACLs: ")
+            self._reporter.report_totals(Counter(self._outcomes.values()), "ACLs: ")
+        self._outcomes.clear()
+        self._reporter.left_out["ACLs"] = list(filter(None, self._visited.values()))
+        return True
+
+    async def _visit(self, kind: str, id_: str, source: _Records, local: _Records) -> bool:
+        """Copies a record or leaves it out, once per slice. Returns whether it is copied."""
+        if (kind, id_) not in self._visited:
+            self._visited[kind, id_] = ""
+            try:
+                await self._copy(kind, id_, source, local)
+            except (ValueError, ApiError) as error:
+                # A token that was revoked during the copy locks out no one.
+                if (kind, str(error)) != ("token", _DELETED):
+                    self._visited[kind, id_] = _name(kind, id_, source[kind][id_])
+                self._report("left out", kind, id_, source[kind][id_], str(error))
+                before = local[kind].get(id_, {})
+                # Only the anonymous token has the same ID in different Consul clusters.
+                is_copy = self._is_own(before) if id_ == ANONYMOUS_ID else "Imported" in before
+                if kind == "token" and is_copy:
+                    await self._remove(kind, id_, before)
+        return not self._visited[kind, id_]
 
     async def _compare_settings(self, datacenter: str) -> None:
         # Consul lists its own datacenter first.
@@ -150,15 +197,15 @@ class AclImporter:
             if settings.get(name) == value:
                 self._warn(text)
 
-    async def _copy(self, kind: str, id_: str, source: _Records, local: dict[str, Fields]) -> None:
+    async def _copy(self, kind: str, id_: str, source: _Records, local: _Records) -> None:
         """Copies one record. Raises ValueError if it cannot have the same effect here."""
         if kind == "policy" and id_.startswith(RESERVED):
             return
-        record, before = dict(source[kind][id_]), local.get(id_, {})
+        record, before = dict(source[kind][id_]), local[kind].get(id_, {})
         for linked, field in LINK_FIELDS.items():
             links = [each["ID"] for each in record.pop(field, None) or ()]
             for each in filter(source[linked].__contains__, links):
-                if "LeftOut" in source[linked][each]:
+                if not await self._visit(linked, each, source, local):
                     raise ValueError(f"its {linked} {source[linked][each]['Name']} is left out")
                 record.setdefault(field, []).append({"ID": each})
         if id_ == ANONYMOUS_ID:
@@ -168,10 +215,13 @@ class AclImporter:
                 raise ValueError("it has other permissions here, which are not overwritten")
         elif before and "Imported" not in before:
             raise ValueError("its ID is in use here")
-        version = sha256(json.dumps(record, sort_keys=True).encode()).hexdigest()[:16]
+        # The rules of a policy are checked again when its acceptance changes.
+        is_accepted = self._reporter.accepts(_name(kind, id_, record))
+        state = [record, is_accepted] if kind == "policy" else record
+        version = sha256(json.dumps(state, sort_keys=True).encode()).hexdigest()[:16]
         record["Imported"] = f"{version} {self._http.base_url}"
         if before.get("Imported") == record["Imported"]:
-            self._counts["unchanged"] += 1
+            self._outcomes.setdefault((kind, id_), "unchanged")
             return
         if record.pop("AuthMethod", ""):
             self._warn("tokens from auth methods are copied, but clients cannot log in to kvstore")
@@ -179,9 +229,9 @@ class AclImporter:
         read(ACL_RECORDS[kind], record)
         self._check_datacenters(record)
         if kind != "token":
-            await self._claim_name(kind, id_, record["Name"], local)
+            await self._claim_name(kind, id_, record["Name"], local[kind])
         await self._write(kind, id_, record)
-        local[id_] = record
+        local[kind][id_] = record
         self._report("changed" if before else "copied", kind, id_, record)
 
     async def _unlisted_fields(self, kind: str, id_: str, before: Fields, record: Fields) -> Fields:
@@ -192,9 +242,17 @@ class AclImporter:
         path = f"/v1/acl/rules/translate/{legacy}" if legacy else f"/v1/acl/{kind}/{id_}"
         data = (await self._http.get(path, accept=(_DENIED, _NOT_FOUND), text=bool(legacy))).data
         if data is None:
-            raise ValueError("Consul no longer returns it")
+            raise ValueError(_DELETED)
         if kind == "policy":
-            rules = parse_rules(text := data if legacy else data["Rules"]).rules
+            rules, ignored = parse_rules(text := data if legacy else data["Rules"])
+            name, settings = _name(kind, id_, record), ", ".join(dict.fromkeys(ignored))
+            if _ENTERPRISE & set(map(str.lower, ignored)) and not self._reporter.accepts(name):
+                raise ValueError(
+                    f"these settings have no effect in kvstore: {settings:.200}; move the rules "
+                    "to the top level, or use --accept to copy it as it is"
+                )
+            if ignored:
+                self._warn(f"these settings of {name} have no effect in kvstore: {settings:.200}")
             if any(x.name and x.resource == "node" and x.access != Access.WRITE for x in rules):
                 self._warn(_NODE_NAMES)
             return {"Rules": text}
@@ -258,9 +316,9 @@ class AclImporter:
 
     def _report(self, outcome: str, kind: str, id_: str, record: Fields, problem: str = "") -> None:
         """Prints a change, or a problem that is new."""
-        self._counts[outcome] += 1
+        self._outcomes.setdefault((kind, id_), outcome)
         if not problem or self._is_new((id_, problem)):
-            name = f"{kind} {record.get('Name') or id_}"
+            name = _name(kind, id_, record)
             self._reporter.report_node(outcome, name, problem or record.get("Description", ""))
 
     def _warn(self, text: str) -> None:
@@ -271,6 +329,10 @@ class AclImporter:
         is_new = problem not in self._reported
         self._reported.add(problem)
         return is_new
+
+
+def _name(kind: str, id_: str, record: Fields) -> str:
+    return f"{kind} {record.get('Name') or id_}"
 
 
 def _grants(token: Fields) -> bool:

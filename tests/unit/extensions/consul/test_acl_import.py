@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from copy import deepcopy
 from types import SimpleNamespace
 from uuid import uuid4
@@ -9,6 +10,7 @@ from uuid import uuid4
 import pytest
 
 from kvstore.agent.importer.http_client import SourceClient, SourceCredentials, SourceResponse
+from kvstore.cli.exits import CliError
 from kvstore.cli.service_output.import_report import ImportReporter
 from kvstore.extensions.consul.importer.acls import AclImporter
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
@@ -19,7 +21,8 @@ from tests.unit.extensions.consul.test_acl import client_with, rules, secured, s
 from tests.unit.extensions.consul.test_tokens import with_token
 
 
-async def copy(root, policies, tokens):
+async def copy(root, policies, tokens, *, on_get=None, accepted=()):
+    """With `on_get`, which runs before each request to the source, copies as --follow does."""
     pages = {
         "acl/tokens": tokens,
         "acl/roles": [],
@@ -33,6 +36,8 @@ async def copy(root, policies, tokens):
     caller = CallerInfo({"authorization": await root.users.log_in("root")}, "", None)
 
     async def get(path, **_options):
+        if on_get:
+            await on_get(path)
         return SourceResponse(200, {}, deepcopy(pages[path.removeprefix("/v1/")]))
 
     async def call(unary):
@@ -40,7 +45,14 @@ async def copy(root, policies, tokens):
         return ImportAclResponse.FromString(await calls.call_raw(path, request, caller))
 
     source, client = SimpleNamespace(get=get, base_url="http://consul"), SimpleNamespace(call=call)
-    await AclImporter(source, client, ImportReporter("simple", dry_run=False), dry_run=False).copy()
+    reporter = ImportReporter("simple", dry_run=False, accepted=accepted)
+    await AclImporter(source, client, reporter, dry_run=False, follow=bool(on_get)).copy()
+    return reporter
+
+
+def token_for(secret, *policies):
+    fields = {"CreateTime": "2020-01-01T00:00:00Z", "Policies": list(policies)}
+    return {"AccessorID": str(uuid4()), "SecretID": secret, **fields}
 
 
 @on_loop
@@ -88,3 +100,47 @@ async def test_only_complete_and_valid_tokens_work(tmp_path, capsys):
         await copy(root, [good], tokens[:1])
         assert await working() == ["s-login"]
         assert await status(own, "PUT", "kv/k") == 200
+
+
+@on_loop
+async def test_revocations_do_not_wait_for_a_long_copy(tmp_path, capsys):
+    allow, deny = (
+        {"ID": str(uuid4()), "Name": level, "Rules": rules(f"key k {level}")}
+        for level in ("write", "deny")
+    )
+    deleted, narrowed, last = (token_for(x, allow) for x in ("deleted", "narrowed", "last"))
+    tokens = [deleted, narrowed, *(token_for(f"s{n}", allow) for n in range(8)), last]
+    policies, seen = [allow, deny], []
+
+    async def working():
+        names = "deleted", "narrowed", "last"
+        return [x for x in names if await status(with_token(root, x), "PUT", "kv/k") == 200]
+
+    async def on_get(path):
+        if path.startswith("/v1/acl/token/"):
+            await asyncio.sleep(0.6)
+            seen.append(await working())
+        if len(seen) == 3 and deleted in tokens:
+            tokens.remove(deleted)
+            narrowed["Policies"].append(deny)
+            tokens.append(tokens.pop(0))
+
+    async with secured(tmp_path) as root:
+        await copy(root, policies, tokens, on_get=on_get)
+        assert seen[2] == ["deleted", "narrowed"] and seen[6] == []
+        assert await working() == ["last"]
+        assert "ACLs: 13 copied\n" in capsys.readouterr().err
+
+
+@on_loop
+async def test_policy_with_ignored_restrictions_needs_acceptance(tmp_path):
+    text = rules("key k write") + '\nPartition "default" { key "k" { policy = "deny" } }'
+    policy = {"ID": str(uuid4()), "Name": "p", "Rules": text}
+    tokens = [token_for("secret", policy)]
+    async with secured(tmp_path) as root:
+        (await copy(root, [policy], tokens, accepted=["policy p"])).check_left_out()
+        assert await status(with_token(root, "secret"), "PUT", "kv/k") == 200
+        reporter = await copy(root, [policy], tokens)
+        assert await status(with_token(root, "secret"), "PUT", "kv/k") == 403
+        with pytest.raises(CliError, match="--accept='policy p'"):
+            reporter.check_left_out()
