@@ -310,6 +310,10 @@ def test_preflight_lists_what_does_not_carry_over(tmp_path: Path) -> None:
         }
         assert "the key does not" in warnings["lock delete"]
         assert "service manager" in warnings["host 127.0.0.1"]
+        query |= {"Name": "captured", "Token": MANAGEMENT_TOKEN}
+        assert source.request("POST", "/v1/query", query).status == 200
+        assert "left out  query captured" in both.run("--dry-run", code=1)
+        both.run("--accept=query captured")
 
 
 def test_follow_completes_a_burst_of_tokens(tmp_path: Path) -> None:

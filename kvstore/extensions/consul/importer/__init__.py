@@ -1,4 +1,4 @@
-"""Reads the catalog, keys and ACLs of a Consul cluster, for `service import`."""
+"""Reads the catalog, keys, queries and ACLs of a Consul cluster, for `service import`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ConsulSourceKind(HttpSourceKind):
         "acl:write and you are an administrator, policies, roles and tokens are imported too."
     )
     options = (
-        click.option("--keys", is_flag=True, help="Also copy Consul's key-value store (once)."),
+        click.option("--keys", is_flag=True, help="Also copy Consul's key-value store."),
         click.option(
             "--accept",
             multiple=True,
@@ -60,16 +60,24 @@ class ConsulSourceKind(HttpSourceKind):
         self, http: SourceClient, client: AsyncClient, reporter: ImportReporter
     ) -> Source:
         from kvstore.extensions.consul.importer.acls import AclImporter
-        from kvstore.extensions.consul.importer.catalog import ConsulSource
-        from kvstore.extensions.consul.importer.keys import copy_keys
+        from kvstore.extensions.consul.importer.catalog import ConsulSource, NodeImporter
+        from kvstore.extensions.consul.importer.keys import KeyImporter
         from kvstore.extensions.consul.importer.preflight import Preflight
 
-        if (options := self._options)["keys"]:
-            keys = await copy_keys(client, http, options["prefix"], dry_run=options["dry_run"])
-            reporter.report_keys(keys.copied, keys.same, keys.different)
-        acls = AclImporter(
-            http, client, reporter, dry_run=options["dry_run"], follow=options["follow"]
+        options, dry_run = self._options, self._options["dry_run"]
+        keys = KeyImporter(http, client, reporter, self.origin, options["prefix"], dry_run)
+        source = ConsulSource(
+            http,
+            AclImporter(http, client, reporter, dry_run=dry_run, follow=options["follow"]).copy,
+            keys.copy_queries,
+            keys.copy if options["keys"] else None,
+            nodes=NodeImporter(client, self.origin, dry_run=dry_run),
         )
-        source = ConsulSource(http, acls.copy)
-        warn_of_keys = options["dry_run"] and not options["keys"]
+        warn_of_keys = dry_run and not options["keys"]
         return Preflight(source, http, client, reporter, warn_of_keys=warn_of_keys)
+
+    @staticmethod
+    async def clean(client: AsyncClient, origin: str) -> None:
+        from kvstore.extensions.consul.importer.catalog import NodeImporter
+
+        await NodeImporter(client, origin).copy({})

@@ -66,8 +66,8 @@ _DELETED: Final = "Consul no longer returns it"
 _ENTERPRISE: Final = {"namespace", "namespace_prefix", "partition", "partition_prefix", "sentinel"}
 """The settings of a policy that Consul Enterprise enforces and kvstore ignores."""
 _NODE_NAMES: Final = (
-    "node rules match an imported instance by its host's address instead of its name, until "
-    "`kvstore agent run --listen-consul` runs on that host"
+    "node rules match an instance that registers directly with a member by its host's address "
+    "instead of its name; run `kvstore agent run --listen-consul` on that host"
 )
 
 
