@@ -64,7 +64,7 @@ def test_keys_and_queries_are_synchronized_until_they_change_here(tmp_path):
         def names():
             return {each["Name"] for each in get(target, "query")}
 
-        assert "keys: 1 left out, 8 copied" in both.run("--keys", "--dry-run")
+        assert "keys: 1 left out, 8 copied" in both.run("--keys", "--dry-run", code=1)
         assert (keys(target), names()) == ({}, {"TAKEN"})
         with started(both.command("--keys", "--follow"), log, **both.variables):
             expected = {key: "1" for key in keys(source) if key != "leader"}
@@ -95,10 +95,10 @@ def test_keys_and_queries_are_synchronized_until_they_change_here(tmp_path):
 
         # No URL can address these keys.
         source.request("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": x}} for x in ("x//y", ".")])
-        assert "2 copied" in both.run("--keys")
+        assert "2 copied" in both.run("--keys", code=1)
         write(source, f"query/{web}", None, "DELETE")
         write(source, "kv/?recurse", None, "DELETE")
-        both.run("--keys")
+        both.run("--keys", code=1)
         assert (keys(target), names()) == ({"mine": "here", "locked": "1"}, {"geo-", "TAKEN"})
 
 

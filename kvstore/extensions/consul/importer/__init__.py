@@ -29,6 +29,13 @@ class ConsulSourceKind(HttpSourceKind):
     options = (
         click.option("--keys", is_flag=True, help="Also copy Consul's key-value store."),
         click.option(
+            "--accept",
+            multiple=True,
+            metavar="NAME",
+            help="Copy this item of Consul's although that changes who has access, or do without "
+            "it if it cannot be copied. * matches any text. Repeatable.",
+        ),
+        click.option(
             "--consul-kv-prefix",
             "prefix",
             default="/consul/kv/",
@@ -36,7 +43,7 @@ class ConsulSourceKind(HttpSourceKind):
             help="Destination prefix for --keys. Must match the members' --consul-kv-prefix.",
         ),
     )
-    exclusive = ("keys",)
+    exclusive = ("keys", "accept")
     has_tokens = True
     variables: ClassVar[dict[str, str]] = {
         "source_token": "CONSUL_HTTP_TOKEN",
@@ -55,16 +62,19 @@ class ConsulSourceKind(HttpSourceKind):
         from kvstore.extensions.consul.importer.acls import AclImporter
         from kvstore.extensions.consul.importer.catalog import ConsulSource, NodeImporter
         from kvstore.extensions.consul.importer.keys import KeyImporter
+        from kvstore.extensions.consul.importer.preflight import Preflight
 
         options, dry_run = self._options, self._options["dry_run"]
         keys = KeyImporter(http, client, reporter, self.origin, options["prefix"], dry_run)
-        return ConsulSource(
+        source = ConsulSource(
             http,
-            AclImporter(http, client, reporter, dry_run=dry_run).copy,
+            AclImporter(http, client, reporter, dry_run=dry_run, follow=options["follow"]).copy,
             keys.copy_queries,
             keys.copy if options["keys"] else None,
             nodes=NodeImporter(client, self.origin, dry_run=dry_run),
         )
+        warn_of_keys = dry_run and not options["keys"]
+        return Preflight(source, http, client, reporter, warn_of_keys=warn_of_keys)
 
     @staticmethod
     async def clean(client: AsyncClient, origin: str) -> None:

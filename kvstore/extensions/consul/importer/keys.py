@@ -118,6 +118,7 @@ class KeyImporter:
             for id_, pair in (await copies.read(QUERIES)).items()
             if not copies.owns(marks.get(id_), pair)
         }
+        self.reporter.left_out["queries"] = []
         for id_, query in listed.items():
             try:
                 originals[id_] = ConsulEntry(id_, json.dumps(convert_query(query)).encode())
@@ -127,6 +128,8 @@ class KeyImporter:
                 originals.pop(id_, None)
                 name = f"query {query['Name'] or query['ID']}"
                 self.reporter.report_once("left out", name, str(error))
+                if not query.get("Session"):  # its owner creates it again
+                    self.reporter.left_out["queries"].append(name)
 
         async def is_gone(id_: bytes) -> bool:
             return id_ in listed or await _is_gone(self.http, f"{_QUERY_LIST}/", id_)
