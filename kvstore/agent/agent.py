@@ -28,7 +28,8 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.health import HealthAggregator, SharedChecks
 from kvstore.agent.instance_ids import IdLock
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
-from kvstore.agent.waits import wait_either, wait_event
+from kvstore.agent.waits import wait_either
+from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
@@ -404,9 +405,7 @@ class Agent:
 
     async def _shut_down(self, reason: str) -> None:
         """Deregisters and drains all services, then stops the applications."""
-        for task in self._restarting:
-            task.cancel()
-        await asyncio.gather(*self._restarting, return_exceptions=True)
+        await cancel_and_wait(*self._restarting)
         for service in self._services:
             service.stop_checks()
         draining = asyncio.gather(

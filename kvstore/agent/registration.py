@@ -24,7 +24,7 @@ from typing import Any, Final
 from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.health import result_of
-from kvstore.agent.waits import wait_event
+from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.client.errors import KvError, UnauthenticatedError
 from kvstore.client.registry.aio import AsyncRegistry
 from kvstore.client.registry.results import AckSummary, RegisterResult, StatusResult
@@ -473,9 +473,7 @@ class Registration:
         if self._registering is not None and not self._registering.done():
             with contextlib.suppress(KvError):
                 await asyncio.shield(self._registering)
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
 
 
 def _summary(result: CheckResult) -> str:

@@ -1,4 +1,4 @@
-"""Waits for events and stop signals."""
+"""Waits for work that an event or a stop signal can interrupt."""
 
 from __future__ import annotations
 
@@ -8,25 +8,15 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-
-async def wait_event(event: asyncio.Event, timeout_s: float | None) -> bool:
-    """Waits until `event` is set. Returns False on timeout."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            return await event.wait()
-    except TimeoutError:
-        return False
+from kvstore.base.tasks import running
 
 
 async def wait_either(
     work: asyncio.Future[Any], event: asyncio.Event, timeout_s: float | None = None
 ) -> None:
     """Waits until `work` is done, `event` is set or the timeout expires."""
-    waiting = asyncio.ensure_future(event.wait())
-    try:
+    with running(event.wait()) as (waiting,):
         await asyncio.wait((work, waiting), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        waiting.cancel()
 
 
 async def run_until_stopped(work: Coroutine[Any, Any, object]) -> None:

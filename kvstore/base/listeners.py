@@ -26,6 +26,8 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
+from kvstore.base.tasks import TaskSet
+
 _LOG = logging.getLogger(__name__)
 
 MakeProtocol = Callable[[], asyncio.Protocol]
@@ -242,7 +244,7 @@ class ConnectionListener:
         self._guaranteed = guaranteed
         self._tls = tls
         self._loop = asyncio.get_running_loop()
-        self._connecting: set[asyncio.Task[None]] = set()
+        self._connecting = TaskSet()
         self._retry_timer: asyncio.TimerHandle | None = None
         for listener in self.sockets:
             listener.setblocking(False)
@@ -296,9 +298,7 @@ class ConnectionListener:
         client.track(self._counts, address)
         if proto and _USER_TIMEOUT is not None:
             client.setsockopt(proto, _USER_TIMEOUT, int(SEND_TIMEOUT_S * 1000))
-        task = self._loop.create_task(self._connect(client))
-        self._connecting.add(task)
-        task.add_done_callback(self._connecting.discard)
+        self._connecting.spawn(self._connect(client))
 
     def _rejection_reason(self, number: int, address: str) -> str:
         """Returns the reason to reject a connection with this descriptor and address, or ""."""

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.name_lookups import resolve_async, try_addresses
+from kvstore.base.tasks import TaskSet
 from kvstore.client.limits import CONNECT_TIMEOUT_S, SHUTDOWN_TIMEOUT_S
 from kvstore.client.tls_diagnostics import context_of, server_name_of
 
@@ -44,7 +45,7 @@ class Tunnels:
         self._directory = Path(tempfile.mkdtemp(prefix="kvstore-"))
         self._remove = weakref.finalize(self, _remove, self._directory, os.getpid())
         self._count = 0
-        self._forwarders: set[asyncio.Task[None]] = set()
+        self._forwarders = TaskSet()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="kvstore-tls", daemon=True)
         self._thread.start()
@@ -80,9 +81,7 @@ class Tunnels:
     def _accept(
         self, endpoint: Endpoint, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        forwarder = self._loop.create_task(self._forward(endpoint, reader, writer))
-        self._forwarders.add(forwarder)
-        forwarder.add_done_callback(self._forwarders.discard)
+        self._forwarders.spawn(self._forward(endpoint, reader, writer))
 
     async def _forward(
         self, endpoint: Endpoint, reader: asyncio.StreamReader, writer: asyncio.StreamWriter

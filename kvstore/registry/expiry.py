@@ -31,6 +31,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError
 from kvstore.model.instances import Status, ValidationError, encode
 from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
@@ -137,9 +138,7 @@ class ExpiryManager:
         """
         self._stopped = True
         task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        await cancel_and_wait(task)
 
     def renewed(self, leases: Sequence[int], now: float) -> None:
         """Handles lease renewals, ignoring leases that do not belong to instances."""

@@ -32,6 +32,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.listeners import outgoing_connection_limit
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError
 from kvstore.model.checks.limits import CONCURRENCY
 from kvstore.model.checks.probes import Prober, Target
@@ -246,9 +247,7 @@ class HealthChecker:
         """Stops checking and deletes the checker keys, so that other members take over
         immediately."""
         self._subscription.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         await self._scheduler.close()
         await self._prober.close()
         if self._lease:

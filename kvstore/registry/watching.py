@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError
 from kvstore.model.names import ServiceName
 from kvstore.registry import limits
@@ -57,9 +57,8 @@ class WatchManager:
     async def reached(self, revision: int) -> None:
         """Waits until the catalog has reached `revision`."""
         while self.catalog.revision < revision:
-            with suppress(TimeoutError):  # changes to other keys do not set the event
-                async with asyncio.timeout(limits.REVISION_POLL_S):
-                    await self._newer.wait()
+            # Changes to other keys do not set the event.
+            await wait_event(self._newer, limits.REVISION_POLL_S)
 
     async def subscribe(
         self, scope: Scope, selection: Selection, *, id_: str = "", after_revision: int = 0

@@ -12,6 +12,7 @@ from itertools import chain
 from typing import Any
 
 from kvstore.base.name_lookups import LOOKUPS, addresses_of
+from kvstore.base.tasks import running
 from kvstore.security.certificates import MESH
 
 Certificate = Mapping[str, Any]
@@ -113,13 +114,9 @@ async def address_mismatch(
 
     forward = [matches_forward(name) for name in names if not name.startswith("*")]
     # All lookups run at once, so that a slow one does not delay the one that matches.
-    tasks = [asyncio.create_task(each) for each in (matches_reverse(), *forward)]
-    try:
+    with running(matches_reverse(), *forward) as tasks:
         for matches in asyncio.as_completed(tasks):
             with suppress(OSError):
                 if await matches:
                     return ""
-    finally:
-        for task in tasks:
-            task.cancel()
     return f"remote certificate is valid for {', '.join(names)}, none of which matches {address}"

@@ -6,13 +6,14 @@ import asyncio
 import faulthandler
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.async_import import load
+from kvstore.base.tasks import poll_until
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.grpc.address import ListenError
 from kvstore.frontends.grpc.call import MethodTable
@@ -214,14 +215,14 @@ async def wait_for_data(node: Node) -> None:
     """Waits for `has_data` without a timeout, because an empty response is worse than none."""
     notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, _waits_for(node))
     try:
-        await _poll(lambda: has_data(node))
+        await poll_until(lambda: has_data(node), POLL_S)
     finally:
         notice.cancel()
 
 
 async def wait_for_leader(node: Node, timeout_s: float) -> None:
     """Waits for a leader, with a timeout, because serializable reads work without one."""
-    if not await _poll(lambda: node.leader_id, timeout_s):
+    if not await poll_until(lambda: node.leader_id, POLL_S, timeout_s):
         _LOG.warning(
             "no leader after %g s: serving anyway; writes and linearizable reads will fail until "
             "more members are up",
@@ -234,19 +235,10 @@ async def wait_until_published(node: Node, timeout_s: float) -> None:
 
     They may have changed since the last start. Publishing them needs a leader.
     """
-    if not await _poll(lambda: not node.leader_id or node.background_tasks.published, timeout_s):
+    if not await poll_until(
+        lambda: not node.leader_id or node.background_tasks.published, POLL_S, timeout_s
+    ):
         _LOG.warning("client URLs not published after %g s: serving anyway", timeout_s)
-
-
-async def _poll(condition: Callable[[], object], timeout_s: float = float("inf")) -> bool:
-    """Waits for a condition for which the node has no event. Returns False after the timeout."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout_s
-    while not condition():
-        if loop.time() >= deadline:
-            return False
-        await asyncio.sleep(POLL_S)
-    return True
 
 
 async def wait_for_learner(node: Node) -> None:

@@ -23,6 +23,7 @@ from kvstore.agent.kubernetes.objects import Name, ObjectCache
 from kvstore.agent.kubernetes.problems import ProblemLog
 from kvstore.agent.kubernetes.publisher import SERVICES, SLICES, Publisher
 from kvstore.agent.waits import run_until_stopped
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.client.recipes.tree import TreeChange, TreeEvent
@@ -97,9 +98,7 @@ class KubernetesAgent:
                 working.result()
             _LOG.warning("lost the lock because the registry did not respond in time")
         finally:
-            for task in (working, lost):
-                task.cancel()
-            await asyncio.gather(working, lost, return_exceptions=True)
+            await cancel_and_wait(working, lost)
             await lock.release()
 
     async def _sync(self) -> None:

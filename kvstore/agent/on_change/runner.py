@@ -20,7 +20,8 @@ from kvstore.agent.on_change.instance_data import as_json, variables
 from kvstore.agent.on_change.service_watch import ServiceWatch
 from kvstore.agent.on_change.settings import Settings
 from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile
-from kvstore.agent.waits import wait_either, wait_event
+from kvstore.agent.waits import wait_either
+from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.client.errors import DeadlineError
@@ -80,8 +81,7 @@ class OnChangeRunner:
                 )
             return code if self._settings.once else 0
         finally:
-            working.cancel()
-            await asyncio.gather(working, return_exceptions=True)
+            await cancel_and_wait(working)
             await asyncio.gather(*(each.stop() for each in self._watches))
 
     def _install_signal_handlers(self) -> None:

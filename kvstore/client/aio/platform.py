@@ -17,6 +17,7 @@ from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar
 import grpc
 
 from kvstore.base.name_lookups import LOOKUPS
+from kvstore.base.tasks import TaskSet
 from kvstore.client.base import ConnectionBase, may_be_tls, unknown_if_write
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.endpoints import Endpoint
@@ -86,11 +87,9 @@ class Signal:
 
         The caller must hold the signal, so that the version for threads misses no `fire`.
         """
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 await self._fired()
-        except TimeoutError:
-            pass
 
     async def wait_for(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
         """Waits until `condition()` is true. Returns False after `timeout` seconds."""
@@ -186,8 +185,8 @@ class AsyncTransport(ConnectionBase):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._tasks: set[Task] = set()
-        self._shutdown_tasks: set[Task] = set()
+        self._tasks = TaskSet()
+        self._shutdown_tasks = TaskSet()
         """Tasks that `close` waits for instead of canceling."""
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -221,7 +220,7 @@ class AsyncTransport(ConnectionBase):
 
     def spawn(self, work: Work, name: str) -> Task:
         """Runs `work` in a new task, which `close` cancels."""
-        return _spawn_tracked(work, name, self._tasks)
+        return self._tasks.spawn(work(), name)
 
     def signal_safe_starter(self, work: Work, name: str) -> Callable[[], None]:
         """Returns a function that starts `work` and is safe to call from a signal handler.
@@ -233,7 +232,7 @@ class AsyncTransport(ConnectionBase):
         def start() -> None:
             # A signal handler can interrupt the event loop anywhere, so only schedule a callback.
             if not loop.is_closed():
-                loop.call_soon_threadsafe(_spawn_tracked, work, name, self._shutdown_tasks)
+                loop.call_soon_threadsafe(lambda: self._shutdown_tasks.spawn(work(), name))
 
         return start
 
@@ -324,10 +323,3 @@ class AsyncTransport(ConnectionBase):
         return self.stream(endpoint, method, kind)(
             request, timeout=finite_timeout(timeout), metadata=metadata
         )
-
-
-def _spawn_tracked(work: Work, name: str, tasks: set[Task]) -> Task:
-    task = asyncio.create_task(work(), name=name)
-    tasks.add(task)
-    task.add_done_callback(tasks.discard)
-    return task

@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 
 import grpc
 
+from kvstore.base.tasks import TaskSet
 from kvstore.client.base import check_process
 from kvstore.client.forks import no_fork, reset_in_child, track_channel
 from kvstore.client.limits import LOOKUP_INTERVAL_S
@@ -177,7 +178,7 @@ class AsyncChannelPool(_Pool):
     ) -> None:
         """Creates an empty pool. The arguments are the same as for `ChannelPool`."""
         super().__init__(resolver, make, port, linger_s, clock)
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = TaskSet()
 
     def channel(self, instance: Instance) -> Any:
         """Returns the channel to `instance`, opening it if necessary."""
@@ -188,9 +189,7 @@ class AsyncChannelPool(_Pool):
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Runs `work` in a task that `close` waits for."""
-        task = asyncio.ensure_future(work)
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+        self._closing.spawn(work)
 
     async def close(self) -> None:
         """Closes all channels, canceling calls in flight."""

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from aiohttp import web
 
+from kvstore.base.tasks import poll_until, wait_event
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.keys import key_json, key_value_json
@@ -255,11 +256,10 @@ class EventHandlers:
     async def _wait_for_revision(self, revision: int) -> None:
         """Waits until this member has reached a revision that the client saw on another member."""
         catalog = self._context.registry.catalog
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + limits.READY_WAIT_S
         # Poll, because any write advances the revision and no callback reports them all.
-        while catalog.revision < revision and clock() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(limits.REVISION_POLL_S)
+        await poll_until(
+            lambda: catalog.revision >= revision, limits.REVISION_POLL_S, limits.READY_WAIT_S
+        )
 
     async def _stream(self, req: ApiRequest, listener: _Listener) -> web.StreamResponse:
         exempt_from_slow_log(req.request)
@@ -304,11 +304,7 @@ class EventHandlers:
     async def _run_pump(self) -> None:
         """Broadcasts changes while there are listeners."""
         while self._listeners:
-            try:
-                async with asyncio.timeout(limits.CLUSTER_S):
-                    await self._service_list.changed.wait()
-            except TimeoutError:
-                pass
+            await wait_event(self._service_list.changed, limits.CLUSTER_S)
             self._service_list.changed.clear()
             cpu_start = time.thread_time()
             await self._broadcast_services()

@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
+from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.bridge_access import BridgeAccess
 from kvstore.extensions.zookeeper.bridge_nodes import BridgeContext
@@ -96,9 +97,7 @@ class Bridge:
         logged = ""
         while True:
             while not reconciler.wakeup.is_set():
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_POLL_S):
-                        await reconciler.wakeup.wait()
+                await wait_event(reconciler.wakeup, _POLL_S)
                 self._current_access()
                 self._publisher.check_names()
             if not context.node.is_leader:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.store.node.cleanup import Ages
@@ -90,9 +90,7 @@ class Reaper:
 
     async def _reap_sessions(self) -> None:
         node = self._tree.node
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._scan_at - node.clock()):
-                await self._wake.wait()
+        await wait_event(self._wake, self._scan_at - node.clock())
         await self._yield_to_leader()
         self._wake.clear()
         ended, self._ended = self._ended, set()

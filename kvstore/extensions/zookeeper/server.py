@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
@@ -72,9 +73,7 @@ class ZooKeeperServer:
         """Closes all connections. Their sessions can move to other members."""
         tasks, self._tasks = self._tasks, []
         self._close_all("the member is stopping")
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
         if tasks:
             await self.tree.stop()
 

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from kvstore import errors
+from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.statemachine import MEMBER, Change, Job, StateView
@@ -77,7 +78,7 @@ class Tree:
         self._keys = Keys(prefix)
         self._subscribers: list[tuple[Subscriber, Callable[[str], bool]]] = []
         self._enabled = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._catching_up = False
         """Whether `_catch_up` runs. It outlasts `behind`, and a second one would repeat events."""
         self._security_error = ""
@@ -92,9 +93,7 @@ class Tree:
     async def stop(self) -> None:
         """Stops the background work."""
         self.node.runtime.core.applier.observers.remove(self._changed)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     @property
     def enabled(self) -> bool:
@@ -220,9 +219,7 @@ class Tree:
         self.behind = True
         if not self._catching_up:
             self._catching_up = True
-            task = asyncio.create_task(self._catch_up())
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn(self._catch_up())
 
     def _publish(self, changes: Sequence[Change]) -> bool:
         """Publishes changes. Does nothing and returns false if too many have a subscriber."""

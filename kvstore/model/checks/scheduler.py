@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable
 from contextlib import nullcontext
 from typing import Protocol
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.model.checks import limits
 from kvstore.model.checks.probes import Target
 from kvstore.model.checks.spec import Check
@@ -85,9 +86,7 @@ class Scheduler:
         """Stops all checks and waits for them to finish."""
         tasks = list(self._running.values())
         self._running.clear()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
     async def _run(
         self,

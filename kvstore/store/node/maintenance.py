@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import COMPACTED, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.pb.kv_pb2 import KeyValue
@@ -192,10 +193,7 @@ class BackgroundTasks:
 
     async def stop(self) -> None:
         """Cancels all tasks."""
-        tasks = self._tasks if self._alarm_task is None else [*self._tasks, self._alarm_task]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks, self._alarm_task)
 
     async def _report_repair(self) -> None:
         """Logs what a repair from peers is waiting for, and its end."""

@@ -18,6 +18,7 @@ from typing import Final
 
 from kvstore.base import faults
 from kvstore.base.metrics import Metrics
+from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, PeerRejectedError
@@ -234,10 +235,7 @@ class Link:
 
     async def close(self) -> None:
         """Closes the link permanently."""
-        tasks = [self._task] if self._bulk_task is None else [self._task, self._bulk_task]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._task, self._bulk_task)
 
     async def _keep_connected(self) -> None:
         backoff_s = RECONNECT_MIN_S
@@ -258,12 +256,8 @@ class Link:
                 if lifetime_s >= RECONNECT_MAX_S:
                     backoff_s = RECONNECT_MIN_S
             self._nudge.clear()
-            try:
-                async with asyncio.timeout(backoff_s * (1 - self._random() / 2)):
-                    await self._nudge.wait()
+            if await wait_event(self._nudge, backoff_s * (1 - self._random() / 2)):
                 await asyncio.sleep(RECONNECT_MIN_S * (1 - self._random() / 2))
-            except TimeoutError:
-                pass
             backoff_s = min(2 * backoff_s, RECONNECT_MAX_S)
 
     async def _use(self, main: Channel, url: str) -> float:

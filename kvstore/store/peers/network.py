@@ -18,10 +18,11 @@ import logging
 import random as random_module
 import ssl
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.security.settings import TlsWrapper
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import how_to_replace
@@ -174,9 +175,9 @@ class Peers:
         """The inbound connections by sender and purpose."""
         self._reception: SnapshotReception | None = None
         self._sink: SnapshotSink | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         """The tasks that are closing links."""
-        self._sends: set[asyncio.Task[None]] = set()
+        self._sends = TaskSet()
         """The outgoing snapshot transfers."""
 
     # ---- lifecycle -------------------------------------------------------------------------
@@ -208,9 +209,7 @@ class Peers:
         self._links.clear()
         self._unknown_peers.clear()
         await asyncio.gather(*(link.close() for link in links))
-        for send in self._sends:
-            send.cancel()
-        await asyncio.gather(*self._sends, return_exceptions=True)
+        await cancel_and_wait(*self._sends)
         await self._server.stop()
         if self._reception is not None:
             self._reception.lost()
@@ -231,7 +230,7 @@ class Peers:
         current.pop(self.member_id, None)
         for member_id in self._links.keys() - current.keys():
             self._removed.add(member_id)
-            self._spawn(self._links.pop(member_id).close())
+            self._tasks.spawn(self._links.pop(member_id).close())
             for purpose in (Purpose.PEER, Purpose.BULK):
                 inbound = self._inbound.pop((member_id, purpose), None)
                 if inbound is not None:
@@ -257,11 +256,6 @@ class Peers:
             random=self._network.random,
             on_unreachable=self.local.on_unreachable,
         )
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     # ---- to peers --------------------------------------------------------------------------
 
@@ -292,7 +286,7 @@ class Peers:
         if self._sink is None:
             raise ConnectionError("this member is stopping")
         began = time.perf_counter()
-        send = self._loop.create_task(
+        send = self._sends.spawn(
             send_snapshot(
                 self._dialer,
                 link.current_url,
@@ -303,8 +297,6 @@ class Peers:
                 window=window,
             )
         )
-        self._sends.add(send)
-        send.add_done_callback(self._sends.discard)
         try:
             await send
         except SnapshotRejectedError as error:
@@ -404,7 +396,7 @@ class Peers:
             return
         link = self._unknown_peers.pop(sender, None)
         if link is not None:
-            self._spawn(link.close())
+            self._tasks.spawn(link.close())
 
     def receive_snapshot(self, inbound: InboundConnection, hello: Hello) -> SnapshotReception:
         """Starts receiving a snapshot, and aborts any unfinished transfer from the same sender."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.ext_authz.grant_client import GrantClient
 from kvstore.extensions.mesh.ext_authz.grant_server import GrantServer
@@ -139,6 +140,4 @@ class PlanIndexSync:
     async def close(self) -> None:
         """Unsubscribes from the catalog."""
         self._catalog.unsubscribe_table(GATEWAY_PREFIX, self._changed)
-        if self._reload_task is not None:
-            self._reload_task.cancel()
-            await asyncio.gather(self._reload_task, return_exceptions=True)
+        await cancel_and_wait(self._reload_task)

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.errors import NO_LEADER, NOT_PRIMARY_LESSOR, TIMEOUT, Code, EtcdError, detach
 from kvstore.extensions.mesh.quotas.ledger import Grant
 
@@ -41,7 +42,6 @@ SWEEP_S: Final = 0.25
 
 _LOG = logging.getLogger(__name__)
 METHOD: Final = "gateway_grants"
-T = TypeVar("T")
 
 
 class GrantClient:
@@ -59,7 +59,7 @@ class GrantClient:
         responds."""
         self._with_allowance: dict[str, Account] = {}
         """Accounts that may hold unused allowance."""
-        self._tasks: set[asyncio.Future[Any]] = set()
+        self._tasks = TaskSet()
         self._sweep_timer: asyncio.TimerHandle | None = None
         self.request_count = 0
 
@@ -73,13 +73,7 @@ class GrantClient:
     def _flush(self) -> None:
         accounts, self._queued = self._queued, []
         for start in range(0, len(accounts), GRANT_BATCH_SIZE):
-            self._spawn(self._request_grants(accounts[start : start + GRANT_BATCH_SIZE]))
-
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+            self._tasks.spawn(self._request_grants(accounts[start : start + GRANT_BATCH_SIZE]))
 
     async def _request_grants(self, accounts: Sequence[Account]) -> None:
         now = self._node.clock()
@@ -169,7 +163,7 @@ class GrantClient:
         consume the quota again. For the same reason, a grant that comes in late is returned.
         """
         node = self._node
-        task = self._spawn(node.peer_rpc.call(leader, METHOD, request, LATE_GRANT_S))
+        task = self._tasks.spawn(node.peer_rpc.call(leader, METHOD, request, LATE_GRANT_S))
         while not (await asyncio.wait((task,), timeout=GRANT_TIMEOUT_S))[0]:
             if node.leader_id != leader or node.clock() >= deadline:
                 task.add_done_callback(partial(self._return_late_grant, request[0]))
@@ -186,7 +180,7 @@ class GrantClient:
         pairs = zip(needs, grants, strict=False)
         returned = [[each[0], it.starts, it.calls] for each, it in pairs if it and it.calls]
         if returned:
-            self._spawn(self._return_allowance(returned))
+            self._tasks.spawn(self._return_allowance(returned))
 
     # ---- returning unused allowance ------------------------------------------------------------
 
@@ -205,7 +199,7 @@ class GrantClient:
             if not account.allowance.calls:
                 del self._with_allowance[account.name]
         if returned:
-            self._spawn(self._return_allowance(returned))
+            self._tasks.spawn(self._return_allowance(returned))
         if self._with_allowance:
             self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
@@ -227,9 +221,7 @@ class GrantClient:
         self._queued.clear()
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         accounts, self._with_allowance = self._with_allowance, {}
         returned = [each for it in accounts.values() for each in _returned(it, float("inf"))]
         await self._return_allowance(returned)

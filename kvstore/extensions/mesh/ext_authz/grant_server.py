@@ -12,6 +12,7 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import client_key, quota_key
@@ -191,6 +192,4 @@ class GrantServer:
 
     async def close(self) -> None:
         """Cancels the write in progress."""
-        if (task := self._write_task) is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        await cancel_and_wait(self._write_task)

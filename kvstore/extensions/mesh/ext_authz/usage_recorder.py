@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.quotas.names import usage_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS
@@ -141,8 +142,7 @@ class UsageRecorder:
 
     async def close(self) -> None:
         """Persists the remaining usage if possible."""
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
         try:
             await self.write()
         except EtcdError as error:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from typing import Any, Final
 
+from kvstore.base.tasks import wait_event
 from kvstore.extensions.mesh.call_policy import CallPolicy, call_policy
 from kvstore.extensions.mesh.envoy.backends import backend_of
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
@@ -73,9 +73,7 @@ class MeshPolicyWatch:
             if message != previous:
                 previous = message
                 yield message
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_RECHECK_INTERVAL_S):
-                    await changed.wait()
+            await wait_event(changed, _RECHECK_INTERVAL_S)
 
 
 def _message(policy: CallPolicy, host: Host) -> Any:

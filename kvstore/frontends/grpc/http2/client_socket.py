@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+from kvstore.base.tasks import poll_until
 from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, UnaryMethod
 from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
@@ -115,14 +116,10 @@ class ServerState:
             self._sweep_timer.cancel()
         for client in list(self.sockets):
             client.drain()
-        deadline = self.loop.time() + grace_s
-        while self._is_busy() and self.loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(_SHUTDOWN_POLL_S)
+        await poll_until(lambda: not self._is_busy(), _SHUTDOWN_POLL_S, grace_s)
         for client in list(self.sockets):
             client.fail_calls()
-        deadline = self.loop.time() + limits.CLOSE_LINGER_S
-        while self.sockets and self.loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(_SHUTDOWN_POLL_S)
+        await poll_until(lambda: not self.sockets, _SHUTDOWN_POLL_S, limits.CLOSE_LINGER_S)
         for client in list(self.sockets):
             client.abort()
 

@@ -12,6 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Final, Protocol, TypeVar
 
+from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.data.free_space import DiskMonitor
@@ -177,7 +178,7 @@ class Backups:
         self._runtime = runtime
         self._make_worker = make_worker
         self._streams: dict[SnapshotStream, Worker] = {}
-        self._opening: set[asyncio.Task[SnapshotStream]] = set()
+        self._opening = TaskSet()
         self._in_progress = 0
         self.time_marks: _MarkRecorder | None = None
         """The source of the time marks that backups include, if this member records them."""
@@ -207,11 +208,9 @@ class Backups:
             self._runtime.core.applier.flush()
             if marks is not None and not reason:
                 marks.record(requested_ms)
-            opening = asyncio.create_task(
+            opening = self._opening.spawn(
                 self._open(worker, b"" if marks is None else marks.packed())
             )
-            self._opening.add(opening)
-            opening.add_done_callback(self._opening.discard)
             stream = await asyncio.shield(opening)
             watching = asyncio.create_task(self._watch(stream))
             packed = _pack_stream(stream, chunk, pack)
@@ -224,9 +223,7 @@ class Backups:
                         yield message
                     await asyncio.sleep(0)
             finally:
-                watching.cancel()
-                ahead.cancel()
-                await asyncio.gather(watching, ahead, return_exceptions=True)
+                await cancel_and_wait(watching, ahead)
         except StorageError as error:
             raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
         finally:

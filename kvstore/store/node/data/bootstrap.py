@@ -20,6 +20,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from kvstore.base.tasks import running
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.empty_start import (
@@ -261,14 +262,10 @@ async def _query_any(network: PeerNetwork, urls: list[str], timeout_s: float) ->
                 _LOG.debug("no response from %s: %s", url, error)
             await asyncio.sleep(JOIN_RETRY_S)
 
-    tasks = [asyncio.ensure_future(query(url)) for url in urls]
-    try:
+    with running(*map(query, urls)) as tasks:
         done, _ = await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         # Iterate in request order instead of set order, to keep tests deterministic.
         return next((task.result() for task in tasks if task in done), None)
-    finally:
-        for task in tasks:
-            task.cancel()
 
 
 # ---- restarting -------------------------------------------------------------------------------

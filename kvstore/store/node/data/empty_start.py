@@ -55,6 +55,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
+from kvstore.base.tasks import wait_event
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import NotAMemberError, StartupError, how_to_replace
 from kvstore.store.node.limits import (
@@ -254,9 +255,7 @@ class _PeerSurvey:
             self._evaluate()
             # Query a member at once when it comes up. If every contact had that effect, two
             # waiting members would query each other without pause.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(JOIN_RETRY_S):
-                    await (asyncio.Event() if has_responded else contacted).wait()
+            await wait_event(asyncio.Event() if has_responded else contacted, JOIN_RETRY_S)
 
     async def _probe(self, member: Member) -> None:
         """Checks whether a slow member is running, with a query that needs no leader.

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from kvstore.base.tasks import running
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.first_member import fetch_from_peer
@@ -87,14 +88,10 @@ class _LeaderProbe:
         If any member responds, this allows time for an election, because this member may have been
         the leader until a moment ago.
         """
-        tasks = [asyncio.ensure_future(self._poll(member)) for member in self._others]
-        try:
+        with running(*map(self._poll, self._others)):
             if not await self._wait_for_leader(FORCED_PEER_WAIT_S) and self._responses:
                 await self._wait_for_leader(FORCED_ELECTIONS * self._election_s)
             return self._leader_found.is_set()
-        finally:
-            for task in tasks:
-                task.cancel()
 
     async def _wait_for_leader(self, timeout_s: float) -> bool:
         if self._others:

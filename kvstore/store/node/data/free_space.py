@@ -19,13 +19,13 @@ A member with a disk problem is in one of two states:
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
 from kvstore import errors
+from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
@@ -108,9 +108,7 @@ class DiskMonitor:
         while True:
             next_check = loop.time() + DISK_CHECK_S
             self._measure()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(next_check):
-                    await self._measured.wait()
+            await wait_event(self._measured, next_check - loop.time())
             before = self._problems
             self._update_problems()
             if self._problems < before:

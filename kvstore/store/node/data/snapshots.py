@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Protocol
 
 from kvstore.base import faults
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.store.node.data.directory import SnapshotFile
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
@@ -86,12 +87,7 @@ class Snapshots:
     async def stop(self) -> None:
         """Cancels snapshot creation and transfers in progress."""
         self._copies_held = True
-        tasks = [*self._sends.values()]
-        if self._periodic is not None:
-            tasks.append(self._periodic)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._sends.values(), self._periodic)
 
     def hold_copies(self) -> None:
         """Aborts and blocks snapshot creation, because the store is about to be closed."""

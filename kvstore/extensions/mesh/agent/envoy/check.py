@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from kvstore.base.tasks import wait_event
 from kvstore.client.errors import KvError
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
@@ -89,12 +90,9 @@ class EnvoyCheck:
 
     async def _wait(self, delay_s: float) -> float:
         """Waits for the next check and returns the following delay."""
-        try:
-            async with asyncio.timeout(delay_s):
-                await self._proxy.envoy.exited.wait()
-        except TimeoutError:
-            return min(2 * delay_s, limits.CHECK_INTERVAL_MAX_S)
-        return CHECK_INTERVAL_MIN_S
+        if await wait_event(self._proxy.envoy.exited, delay_s):
+            return CHECK_INTERVAL_MIN_S
+        return min(2 * delay_s, limits.CHECK_INTERVAL_MAX_S)
 
     async def _check(self) -> EnvoyState:
         if missing := await self._proxy.missing():

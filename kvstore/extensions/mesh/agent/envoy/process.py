@@ -21,6 +21,7 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.limits import ENVOY_THREADS, RESTART_MAX_S, RESTART_MIN_S, STABLE_S
 from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.base.extras import missing_extra
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S
 from kvstore.extensions.mesh.issuers import ISSUERS
 from kvstore.extensions.mesh.reauthorization import OpenStream, parse_stream_report
@@ -102,8 +103,7 @@ class Envoy:
         """Stops Envoy without restarting it."""
         if self._supervisor is None:
             return
-        self._supervisor.cancel()
-        await asyncio.gather(self._supervisor, return_exceptions=True)
+        await cancel_and_wait(self._supervisor)
         self.log.is_stopping = True
         if self._process.running:
             forwarding = asyncio.create_task(self.log.forward(self._process.log))

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.client.aio import AsyncClient, AsyncTreeCache
 from kvstore.client.errors import KvError
 from kvstore.errors import Code
@@ -246,9 +247,7 @@ class ProxiedInstance(ABC):
         """Stops all tasks and processes and releases all resources."""
 
     async def _cancel_tasks(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
 
 def _log_task_error(task: asyncio.Task[None]) -> None:

@@ -22,6 +22,7 @@ from envoy.config.core.v3.base_pb2 import Node
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 from google.protobuf.json_format import ParseDict
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.platform import CLOSED_CHANNEL
 from kvstore.client.call import Method
@@ -147,9 +148,7 @@ class Relay:
         finally:
             for stream in streams.values():
                 stream.cancel()
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
 
 class _Names(NamedTuple):

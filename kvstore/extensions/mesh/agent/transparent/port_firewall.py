@@ -20,6 +20,7 @@ from typing import Final
 
 from kvstore.agent.exits import StartError
 from kvstore.base.listeners import ConnectionListener
+from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.extensions.mesh.agent.envoy.port_claims import (
     CONFIRMED,
     firewall_socket,
@@ -69,9 +70,7 @@ class PortFirewall:
         """Stops updating the rules."""
         if self._listener is not None:
             self._listener.close()
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
         self._confirm(len(self._waiting))  # the application has exited
 
     def _enqueue(self, connection: asyncio.WriteTransport) -> None:
@@ -87,9 +86,7 @@ class PortFirewall:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(FIREWALL_POLL_S):
-                    await self._notified.wait()
+            await wait_event(self._notified, FIREWALL_POLL_S)
             self._notified.clear()
             self._waiting = [each for each in self._waiting if not each.is_closing()]
             count = len(self._waiting)  # later arrivals may have claims that this update misses

@@ -22,6 +22,7 @@ import dns.rdatatype
 import dns.rrset
 
 from kvstore.base.listeners import ConnectionListener
+from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.extensions.mesh.agent.transparent.hosts import UnknownServiceError
 
 _LOG = logging.getLogger(__name__)
@@ -48,7 +49,7 @@ class Resolver:
         self._find = find
         self._servers = tuple(servers)
         self._loop = asyncio.get_running_loop()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._datagrams: asyncio.DatagramTransport | None = None
         self._listener: ConnectionListener | None = None
 
@@ -65,15 +66,11 @@ class Resolver:
             self._datagrams.close()
         if self._listener is not None:
             self._listener.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def handle(self, wire: bytes, reply: Callable[[bytes], None], *, by_tcp: bool) -> None:
         """Handles a query in the background and passes the response to `reply`."""
-        task = self._loop.create_task(self._respond(wire, reply, by_tcp=by_tcp))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(self._respond(wire, reply, by_tcp=by_tcp))
 
     async def _respond(self, wire: bytes, reply: Callable[[bytes], None], *, by_tcp: bool) -> None:
         try:

@@ -1,0 +1,62 @@
+"""Starts and cancels asyncio tasks, and waits for events and conditions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+class TaskSet(set[asyncio.Task[Any]]):
+    """The tasks that are in flight. The event loop itself keeps only weak references to them."""
+
+    def spawn(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+        """Starts a task, which stays in the set until it is done."""
+        task = asyncio.create_task(work, name=name)
+        self.add(task)
+        task.add_done_callback(self.discard)
+        return task
+
+
+@contextmanager
+def running(*work: Coroutine[Any, Any, T]) -> Iterator[list[asyncio.Task[T]]]:
+    """Runs each coroutine in a task. On exit, cancels the tasks without waiting for them."""
+    tasks = [asyncio.create_task(each) for each in work]
+    try:
+        yield tasks
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
+    """Cancels tasks, waits until they are done, and discards their errors. Ignores None."""
+    started = [task for task in tasks if task is not None]
+    for task in started:
+        task.cancel()
+    await asyncio.gather(*started, return_exceptions=True)
+
+
+async def wait_event(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Waits until `event` is set. Returns False on timeout."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    except TimeoutError:
+        return False
+
+
+async def poll_until(
+    condition: Callable[[], object], interval_s: float, timeout_s: float = float("inf")
+) -> bool:
+    """Waits for a condition that has no event. Returns False on timeout."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    while not condition():
+        if loop.time() >= deadline:
+            return False
+        await asyncio.sleep(interval_s)
+    return True
