@@ -113,11 +113,8 @@ class Scheduler(Collector):
 
     async def _fetch(self, peer: int) -> MemberStatus | None:
         sent_at = self._node.clock()
-        try:
-            response = await self._node.peer_rpc.call(peer, BACKUP_STATUS, None, _PEER_TIMEOUT_S)
-        except EtcdError as error:  # unreachable, an older version, or without a destination
-            detach(error)
-            return None
+        # A member without a destination does not have the method.
+        response = await self._node.peer_rpc.try_call(peer, BACKUP_STATUS, None, _PEER_TIMEOUT_S)
         status = MemberStatus.decode(response)
         if status is not None and status.last is not None:
             self._learn(status.last, sent_at)

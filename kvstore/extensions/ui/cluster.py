@@ -13,7 +13,6 @@ from aiohttp import web
 
 from kvstore import __version__
 from kvstore.base.metrics import FastHistogram, exponential
-from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.schedule import MemberStatus, newest
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.overview import alarms, cluster_status
@@ -67,7 +66,9 @@ class ClusterHandlers:
         incompatible version."""
         if member == self._node.member_id:
             return self._stats.report()
-        response = await _call(self._node, member, STATS_METHOD)
+        response = await self._node.peer_rpc.try_call(
+            member, STATS_METHOD, None, limits.STATS_TIMEOUT_S
+        )
         return response if isinstance(response, dict) and "applied_index" in response else {}
 
 
@@ -177,7 +178,12 @@ class MemberStats:
 async def backup_status(node: Node) -> dict[str, Any] | None:
     """Returns None if no reachable member has a backup destination."""
     members = [node.member_id, *node.connected_members]
-    responses = await asyncio.gather(*(_call(node, each, BACKUP_STATUS) for each in members))
+    responses = await asyncio.gather(
+        *(
+            node.peer_rpc.try_call(each, BACKUP_STATUS, None, limits.STATS_TIMEOUT_S)
+            for each in members
+        )
+    )
     statuses = list(filter(None, map(MemberStatus.decode, filter(None, responses))))
     if not statuses:
         return None
@@ -189,12 +195,3 @@ async def backup_status(node: Node) -> dict[str, Any] | None:
         "revision": last.revision if last else 0,
         "last_error": next((each.last_error for each in statuses if each.last_error), ""),
     }
-
-
-async def _call(node: Node, member: int, method: str) -> Any:
-    """Returns a member's response, or None if the call fails."""
-    try:
-        return await node.peer_rpc.call(member, method, None, limits.STATS_TIMEOUT_S)
-    except EtcdError as error:
-        detach(error)
-        return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.errors import Code, EtcdError, detach
+from kvstore.errors import Code, EtcdError
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -42,19 +42,13 @@ class MemberBarrier:
         """Calls a peer RPC on the other members. Returns the IDs of those that did not return
         True in time."""
         members = self._node.remote_members
-        confirmations = await asyncio.gather(
-            *(self._confirms(each, method, request) for each in members)
-        )
-        return [member for member, done in zip(members, confirmations, strict=True) if not done]
-
-    async def _confirms(self, member: int, method: str, request: int) -> bool:
-        try:
-            return (
-                await self._node.peer_rpc.call(member, method, request, RESPONSE_TIMEOUT_S) is True
+        responses = await asyncio.gather(
+            *(
+                self._node.peer_rpc.try_call(each, method, request, RESPONSE_TIMEOUT_S)
+                for each in members
             )
-        except EtcdError as error:
-            detach(error)
-            return False
+        )
+        return [member for member, done in zip(members, responses, strict=True) if done is not True]
 
     async def _handle_applied(self, revision: Any) -> bool:
         if type(revision) is not int:

@@ -5,8 +5,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvstore.errors import EtcdError, detach
-
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
@@ -49,11 +47,7 @@ def serve_position(node: Node) -> None:
 
 async def fetch_position(node: Node, member_id: int) -> RaftPosition | None:
     """Returns a member's position, or None if it is unreachable or too old to report it."""
-    try:
-        response = await node.peer_rpc.call(member_id, _METHOD, None, _TIMEOUT_S)
-    except EtcdError as error:
-        detach(error)
-        return None
+    response = await node.peer_rpc.try_call(member_id, _METHOD, None, _TIMEOUT_S)
     count = len(RaftPosition._fields)
     fields = response[:count] if isinstance(response, list) else []
     return RaftPosition(*fields) if [type(each) for each in fields] == [int] * count else None

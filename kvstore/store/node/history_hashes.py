@@ -12,7 +12,6 @@ import asyncio
 from typing import Any, Final
 
 from kvstore.base.bounded_cache import BoundedCache
-from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import CompactionRequest
 from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.limits import HASH_NOTICE_TIMEOUT_S, MAX_HASHES_REQUESTED
@@ -43,7 +42,9 @@ class HistoryHashes:
         if not self._requested.get(result.hash_revision):
             await asyncio.gather(
                 *(
-                    self._notify_peer(each, result.hash_revision)
+                    self._node.peer_rpc.try_call(
+                        each, _HASH_REQUESTED, result.hash_revision, HASH_NOTICE_TIMEOUT_S
+                    )
                     for each in self._node.connected_members
                 )
             )
@@ -54,14 +55,6 @@ class HistoryHashes:
         """Marks an encoded CompactionRequest to retain the hash if its revision was requested."""
         revision = CompactionRequest.FromString(request).revision
         return keep_hash(request) if self._requested.get(revision) else request
-
-    async def _notify_peer(self, member_id: int, revision: int) -> None:
-        try:
-            await self._node.peer_rpc.call(
-                member_id, _HASH_REQUESTED, revision, HASH_NOTICE_TIMEOUT_S
-            )
-        except EtcdError as error:
-            detach(error)  # The member is unreachable, or too old to support this RPC.
 
     async def _on_peer_notice(self, request: Any) -> None:
         self._requested.put(integer_of(request), True)

@@ -180,6 +180,15 @@ class PeerRpcClient:
             await asyncio.sleep(LEASE_FORWARD_RETRY_S)
         raise failure
 
+    async def try_call(self, peer_id: int, method: str, request: Any, timeout_s: float) -> Any:
+        """Like `call`, but returns None if the member is unreachable, is too old to have the
+        method, or responds with an error."""
+        try:
+            return await self.call(peer_id, method, request, timeout_s)
+        except EtcdError as error:
+            detach(error)
+            return None
+
     async def _call_while_leader(self, leader: int, method: str, request: Any) -> Any:
         """Like `call`, but gives up as soon as the leader changes, so that leases do not expire."""
         attempt = asyncio.ensure_future(self.call(leader, method, request))

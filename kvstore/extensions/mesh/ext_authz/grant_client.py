@@ -208,11 +208,8 @@ class GrantClient:
         grant too much."""
         for start in range(0, len(returned), GRANT_BATCH_SIZE):
             request = [[], returned[start : start + GRANT_BATCH_SIZE]]
-            try:
-                if leader := self._node.leader_id:
-                    await self._node.peer_rpc.call(leader, METHOD, request, GRANT_TIMEOUT_S)
-            except EtcdError as error:
-                detach(error)
+            if leader := self._node.leader_id:
+                await self._node.peer_rpc.try_call(leader, METHOD, request, GRANT_TIMEOUT_S)
 
     async def close(self) -> None:
         """Returns all allowance because the member is shutting down."""
