@@ -28,8 +28,7 @@ from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.health import HealthAggregator, SharedChecks
 from kvstore.agent.instance_ids import IdLock
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
-from kvstore.agent.waits import wait_either
-from kvstore.base.tasks import cancel_and_wait, wait_event
+from kvstore.base.tasks import cancel_and_wait, wait_either, wait_event
 from kvstore.client.aio import AsyncClient
 from kvstore.model.checks.probes import Prober
 from kvstore.model.checks.scheduler import ProbeRunner, Scheduler

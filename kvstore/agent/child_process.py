@@ -15,7 +15,7 @@ from typing import IO, Final
 
 from kvstore.agent import launch, limits
 from kvstore.agent.exits import StartError
-from kvstore.agent.waits import wait_either
+from kvstore.base.tasks import wait_either
 from kvstore.model.checks.thresholds import CheckStatus
 
 _LOG = logging.getLogger(__name__)

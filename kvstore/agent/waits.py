@@ -1,4 +1,4 @@
-"""Waits for work that an event or a stop signal can interrupt."""
+"""Runs work until a stop signal arrives."""
 
 from __future__ import annotations
 
@@ -7,16 +7,6 @@ import signal
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
-
-from kvstore.base.tasks import running
-
-
-async def wait_either(
-    work: asyncio.Future[Any], event: asyncio.Event, timeout_s: float | None = None
-) -> None:
-    """Waits until `work` is done, `event` is set or the timeout expires."""
-    with running(event.wait()) as (waiting,):
-        await asyncio.wait((work, waiting), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
 
 async def run_until_stopped(work: Coroutine[Any, Any, object]) -> None:

@@ -49,6 +49,14 @@ async def wait_event(event: asyncio.Event, timeout_s: float | None) -> bool:
         return False
 
 
+async def wait_either(
+    work: asyncio.Future[Any], event: asyncio.Event, timeout_s: float | None = None
+) -> None:
+    """Waits until `work` is done, `event` is set or the timeout expires."""
+    with running(event.wait()) as (waiting,):
+        await asyncio.wait((work, waiting), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+
+
 async def poll_until(
     condition: Callable[[], object], interval_s: float, timeout_s: float = float("inf")
 ) -> bool:

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvstore.base.sanitize import escape_unprintable
+from kvstore.base.tasks import wait_either
 from kvstore.server.flags import ETCD_PREFIX, OWN_PREFIX
 from kvstore.server.local_ports import REGISTRY_APIS, Layout, MemberPorts
 
@@ -218,10 +219,8 @@ class LocalCluster:
                 member = _Member(ports, await self._spawn(ports))
                 self._members.append(member)
                 tasks.append(asyncio.create_task(self._stream_log(member, number)))
-            stop_waiter = asyncio.create_task(self._stop_requested.wait())
             exit_waiter = asyncio.create_task(asyncio.wait(tasks))
-            await asyncio.wait((stop_waiter, exit_waiter), return_when=asyncio.FIRST_COMPLETED)
-            stop_waiter.cancel()
+            await wait_either(exit_waiter, self._stop_requested)
             stop_requested = self._stop_requested.is_set()
             if not stop_requested:
                 self._report("all members have exited")

@@ -20,8 +20,7 @@ from kvstore.agent.on_change.instance_data import as_json, variables
 from kvstore.agent.on_change.service_watch import ServiceWatch
 from kvstore.agent.on_change.settings import Settings
 from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile
-from kvstore.agent.waits import wait_either
-from kvstore.base.tasks import cancel_and_wait, wait_event
+from kvstore.base.tasks import cancel_and_wait, wait_either, wait_event
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.client.errors import DeadlineError

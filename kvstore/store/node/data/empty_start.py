@@ -55,7 +55,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
-from kvstore.base.tasks import wait_event
+from kvstore.base.tasks import running, wait_event
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import NotAMemberError, StartupError, how_to_replace
 from kvstore.store.node.limits import (
@@ -214,22 +214,22 @@ class _PeerSurvey:
             self._contacted[requester_id].set()
         # A waiting member reports no term. Ignore second-hand reports from such members, because
         # they could circulate after their cause is gone.
-        running = [status for status in self._statuses().values() if status.term]
-        state = JoinState.UNDECIDED if _have_entries(running) else JoinState.EMPTY
+        started = [status for status in self._statuses().values() if status.term]
+        state = JoinState.UNDECIDED if _have_entries(started) else JoinState.EMPTY
         return Cluster(self._cluster_id, tuple(self._members.values()), JoinStatus(state))
 
     async def decide(self, report_waiting: ReportWaiting) -> Admission:
         """Polls the other members until the outcome is certain."""
-        tasks = [asyncio.ensure_future(self._poll(member)) for member in self._others]
-        tasks += [asyncio.ensure_future(self._probe(member)) for member in self._others]
-        tasks.append(asyncio.ensure_future(report_progress(self._reason, report_waiting)))
         timer = asyncio.get_running_loop().call_later(BOOTSTRAP_WAIT_S, self._on_timeout)
         try:
-            return await self._outcome
+            with running(
+                *map(self._poll, self._others),
+                *map(self._probe, self._others),
+                report_progress(self._reason, report_waiting),
+            ):
+                return await self._outcome
         finally:
             timer.cancel()
-            for task in tasks:
-                task.cancel()
             report_waiting("")
 
     async def _poll(self, member: Member) -> None:

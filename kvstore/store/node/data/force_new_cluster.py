@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from kvstore.base.tasks import running
+from kvstore.base.tasks import running, wait_event
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.first_member import fetch_from_peer
@@ -95,10 +95,7 @@ class _LeaderProbe:
 
     async def _wait_for_leader(self, timeout_s: float) -> bool:
         if self._others:
-            try:
-                await asyncio.wait_for(self._leader_found.wait(), timeout_s)
-            except TimeoutError:
-                pass
+            await wait_event(self._leader_found, timeout_s)
         return self._leader_found.is_set()
 
     async def _poll(self, member: Member) -> None:

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 
+from kvstore.base.tasks import running
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.empty_start import ReportWaiting, has_run, report_progress
 from kvstore.store.node.errors import (
@@ -50,19 +51,19 @@ class ClusterSearch:
         Raises StartupError if a leader contradicts the flags, or if no peer responds within
         `timeout_s`.
         """
-        tasks = [asyncio.ensure_future(self._poll(url)) for url in self._others]
-        tasks.append(asyncio.ensure_future(report_progress(self._reason, report_waiting)))
         try:
-            await asyncio.wait([self._result], timeout=timeout_s)
-            if not self._responses:
-                raise ClusterUnreachableError(
-                    f"cannot fetch the member list from any of {', '.join(self._others)}. Check "
-                    "that these members are running and that this host can reach their peer ports."
-                )
-            return await self._result
+            with running(
+                *map(self._poll, self._others), report_progress(self._reason, report_waiting)
+            ):
+                await asyncio.wait([self._result], timeout=timeout_s)
+                if not self._responses:
+                    raise ClusterUnreachableError(
+                        f"cannot fetch the member list from any of {', '.join(self._others)}. "
+                        "Check that these members are running and that this host can reach their "
+                        "peer ports."
+                    )
+                return await self._result
         finally:
-            for task in tasks:
-                task.cancel()
             report_waiting("")
 
     async def _poll(self, url: str) -> None:
