@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, BinaryIO, Self, TypeAlias
 
-from kvstore.base.atomic_files import create_new, replacing, sync_file
+from kvstore.base.atomic_files import create_new, replacing, sync_directory, sync_file
 from kvstore.client.call import Method
 from kvstore.client.errors import SnapshotCorruptError
 from kvstore.client.values import SnapshotInfo
@@ -124,13 +124,9 @@ def _replace(path: Path) -> Iterator[BinaryIO]:
 def _sync_directory(path: Path) -> None:
     """Makes a rename durable, unless the directory is write-only or cannot be synced at all."""
     try:
-        descriptor = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_directory(path)
     except OSError as error:
-        if error.errno not in (errno.EACCES, errno.EINVAL, errno.ENOTSUP):
+        if error.errno != errno.EACCES:
             raise
 
 

@@ -72,7 +72,7 @@ class RevokedSerials:
         return ""
 
 
-def file_stamp(path: str) -> tuple[int, ...]:
+def file_stamp(path: str | Path) -> tuple[int, ...]:
     """Returns a value that changes whenever the file does; empty if the file is missing.
 
     Follows symbolic links, because Kubernetes updates mounted secrets by replacing them.

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.base.atomic_files import create_new, replacing, sync_file
+from kvstore.base.atomic_files import create_new, replacing, sync_directory, sync_file
 from kvstore.extensions.backups.objects import (
     BackupError,
     MissingObjectError,
@@ -48,7 +48,7 @@ class DirectoryStore:
                 # Make verification read the disk instead of the page cache.
                 if hasattr(os, "posix_fadvise"):
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            _sync(self._path)
+            sync_directory(self._path)
 
     def get(self, name: str) -> Generator[bytes, None, None]:
         with self._errors(f"read {name} from", UnreadableObjectError):
@@ -65,7 +65,7 @@ class DirectoryStore:
     def delete(self, name: str) -> None:
         with self._errors(f"delete {name} from"), suppress(FileNotFoundError):
             (self._path / name).unlink()
-            _sync(self._path)
+            sync_directory(self._path)
 
     def unfinished(self) -> list[str]:
         return [name.removesuffix(_PART) for name in self._entries() if name.endswith(_PART)]
@@ -93,16 +93,4 @@ def _create(directory: Path, mode: int) -> None:
     if not directory.exists():
         _create(directory.parent, 0o777)
         directory.mkdir(mode, exist_ok=True)
-        _sync(directory.parent)
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        # Some network file systems cannot sync a directory.
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
-            raise
-    finally:
-        os.close(descriptor)
+        sync_directory(directory.parent)

@@ -13,7 +13,6 @@ from kvstore.base.extension import declared
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.headers import parse_unsigned
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.kv_pb2 import KeyValue
@@ -67,10 +66,6 @@ def _folder(folder: Any) -> dict[str, Any]:
 
 class KeyHandlers(HandlerGroup):
     """Serves the /keys endpoints."""
-
-    def __init__(self, context: ServerContext) -> None:
-        super().__init__(context)
-        self._context = context
 
     # ---- reading ---------------------------------------------------------------------------
 

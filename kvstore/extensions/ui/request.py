@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl
 
 from kvstore.base.audit_notes import note_body
 from kvstore.extensions.ui import limits, schemas
-from kvstore.extensions.ui.response import UiApiError
+from kvstore.extensions.ui.response import UiApiError, is_unicode
 from kvstore.extensions.ui.schemas import Schema
 from kvstore.frontends.http.authenticated_api import AuthenticatedRequest
 from kvstore.frontends.http.authentication import HttpAuthenticator
@@ -95,6 +95,7 @@ class HandlerGroup:
     """Base class of a group of API handlers. Each handler method is named after its route."""
 
     def __init__(self, context: ServerContext) -> None:
+        self._context = context
         self._node = context.node
         self._registry = context.registry
         self._calls = context.calls
@@ -227,9 +228,7 @@ def read_query(query: str, route: ApiRoute) -> dict[str, Value]:
 def _value(param: Param, text: str) -> Value:
     if isinstance(param.default, bytes):
         return text.encode(errors="surrogateescape")
-    try:
-        text.encode()
-    except UnicodeEncodeError:
+    if not is_unicode(text):
         reject(f"{param.name} is not valid UTF-8")
     if isinstance(param.default, str):
         if param.choices and text not in param.choices:

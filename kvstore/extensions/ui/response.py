@@ -135,10 +135,10 @@ def to_api_error(error: EtcdError) -> UiApiError:
 def json_text(value: Any) -> str:
     """Returns compact JSON. Text with lone surrogates is ASCII-escaped."""
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-    return text if text.isascii() or _is_unicode(text) else json.dumps(value, separators=(",", ":"))
+    return text if text.isascii() or is_unicode(text) else json.dumps(value, separators=(",", ":"))
 
 
-def _is_unicode(text: str) -> bool:
+def is_unicode(text: str) -> bool:
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from kvstore.base.listeners import ConnectionListener
+from kvstore.base.listeners import ConnectionListener, MakeProtocol
 from kvstore.extensions.zookeeper.access import AccessPolicy
 from kvstore.extensions.zookeeper.commands import FourLetterCommands
 from kvstore.extensions.zookeeper.connection import Connection
@@ -22,8 +22,6 @@ from kvstore.store.node.node import Node
 _LOG = logging.getLogger(__name__)
 _SWEEP_S: Final = 1.0
 _WARNING_INTERVAL_S: Final = 10.0
-
-_Factory = Callable[[], asyncio.Protocol]
 
 
 class ZooKeeperListener:
@@ -52,7 +50,9 @@ class ZooKeeperListener:
                 "nodes while authentication is disabled; run `kvstore auth enable`"
             )
 
-    def listen(self, bound: socket.socket, tls: Callable[[_Factory], _Factory] | None) -> None:
+    def listen(
+        self, bound: socket.socket, tls: Callable[[MakeProtocol], MakeProtocol] | None
+    ) -> None:
         """Starts accepting connections on a socket, and takes ownership of it."""
 
         def connect() -> asyncio.Protocol:

@@ -10,7 +10,6 @@ fail as they do in etcd.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -65,7 +64,6 @@ from kvstore.store.watch.hub import WatchHub
 
 __all__ = ("CommandKind", "ElectionRetry", "LargeResponses", "Node")
 
-_LOG = logging.getLogger(__name__)
 T = TypeVar("T")
 _Page = tuple[int, RangeResult]
 """The result of a range read, after the store's revision."""

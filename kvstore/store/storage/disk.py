@@ -153,14 +153,14 @@ class OsFile:
                 offset += len(chunk)
                 size_bytes -= len(chunk)
         except OSError as error:
-            raise _failed(f"reading at byte {offset}", self.path, error) from error
+            raise DiskError.of(f"reading at byte {offset}", self.path, error) from error
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
         try:
             _write_all(self._fd, data, offset)
         except OSError as error:
-            raise _failed(
+            raise DiskError.of(
                 f"writing {len(data)} bytes at byte {offset}", self.path, error
             ) from error
 
@@ -170,7 +170,7 @@ class OsFile:
         try:
             os.fdatasync(self._fd)
         except OSError as error:
-            raise _failed("fdatasync", self.path, error) from error
+            raise DiskError.of("fdatasync", self.path, error) from error
 
     def drop_cache(self) -> None:
         if hasattr(os, "posix_fadvise"):
@@ -227,7 +227,7 @@ class ThrottledFile(OsFile):
         except OSError as error:
             if self._fall_back_to_buffered(error.errno):
                 return self._read_into(blocks, offset)
-            raise _failed(f"reading at byte {offset}", self.path, error) from error
+            raise DiskError.of(f"reading at byte {offset}", self.path, error) from error
 
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
         for at in range(0, len(data), THROTTLED_WRITE_BYTES):
@@ -294,7 +294,7 @@ class OsDisk:
         except FileExistsError:
             raise
         except OSError as error:
-            raise _failed("creating the file", path, error) from error
+            raise DiskError.of("creating the file", path, error) from error
         try:
             _reserve(fd, size_bytes)
         except OSError as error:
@@ -302,7 +302,7 @@ class OsDisk:
             # The partial file may hold the last free blocks, and the next start needs some.
             with contextlib.suppress(OSError):
                 path.unlink()
-            raise _failed(f"reserving {size_bytes} bytes", path, error) from error
+            raise DiskError.of(f"reserving {size_bytes} bytes", path, error) from error
         return self._file(path, fd)
 
     def open(self, path: Path, *, writable: bool = False) -> File:
@@ -312,7 +312,7 @@ class OsDisk:
         except FileNotFoundError:
             raise
         except OSError as error:
-            raise _failed("opening the file", path, error) from error
+            raise DiskError.of("opening the file", path, error) from error
 
     def exists(self, path: Path) -> bool:
         return path.exists()
@@ -323,7 +323,7 @@ class OsDisk:
         except FileNotFoundError:
             return []
         except OSError as error:
-            raise _failed("listing the directory", directory, error) from error
+            raise DiskError.of("listing the directory", directory, error) from error
 
     def make_dir(self, path: Path) -> None:
         with _as_disk_error("creating the directory", path):
@@ -343,7 +343,7 @@ class OsDisk:
         except FileNotFoundError:
             return lambda: None
         except OSError as error:
-            raise _failed("opening the file", path, error) from error
+            raise DiskError.of("opening the file", path, error) from error
         file = ThrottledFile(path, fd, self._bulk_canceled, sync=self._sync)
         try:
             # Make the unlink durable before truncating, so that the file is intact if it reappears
@@ -430,12 +430,7 @@ def _as_disk_error(action: str, path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise _failed(action, path, error) from error
-
-
-def _failed(action: str, path: Path, error: OSError) -> DiskError:
-    reason = error.strerror or str(error)
-    return DiskError(action, path, reason, errno=error.errno or 0)
+        raise DiskError.of(action, path, error) from error
 
 
 # ---- io throttle --------------------------------------------------------------------------------

@@ -46,6 +46,11 @@ class DiskError(StorageError):
         self.reason = f"{action} failed: {reason}"
         self.errno = errno
 
+    @classmethod
+    def of(cls, action: str, path: Path, error: OSError) -> DiskError:
+        """Converts an error of the operating system."""
+        return cls(action, path, error.strerror or str(error), errno=error.errno or 0)
+
     @property
     def is_unreadable(self) -> bool:
         """Whether the device could not read the data, which a restart does not change."""

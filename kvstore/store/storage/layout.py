@@ -98,7 +98,7 @@ class DirectoryLock:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise _failed("opening the lock file", path, error) from error
+            raise DiskError.of("opening the lock file", path, error) from error
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.ftruncate(fd, 0)
@@ -108,7 +108,7 @@ class DirectoryLock:
             os.close(fd)
             if error.errno in (errno.EAGAIN, errno.EACCES):
                 raise DirectoryLockedError(path.parent, holder or "(unknown)") from None
-            raise _failed("locking", path, error) from error
+            raise DiskError.of("locking", path, error) from error
         self._fd = fd
 
     @staticmethod
@@ -206,7 +206,3 @@ def boot_id() -> str:
         return _BOOT_ID.read_text().strip()
     except OSError:
         return ""
-
-
-def _failed(action: str, path: Path, error: OSError) -> DiskError:
-    return DiskError(action, path, error.strerror or str(error), errno=error.errno or 0)

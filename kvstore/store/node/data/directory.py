@@ -77,7 +77,7 @@ class MemberFiles:
     ) -> None:
         self._config = config
         self._host = host
-        self._disk = disk
+        self.disk = disk
         self._layout = layout
         self.log_dir = layout.wal
         self.snapshot_dir = layout.snap
@@ -120,18 +120,14 @@ class MemberFiles:
         return files
 
     @property
-    def disk(self) -> Disk:
-        return self._disk
-
-    @property
     def fullest_dir(self) -> Path:
         """The data, snapshot or WAL directory, whichever has the least free space."""
         layout = self._layout
-        return min((layout.db, layout.snap, layout.wal), key=self._disk.free_bytes)
+        return min((layout.db, layout.snap, layout.wal), key=self.disk.free_bytes)
 
     def free_bytes(self) -> int:
         """Returns the free space in `fullest_dir`."""
-        return self._disk.free_bytes(self.fullest_dir)
+        return self.disk.free_bytes(self.fullest_dir)
 
     def scratch_dir(self) -> Path:
         """Returns a directory on the data disk for large temporary files. It is cleared at
@@ -142,11 +138,11 @@ class MemberFiles:
 
     def _remove_temporary_files(self) -> None:
         """Removes the temporary files of an interrupted process."""
-        snapshot.remove_unfinished(self._disk, self.snapshot_dir)
+        snapshot.remove_unfinished(self.disk, self.snapshot_dir)
         shutil.rmtree(self._layout.member / _SCRATCH, ignore_errors=True)
         self.drop_next_store()
-        self._disk.unlink(self._lock_of(self._next_store))
-        self._disk.unlink(self._next_store.with_suffix(".tmp"))  # see `repacking`
+        self.disk.unlink(self._lock_of(self._next_store))
+        self.disk.unlink(self._next_store.with_suffix(".tmp"))  # see `repacking`
 
     # ---- the WAL ---------------------------------------------------------------------------
 
@@ -157,10 +153,10 @@ class MemberFiles:
         its witness: the member has lost its votes and must not start over. A bootstrap may be
         discarded only while its marker shows that it never created a WAL.
         """
-        if log_exists(self._disk, self.log_dir):
+        if log_exists(self.disk, self.log_dir):
             return True
-        evidence = None if self._disk.exists(self._layout.bootstrap_marker) else self.state_file()
-        if evidence is not None and not self._disk.exists(self.log_dir / WITNESS_NAME):
+        evidence = None if self.disk.exists(self._layout.bootstrap_marker) else self.state_file()
+        if evidence is not None and not self.disk.exists(self.log_dir / WITNESS_NAME):
             raise WalMissingError(self.log_dir, evidence)
         return evidence is not None
 
@@ -168,10 +164,10 @@ class MemberFiles:
         """Returns a file that shows that a member has stored its state here, if there is one."""
         # The store marker is created before the first store and outlives the last one.
         remains = [self._layout.store, self._layout.store_mark]
-        remains += snapshot.snapshots(self._disk, self.snapshot_dir)
+        remains += snapshot.snapshots(self.disk, self.snapshot_dir)
         if self._config.wal_dir is None:  # Otherwise it says nothing about this directory.
             remains.append(self.log_dir / WITNESS_NAME)
-        return next(filter(self._disk.exists, remains), None)
+        return next(filter(self.disk.exists, remains), None)
 
     def begin_bootstrap(self, votes_from_term: int = 0) -> None:
         """Durably marks a bootstrap as in progress, and removes the remains of an interrupted one.
@@ -182,20 +178,20 @@ class MemberFiles:
         `votes_from_term` (see `empty_start`) is recorded too, because it must survive a restart.
         """
         layout = self._layout
-        if self._disk.exists(layout.bootstrap_marker):
-            for path in snapshot.snapshots(self._disk, self.snapshot_dir):
-                self._disk.unlink(path)
+        if self.disk.exists(layout.bootstrap_marker):
+            for path in snapshot.snapshots(self.disk, self.snapshot_dir):
+                self.disk.unlink(path)
             for path in (layout.store, self._lock_of(layout.store)):
-                self._disk.unlink(path)
+                self.disk.unlink(path)
         else:
-            self._disk.create(layout.bootstrap_marker).close()
-        for name in filter(_ADMITTED.fullmatch, self._disk.list(layout.member)):
-            self._disk.unlink(layout.member / name)
+            self.disk.create(layout.bootstrap_marker).close()
+        for name in filter(_ADMITTED.fullmatch, self.disk.list(layout.member)):
+            self.disk.unlink(layout.member / name)
         if votes_from_term:
-            self._disk.create(layout.member / f"admitted-{votes_from_term}").close()
+            self.disk.create(layout.member / f"admitted-{votes_from_term}").close()
         # Sync even if the marker already existed, because its creator may have crashed before
         # syncing.
-        self._disk.sync_dir(layout.member)
+        self.disk.sync_dir(layout.member)
         disk_point("bootstrap.marked", self._layout.member)
 
     def begin_restore(self) -> None:
@@ -204,7 +200,7 @@ class MemberFiles:
 
     def votes_from_term(self) -> int:
         """Returns the term recorded by `begin_bootstrap`, or 0."""
-        matches = map(_ADMITTED.fullmatch, self._disk.list(self._layout.member))
+        matches = map(_ADMITTED.fullmatch, self.disk.list(self._layout.member))
         return max((int(each[1]) for each in matches if each), default=0)
 
     def _finish_bootstrap(self) -> None:
@@ -213,31 +209,31 @@ class MemberFiles:
         This must happen before a vote or entry is written to the WAL. Otherwise a later start could
         discard them as an interrupted bootstrap.
         """
-        if self._disk.exists(self._layout.bootstrap_marker):
-            self._disk.unlink(self._layout.bootstrap_marker)
-            self._disk.sync_dir(self._layout.member)
+        if self.disk.exists(self._layout.bootstrap_marker):
+            self.disk.unlink(self._layout.bootstrap_marker)
+            self.disk.sync_dir(self._layout.member)
             disk_point("bootstrap.done", self._layout.member)
 
     def was_forced(self) -> bool:
         """Returns whether the previous start used --force-new-cluster."""
-        return self._disk.exists(self._layout.forced_marker)
+        return self.disk.exists(self._layout.forced_marker)
 
     def record_forced(self, *, forced: bool) -> None:
         """Durably records whether this start used --force-new-cluster."""
         if forced == self.was_forced():
             return
         if forced:
-            self._disk.create(self._layout.forced_marker).close()
+            self.disk.create(self._layout.forced_marker).close()
         else:
-            self._disk.unlink(self._layout.forced_marker)
-        self._disk.sync_dir(self._layout.member)
+            self.disk.unlink(self._layout.forced_marker)
+        self.disk.sync_dir(self._layout.member)
 
     def create_log(
         self, identity: WalIdentity, base: tuple[int, int], hard_state: HardState
     ) -> Wal:
         """Creates an empty WAL that starts after `base`, which completes the bootstrap."""
         wal = Wal.create(
-            self._disk,
+            self.disk,
             self.log_dir,
             identity,
             base=base,
@@ -258,7 +254,7 @@ class MemberFiles:
         """
         earlier, self._early_scan = self._early_scan, None
         wal, recovered = Wal.open(
-            self._disk,
+            self.disk,
             self.log_dir,
             keep_after=keep_after,
             applied=applied,
@@ -271,7 +267,7 @@ class MemberFiles:
 
     def _scan_log_early(self) -> None:
         """Reads the log for the next `open_log`, before the store's applied index is known."""
-        self._early_scan = scan_log(self._disk, self.log_dir, keep_after=0, settled=sys.maxsize)
+        self._early_scan = scan_log(self.disk, self.log_dir, keep_after=0, settled=sys.maxsize)
 
     # ---- the store -------------------------------------------------------------------------
 
@@ -310,7 +306,7 @@ class MemberFiles:
     def store_trusted(self) -> bool:
         """Returns whether the store is intact: it was closed cleanly, or the page cache
         survived."""
-        return self._disk.exists(self._layout.store) and self._mark().read().is_trusted
+        return self.disk.exists(self._layout.store) and self._mark().read().is_trusted
 
     def verify_store(self, stop: Callable[[], bool] | None = None, *, quick: bool = False) -> None:
         """Raises StoreCorruptError unless the store file is intact. See `Host.verify_content`."""
@@ -331,23 +327,23 @@ class MemberFiles:
 
     def crashes(self) -> int:
         """Returns the number of crashes by a fatal signal since the last `forget_crashes`."""
-        with suppress(OSError, DiskError), closing(self._disk.open(self._layout.crashes)) as file:
+        with suppress(OSError, DiskError), closing(self.disk.open(self._layout.crashes)) as file:
             return file.read_at(0, file.size()).count(b"Fatal Python error")
         return 0
 
     def forget_crashes(self) -> None:
         """Removes the record of crashes."""
-        self._disk.unlink(self._layout.crashes)
+        self.disk.unlink(self._layout.crashes)
 
     def _mark(self) -> StoreMark:
         cache = self._host.cache_id(self._layout.store)
-        return StoreMark(self._disk, self._layout.store_mark, cache)
+        return StoreMark(self.disk, self._layout.store_mark, cache)
 
     def open_store(self) -> Store:
         """Opens the store, or creates an empty one, and marks it as in use."""
         assert self._store is None, "the store is already open"
         path = self._layout.store
-        is_new = not self._disk.exists(path)
+        is_new = not self.disk.exists(path)
         self._mark().set_in_use()
         quota = max(self._config.quota_bytes, 0)
         try:
@@ -355,7 +351,7 @@ class MemberFiles:
         except StoreCorruptError:
             # Some corruption is reported only once, so mark the store as untrusted for the next
             # start.
-            StoreMark(self._disk, self._layout.store_mark, "").set_in_use()
+            StoreMark(self.disk, self._layout.store_mark, "").set_in_use()
             raise
         if is_new:
             # The marker identifies the store file, which did not exist when it was first written.
@@ -383,14 +379,14 @@ class MemberFiles:
 
     def move_store_aside(self) -> None:
         """Renames an unusable store, keeping it for inspection."""
-        aside = self._layout.quarantine_store(self._disk, "aside")
+        aside = self._layout.quarantine_store(self.disk, "aside")
         if aside is not None:
             _LOG.warning("the store was moved to %s", aside)
 
     def require_data_device(self) -> None:
         """Raises StorageError if neither the store nor any snapshot has a readable page."""
-        paths = [self._layout.store, *snapshot.snapshots(self._disk, self.snapshot_dir)]
-        require_working_device(self._disk, list(filter(self._disk.exists, paths)))
+        paths = [self._layout.store, *snapshot.snapshots(self.disk, self.snapshot_dir)]
+        require_working_device(self.disk, list(filter(self.disk.exists, paths)))
 
     def quarantine_store(self, reason: object) -> None:
         """Sets a corrupt store aside, so that it is rebuilt."""
@@ -407,7 +403,7 @@ class MemberFiles:
         """Extracts, syncs and verifies a snapshot's image for `take_next_store`. Raises
         SnapshotCorruptError."""
         path = self.snapshot_dir / snapshot.snapshot_name(index, term)
-        snapshot.extract_to(self._disk, path, self._next_store)
+        snapshot.extract_to(self.disk, path, self._next_store)
         try:
             self._host.verify_content(self._next_store, stop)
         except StoreCorruptError as error:
@@ -420,7 +416,7 @@ class MemberFiles:
 
     def drop_next_store(self) -> None:
         """Removes the file that was prepared for `take_next_store`."""
-        self._disk.unlink(self._next_store)
+        self.disk.unlink(self._next_store)
 
     def copy_store(self, stop: Callable[[], bool] = lambda: False, repack: bool = False) -> None:
         """Makes a compact copy of the store for `take_next_store`, as of the last commit."""
@@ -441,16 +437,16 @@ class MemberFiles:
                     apply_entries(machine, missing[first : first + APPLY_BATCH_ENTRIES])
                 to.sync()
         finally:
-            self._disk.unlink(self._lock_of(path))
+            self.disk.unlink(self._lock_of(path))
 
     def take_next_store(self) -> Store:
         """Replaces the store with the prepared file, and opens it."""
         self.close_store()
         disk_point("swap.before_rename", self._layout.store)
-        self._disk.unlink(self._lock_of(self._layout.store))
-        self._disk.rename(self._next_store, self._layout.store)
+        self.disk.unlink(self._lock_of(self._layout.store))
+        self.disk.rename(self._next_store, self._layout.store)
         disk_point("swap.after_rename", self._layout.store)
-        self._disk.sync_dir(self._layout.db)
+        self.disk.sync_dir(self._layout.db)
         disk_point("swap.after_dir_sync", self._layout.store)
         store = self.open_store()
         disk_point("swap.reopened", self._layout.store)
@@ -460,24 +456,24 @@ class MemberFiles:
 
     def snapshots(self) -> list[SnapshotFile]:
         """Returns all snapshot files, newest first, without verifying them."""
-        return [_snapshot_file(path) for path in snapshot.snapshots(self._disk, self.snapshot_dir)]
+        return [_snapshot_file(path) for path in snapshot.snapshots(self.disk, self.snapshot_dir)]
 
     def check_snapshot_headers(self) -> None:
         """Sets truncated or invalid snapshot files aside, without reading them in full."""
         for file in self.snapshots():
             try:
-                snapshot.quick_check(self._disk, file.path)
+                snapshot.quick_check(self.disk, file.path)
             except StorageError as error:
                 self.set_aside_if_corrupt(file, error)
 
     def verify_snapshot(self, file: SnapshotFile, stop: Callable[[], bool] | None = None) -> None:
         """Verifies a snapshot's checksums and content. Raises StorageError."""
-        snapshot.verify(self._disk if stop is None else self._disk.throttled, file.path)
+        snapshot.verify(self.disk if stop is None else self.disk.throttled, file.path)
         self._host.verify_content(file.path, stop)
 
     def snapshot_meta(self, file: SnapshotFile) -> SnapshotMeta:
         """Returns the metadata in a snapshot's header. Raises SnapshotCorruptError."""
-        header = snapshot.read_header(self._disk.throttled, file.path)
+        header = snapshot.read_header(self.disk.throttled, file.path)
         return SnapshotMeta(header.index, header.term, header.conf)
 
     def set_aside_if_corrupt(self, file: SnapshotFile, error: StorageError) -> bool:
@@ -490,13 +486,13 @@ class MemberFiles:
             return False
         reason = f"snapshot {file.path} is corrupt: {error.reason}"
         _LOG.error("%s; setting it aside", reason)
-        self._disk.rename(file.path, file.path.with_name(file.path.name + DAMAGED_SUFFIX))
+        self.disk.rename(file.path, file.path.with_name(file.path.name + DAMAGED_SUFFIX))
         self.repairs.record(SNAPSHOT, reason)
         return True
 
     def _is_readable(self, file: SnapshotFile) -> bool:
         with suppress(StorageError):
-            snapshot.verify(self._disk, file.path)
+            snapshot.verify(self.disk, file.path)
             return True
         return False
 
@@ -504,14 +500,14 @@ class MemberFiles:
         """Removes the corrupt files that exceed the size limit. No repair may be in progress."""
         paths = [self._layout.store.with_name(f"{self._layout.store.name}.aside")]
         for directory in (self.snapshot_dir, self.log_dir):
-            names = self._disk.list(directory)
+            names = self.disk.list(directory)
             paths += (directory / name for name in names if name.endswith(DAMAGED_SUFFIX))
         left_bytes = min(DAMAGED_BYTES_MAX, self.free_bytes() // 4)
-        for path in filter(self._disk.exists, reversed(paths)):
-            with closing(self._disk.open(path)) as file:
+        for path in filter(self.disk.exists, reversed(paths)):
+            with closing(self.disk.open(path)) as file:
                 left_bytes -= file.size()
             if left_bytes < 0:
-                self._disk.unlink(path)
+                self.disk.unlink(path)
 
     def write_snapshot(
         self, cluster_id: int, *, stop: Callable[[], bool] | None = None, awaited: bool = False
@@ -540,7 +536,7 @@ class MemberFiles:
                 raise StoreCorruptError(self._layout.store, error.location, error.reason) from None
 
         path = snapshot.write_snapshot(
-            self._disk if awaited else self._disk.throttled,
+            self.disk if awaited else self.disk.throttled,
             self.snapshot_dir,
             self.store,
             describe,
@@ -561,12 +557,12 @@ class MemberFiles:
 
     def spool(self, stream: SnapshotStream) -> None:
         """Spools the rest of a slow client's backup to a file, which releases the store."""
-        stream.spill(self._disk.throttled, self.scratch_dir() / f"backup-{id(stream):x}")
+        stream.spill(self.disk.throttled, self.scratch_dir() / f"backup-{id(stream):x}")
 
     def require_snapshot_space(self, segments: int = 1) -> None:
         """Raises StorageError if a snapshot would leave no space for the next WAL segments."""
         needed = self.store_sizes().in_use_bytes
-        free = self._disk.free_bytes(self.snapshot_dir)
+        free = self.disk.free_bytes(self.snapshot_dir)
         if free < needed + segments * self._config.wal_segment_bytes:
             raise StorageError(
                 f"not enough disk space for a snapshot: it needs {needed >> 20} MiB, and "
@@ -576,18 +572,18 @@ class MemberFiles:
 
     def prune(self, keep: int, newest: Path | None = None) -> list[SnapshotFile]:
         """Removes old snapshots (see `snapshot.prune`), and returns the remaining ones."""
-        snapshot.prune(self._disk, self.snapshot_dir, keep, newest)
+        snapshot.prune(self.disk, self.snapshot_dir, keep, newest)
         return self.snapshots()
 
     def discard(self, path: Path) -> None:
         """Removes a received snapshot that is not needed."""
-        self._disk.unlink(path)
+        self.disk.unlink(path)
 
     # ---- shutdown --------------------------------------------------------------------------
 
     def end_bulk(self) -> None:
         """Aborts snapshots in progress, for shutdown."""
-        self._disk.cancel_bulk_io()
+        self.disk.cancel_bulk_io()
 
     def close(self, *, clean: bool = False) -> None:
         """Closes the store and unlocks the directory. With `clean`, the store is synced first."""

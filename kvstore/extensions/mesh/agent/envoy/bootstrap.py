@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from kvstore.agent.config import EnvoyConfig, ServiceConfig
 from kvstore.extensions.mesh.agent.envoy import limits
-from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY
+from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY, HTTP_OPTIONS, TYPE_PREFIX
 from kvstore.extensions.mesh.issuers import ISSUERS
 from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
 
@@ -20,13 +20,11 @@ RECONNECT_MAX_S: Final = 5.0
 KEYS_SOCKET: Final = "keys.sock"
 """Socket on which the agent serves JWKS to Envoy, in the same directory as the admin socket."""
 
-_TYPE: Final = "type.googleapis.com/"
-_HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _HTTP2: Final = {
-    "@type": _TYPE + _HTTP_OPTIONS,
+    "@type": TYPE_PREFIX + HTTP_OPTIONS,
     "explicit_http_config": {"http2_protocol_options": {}},
 }
-_FILTERS: Final = f"{_TYPE}envoy.extensions.filters.http."
+_FILTERS: Final = f"{TYPE_PREFIX}envoy.extensions.filters.http."
 _CODEC: Final = {
     "name": "codec",
     "typed_config": {"@type": f"{_FILTERS}upstream_codec.v3.UpstreamCodec"},
@@ -118,12 +116,15 @@ def _internal_only(cluster: Mapping[str, Any]) -> dict[str, Any]:
     Members never route a request to a static cluster. Older members did, if the request's host was
     the cluster's name, so the agent does not rely on the routes.
     """
-    http1 = {"@type": _TYPE + _HTTP_OPTIONS, "explicit_http_config": {"http_protocol_options": {}}}
-    options = cluster.get("typed_extension_protocol_options", {}).get(_HTTP_OPTIONS, http1)
+    http1 = {
+        "@type": TYPE_PREFIX + HTTP_OPTIONS,
+        "explicit_http_config": {"http_protocol_options": {}},
+    }
+    options = cluster.get("typed_extension_protocol_options", {}).get(HTTP_OPTIONS, http1)
     filters = options.get("http_filters", [_CODEC])
     if _REJECT_PROXIED not in filters:
         options = {**options, "http_filters": [_REJECT_PROXIED, *filters]}
-    return {**cluster, "typed_extension_protocol_options": {_HTTP_OPTIONS: options}}
+    return {**cluster, "typed_extension_protocol_options": {HTTP_OPTIONS: options}}
 
 
 def socket_cluster(name: str, socket: str, *, is_grpc: bool = False) -> dict[str, Any]:
@@ -133,7 +134,7 @@ def socket_cluster(name: str, socket: str, *, is_grpc: bool = False) -> dict[str
         "name": name,
         "type": "STATIC",
         "connect_timeout": f"{limits.CONNECT_S}s",
-        **({"typed_extension_protocol_options": {_HTTP_OPTIONS: _HTTP2}} if is_grpc else {}),
+        **({"typed_extension_protocol_options": {HTTP_OPTIONS: _HTTP2}} if is_grpc else {}),
         "load_assignment": {"cluster_name": name, "endpoints": [{"lb_endpoints": [endpoint]}]},
     }
 

@@ -31,9 +31,9 @@ from kvstore.model.checks.addresses import is_ip
 _LOG = logging.getLogger(__name__)
 
 DISCOVERY: Final = "discovery"
-_TYPE: Final = "type.googleapis.com/"
-_HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
-_SECRET: Final = f"{_TYPE}envoy.extensions.transport_sockets.tls.v3.Secret"
+TYPE_PREFIX: Final = "type.googleapis.com/"
+HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+_SECRET: Final = f"{TYPE_PREFIX}envoy.extensions.transport_sockets.tls.v3.Secret"
 _CA_BUNDLES: Final = (
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -161,7 +161,7 @@ class Members:
             # Otherwise Envoy contacts no member until the lookups of all names have ended.
             "wait_for_warm_on_init": not is_named,
             "connect_timeout": f"{limits.CONNECT_S}s",
-            "typed_extension_protocol_options": {_HTTP_OPTIONS: self._http_options()},
+            "typed_extension_protocol_options": {HTTP_OPTIONS: self._http_options()},
             **({"transport_socket": self._tls()} if is_secure else {}),
             "load_assignment": {
                 "cluster_name": DISCOVERY,
@@ -178,7 +178,7 @@ class Members:
             for field, option in (("interval", "time"), ("timeout", "timeout"))
         }
         http2 = {"http2_protocol_options": {"connection_keepalive": alive}}
-        options = _typed(_HTTP_OPTIONS, explicit_http_config=http2)
+        options = _typed(HTTP_OPTIONS, explicit_http_config=http2)
         if self.has_login:
             token = _typed(
                 "envoy.extensions.http.injected_credentials.generic.v3.Generic",
@@ -246,7 +246,7 @@ def _endpoint(endpoint: Endpoint) -> dict[str, Any]:
 
 
 def _typed(name: str, **fields: Any) -> dict[str, Any]:
-    return {"@type": _TYPE + name, **fields}
+    return {"@type": TYPE_PREFIX + name, **fields}
 
 
 def _name(host: str) -> dict[str, Any]:

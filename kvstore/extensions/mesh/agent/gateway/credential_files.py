@@ -19,6 +19,7 @@ from cryptography.x509.oid import NameOID, PublicKeyAlgorithmOID
 from kvstore.client.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.certificate import reason
 from kvstore.extensions.mesh.credentials import CredentialUse
+from kvstore.security.pem_files import file_stamp
 
 CREDENTIAL_FILE_BYTES_MAX: Final = 16 << 20
 """Maximum size of a certificate, key, CA bundle or revocation list."""
@@ -47,7 +48,7 @@ class CredentialFiles:
 
     def refresh(self) -> None:
         """Reads the files again if they have changed."""
-        versions = [_version(each) for each in self.paths]
+        versions = [file_stamp(each) for each in self.paths]
         self.is_settled = versions == self._versions
         if self.is_settled:
             return
@@ -83,14 +84,6 @@ class CredentialFiles:
                 raise ValueError(f"{self.paths[0]} {problem}")
         elif second and not _are_crls(second):
             raise ValueError(f"{self.paths[-1]} is not a revocation list in PEM form")
-
-
-def _version(path: Path) -> tuple[int, ...]:
-    try:
-        info = path.stat()
-    except (OSError, ValueError):
-        return ()
-    return info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns
 
 
 def _read(path: Path) -> bytes:
