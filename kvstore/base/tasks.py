@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -30,6 +30,19 @@ def running(*work: Coroutine[Any, Any, T]) -> Iterator[list[asyncio.Task[T]]]:
     finally:
         for task in tasks:
             task.cancel()
+
+
+@asynccontextmanager
+async def in_background(
+    run: Callable[[], Coroutine[object, object, None]], name: str
+) -> AsyncIterator[None]:
+    """Starts a task on entry. On exit, cancels it and waits until it has finished."""
+    task = asyncio.create_task(run(), name=name)
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait((task,))
 
 
 async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:

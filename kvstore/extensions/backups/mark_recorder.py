@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
-from kvstore.base.background import in_background
+from kvstore.base.tasks import in_background
 from kvstore.errors import Code, EtcdError
 from kvstore.store.backup.time_marks import MARK, MAX_GAP_MS, TimeMark, unpack_marks
 from kvstore.store.node.node import Node

@@ -12,7 +12,7 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.background import in_background
+from kvstore.base.tasks import in_background
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.job import BackupJobs, JobError
 from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest, next_member

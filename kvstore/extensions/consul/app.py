@@ -17,8 +17,8 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
-from kvstore.base.background import in_background
 from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.base.tasks import in_background
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints

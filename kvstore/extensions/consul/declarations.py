@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.base.async_import import load
 from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, listed
-from kvstore.base.background import in_background
+from kvstore.base.tasks import in_background
 from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
 from kvstore.registry.catalog_tables import TableSpec
 

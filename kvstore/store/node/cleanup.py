@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from statistics import median_high, median_low
 from typing import Final
 
-from kvstore.base.background import in_background
+from kvstore.base.tasks import in_background
 from kvstore.errors import EtcdError
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import integer_of
