@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from itertools import count
 
 import pytest
 
 from tests.process.test_consul_acl_storage import enable_authentication, with_consul
+from tests.support import preloaded
 from tests.support.command import kvstore
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until
@@ -15,18 +15,18 @@ from tests.support.time_limits import until
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 SERVER = """
-import runpy
+from kvstore.cli.main import main
 from kvstore.extensions.consul import limits
 from kvstore.store.node import cleanup
 cleanup._FIRST_DELAY_S = cleanup._INTERVAL_S = 0.2
 limits.ACL_TOKEN_TTLS_MS = range(1000)
 limits.ACL_SWEEP_MS = 10**15  # writes remove no tokens
-runpy.run_module("kvstore.cli.main", run_name="__main__")
+main()
 """
 
 
 def test_old_usage_counters_and_expired_tokens_are_deleted(tmp_path):
-    cluster = make_cluster(tmp_path, argv=(sys.executable, "-c", SERVER, "serve"))
+    cluster = make_cluster(tmp_path, argv=(*preloaded.python(SERVER), "serve"))
     (server,) = cluster.servers
     send = with_consul(server)
     with cluster:

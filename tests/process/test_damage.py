@@ -29,7 +29,7 @@ from tests.support.traffic import leader_of, settled_hashes
 
 pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(7200)]
 
-SERVER = (sys.executable, str(Path(__file__).with_name("worn_server.py")), "serve")
+SERVER = (sys.executable, "-m", "tests.process.worn_server", "serve")
 FILES = {
     "last segment": "wal/*.wal",
     "segment": "wal/*.wal",

@@ -6,7 +6,6 @@ import contextlib
 import json
 import socket
 import subprocess
-import sys
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.storage.limits import SEGMENT_BYTES
+from tests.support import preloaded
 from tests.support.attacks import open_files
 from tests.support.builds import environment
 from tests.support.ports import free_ports
@@ -31,12 +31,18 @@ HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 
 def limited(files: int, segment_bytes: int = SEGMENT_BYTES) -> tuple[str, ...]:
     """Returns a server command with the given open file limit and WAL segment size."""
-    code = (
-        f"import resource; resource.setrlimit(resource.RLIMIT_NOFILE, ({files}, {files})); "
-        "from kvstore.cli.main import main; "
-        f"from kvstore.store.storage import limits; limits.SEGMENT_BYTES = {segment_bytes}; main()"
-    )
-    return (sys.executable, "-c", code, "serve")
+    code = f"""
+import dataclasses, resource
+from kvstore.cli.main import main
+from kvstore.server import daemon
+resource.setrlimit(resource.RLIMIT_NOFILE, ({files}, {files}))
+node = daemon.Node
+daemon.Node = lambda config, *args, **more: node(
+    dataclasses.replace(config, wal_segment_bytes={segment_bytes}), *args, **more
+)
+main()
+"""
+    return (*preloaded.python(code), "serve")
 
 
 @contextlib.contextmanager

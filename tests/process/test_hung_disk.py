@@ -21,8 +21,6 @@ from kvstore.client import Client
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.server.exits import ExitCode
-from tests.support.fork_server import fork_server
-from tests.support.preloader import LIBRARIES
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Cluster, Server, make_cluster
 from tests.support.time_limits import until, within_s
@@ -34,14 +32,7 @@ pytestmark = [
     pytest.mark.timeout(150),
 ]
 
-MODULE = "tests.process.hanging_server"
-SERVER = (sys.executable, "-m", MODULE, "serve")
-
-
-@pytest.fixture(scope="module", autouse=True)
-def preloaded_server() -> Iterator[None]:
-    with fork_server(MODULE, "kvstore.cli.main", "kvstore.server.daemon", *LIBRARIES):
-        yield
+SERVER = (sys.executable, "-m", "tests.process.hanging_server", "serve")
 
 
 @contextmanager

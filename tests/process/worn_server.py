@@ -1,7 +1,7 @@
 """A server with small log segments and frequent snapshots, on a disk that may have a bad sector.
 
-Run it as `python worn_server.py serve …`. With UNREADABLE=OFFSET:PATH, every read of that byte of
-the file fails, whatever name the file has later.
+Run it as `python -m tests.process.worn_server serve …`. With UNREADABLE=OFFSET:PATH, every read of
+that byte of the file fails, whatever name the file has later.
 """
 
 from __future__ import annotations

@@ -30,6 +30,7 @@ from typing import Any
 from tests.support import preloader
 
 _COMMAND = [sys.executable, "-m", preloader.COMMAND]
+_TEST_PROGRAMS = [[sys.executable, "-m", it] for it in preloader.TEST_PROGRAMS]
 _MEMBER_SUBPROCESSES = [[sys.executable, "-P", "-m", it] for it in preloader.MEMBER_SUBPROCESSES]
 _STARTUP_VARIABLES = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC")
 """Prefixes of variables that Python reads at startup. Changing one requires a new interpreter."""
@@ -233,6 +234,11 @@ def fresh() -> Iterator[None]:
         _enabled = before
 
 
+def python(code: str) -> tuple[str, ...]:
+    """Returns a command like `python -c CODE`, in which kvstore has already been imported."""
+    return sys.executable, "-m", "tests.support.run_code", code
+
+
 def shell_command() -> str:
     """Returns a `kvstore` command for shell scripts that delegates to the preloader.
 
@@ -274,7 +280,7 @@ def _can_preload(call: Mapping[str, Any]) -> bool:
         return False
     if _member_owner is not None:
         return list(args[:4]) in _MEMBER_SUBPROCESSES
-    if list(args[:3]) != _COMMAND:
+    if list(args[:3]) not in (_COMMAND, *_TEST_PROGRAMS):
         return False
     unusual = ("preexec_fn", "pass_fds", "shell", "executable")
     owners = ("uid", "gid", "gids", "umask", "process_group")

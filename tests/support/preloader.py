@@ -37,6 +37,13 @@ MEMBER_SUBPROCESSES = (
     "kvstore.store.backup.export_process",
 )
 """The modules that a member runs with `python -P -m`."""
+TEST_PROGRAMS = (
+    "tests.contract.metered_server",
+    "tests.process.hanging_server",
+    "tests.process.worn_server",
+    "tests.support.run_code",
+)
+"""Other modules that tests run with `python -m`. They start after the preloader's imports."""
 PACKAGES = ("kvstore.cli", "kvstore.client", "kvstore.server", "kvstore.agent")
 PACKAGES += tuple(f"kvstore.frontends.{name}" for name in ("dns", "http", "etcd_json"))
 """The other front ends are needed by few tests and would double the import time."""
@@ -45,17 +52,26 @@ if importlib.util.find_spec("xds"):  # the mesh needs the optional xds-protos
 LIBRARIES = ("aiohttp.web", "grpc._channel", "uvloop", "prometheus_client", "encodings.idna")
 MODULES = (
     "kvstore.extensions.consul.app",
+    "kvstore.extensions.consul.component",
     "kvstore.extensions.consul.declarations",
+    "kvstore.extensions.consul.dns",
     "kvstore.extensions.doctor.service",
+    "kvstore.extensions.eureka.app",
     "kvstore.extensions.mesh.component",
     "kvstore.extensions.mesh.config_cache",
     "kvstore.extensions.mesh.services.policy_watch",
+    "kvstore.extensions.ui.app",
     "kvstore.extensions.ui.mount",
     "kvstore.extensions.ui.peer_methods",
+    "kvstore.extensions.zookeeper.bridge",
+    "kvstore.extensions.zookeeper.component",
+    "kvstore.extensions.zookeeper.importing",
+    "kvstore.extensions.zookeeper.listener",
     "kvstore.security.secret_encryption",
     "kvstore.security.server_tls",
     "kvstore.store.backup.bbolt_writer",
     "kvstore.store.backup.exporting",
+    "kvstore.store.statemachine.znodes.commands",
     "kvstore.store.storage.check",
     "tests.support.preloaded",
 )

@@ -29,7 +29,8 @@ from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.errors import DiskError
-from tests.support.builds import environment, on_path
+from tests.support import preloaded
+from tests.support.builds import environment
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.grpc.serving import has_uvloop
@@ -450,9 +451,7 @@ asyncio.run(daemon.run(config, log, make))
 def start(tmp_path: Path) -> subprocess.Popen[str]:
     process = subprocess.Popen(
         [
-            sys.executable,
-            "-c",
-            STUBBORN,
+            *preloaded.python(STUBBORN),
             f"--data-dir={tmp_path}",
             "--listen-client-urls=http://127.0.0.1:0",
             "--listen-peer-urls=http://127.0.0.1:0",
@@ -461,7 +460,7 @@ def start(tmp_path: Path) -> subprocess.Popen[str]:
         ],
         stdout=subprocess.PIPE,
         text=True,
-        env=on_path(),
+        env=environment(),
     )
     wait_for(process, daemon.READY_LINE)
     return process
