@@ -1,6 +1,6 @@
 """Tests every user of host names with names that hang, fail and change.
 
-`test_names.py` runs these cases in a private network, and selects them by their first word.
+`test_names.py` runs these cases in a private network, those named `test_nightly_…` at night.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
 from kvstore.security.certificate_names import address_mismatch
 from kvstore.security.server_tls import TlsDialer
 from kvstore.store.peers.address import Address
+from tests.support import preloaded
 from tests.support.builds import environment
+from tests.support.fork_server import fork_server
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until, until_async, within_s
 
@@ -301,7 +303,12 @@ def test_dials_from_a_peer_match_its_certificate_despite_slow_names(names):
 
 @pytest.fixture(scope="module")
 def member(tmp_path_factory):
-    with make_cluster(tmp_path_factory.mktemp("member")) as cluster:
+    """Also starts a fork server for further members. The shared one is in another network."""
+    preloaded.install()
+    with (
+        fork_server("kvstore.cli.main", "kvstore.cli.main", "kvstore.server.daemon", "aiohttp.web"),
+        make_cluster(tmp_path_factory.mktemp("member")) as cluster,
+    ):
         yield cluster.servers[0]
 
 
@@ -320,6 +327,7 @@ def responds(client):
         return client.put("key", "value", timeout=0.5)
 
 
+@preloaded.fresh()
 def kvstore(*arguments):
     command = [sys.executable, "-m", "kvstore.cli.main", *arguments]
     return subprocess.run(command, env=environment(), capture_output=True, timeout=within_s(10))
@@ -425,6 +433,7 @@ def test_nightly_clients_find_a_name_after_a_long_absence(store, names, member):
         until(lambda: all([*map(responds, (busy, idle, new)), events]), timeout_s=SOON_S)
 
 
+@preloaded.fresh()
 def test_nightly_members_regain_their_quorum_alongside_hanging_names(names, tmp_path):
     cluster = make_cluster(tmp_path, size=3)
     first, second, third = cluster.servers
@@ -446,6 +455,7 @@ def test_nightly_members_regain_their_quorum_alongside_hanging_names(names, tmp_
             until(lambda: responds(client), timeout_s=5)
 
 
+@preloaded.fresh()
 def test_nightly_backups_and_spans_find_a_new_address(names, tmp_path):
     def reaches(hosts):
         responds(client)
@@ -507,6 +517,7 @@ def test_nightly_envoy_reaches_a_member_alongside_hanging_names(names, tmp_path)
         until(lambda: new.contacts, timeout_s=10)
 
 
+@preloaded.fresh()
 def test_nightly_sidecar_reaches_upstreams_alongside_a_hanging_name(names, member, tmp_path):
     from tests.support.agents import Agent
 

@@ -25,10 +25,12 @@ exec "$@"
 @pytest.mark.parametrize(
     "cases",
     [
-        pytest.param("dials", marks=pytest.mark.integration),
-        pytest.param("clients", marks=pytest.mark.integration),
-        pytest.param("nightly", marks=[pytest.mark.nightly, pytest.mark.timeout(600)]),
+        pytest.param(
+            "not test_nightly_", marks=[pytest.mark.integration, pytest.mark.timeout(240)]
+        ),
+        pytest.param("test_nightly_", marks=[pytest.mark.nightly, pytest.mark.timeout(600)]),
     ],
+    ids=["regular", "nightly"],
 )
 def test_names_that_hang_fail_and_change(tmp_path, cases):
     require("ip")
@@ -38,12 +40,12 @@ def test_names_that_hang_fail_and_change(tmp_path, cases):
     # With these options, a lookup without a response outlasts every time limit of the cases.
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\noptions timeout:30 attempts:5\n")
     (tmp_path / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files dns\n")
-    run = [sys.executable, "-m", "pytest", "tests/process/name_cases.py", "-k", f"test_{cases}_"]
-    options = ["--noconftest", "-oaddopts=", "-pno:cacheprovider", "-xq", "--tb=short"]
+    run = [sys.executable, "-m", "pytest", "tests/process/name_cases.py", "-k", cases]
+    options = ["--noconftest", "-oaddopts=", "-pno:cacheprovider", "-ptimeout", "-xq", "--tb=short"]
     result = subprocess.run(
         [*unshare, "sh", "-ec", SETUP, ROOT, *run, *options, f"--basetemp={tmp_path}/cases"],
         cwd=tmp_path,
-        env=environment(KVSTORE_PRIVATE_NETWORK="1"),
+        env=environment(KVSTORE_PRIVATE_NETWORK="1", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
         capture_output=True,
         text=True,
     )
