@@ -7,6 +7,7 @@ Run it as `python -m tests.contract.metered_server serve …` with METER=PATH. T
 from __future__ import annotations
 
 import asyncio
+import cProfile
 import ctypes
 import mmap
 import os
@@ -38,20 +39,19 @@ def open_meter(path: Path) -> Meter:
 
 
 def measure(meter: Meter) -> None:
-    loop, calls = asyncio.get_running_loop(), 0
-
-    def count(_frame: object, event: str, _argument: object) -> None:
-        nonlocal calls
-        calls += event in ("call", "c_call")
+    loop = asyncio.get_running_loop()
+    profile = cProfile.Profile(subcalls=False)  # much faster than a hook written in Python
 
     def sample(started_s: float) -> None:
-        nonlocal calls
+        profile.disable()
         now_s = time.thread_time()
         meter.cpu_s = max(meter.cpu_s, now_s - started_s)
-        meter.calls, calls = max(meter.calls, calls), 0
+        meter.calls = max(meter.calls, sum(each.callcount for each in profile.getstats()))
+        profile.clear()
         meter.samples += 1
-        sys.setprofile(count if meter.counts else None)
         loop.call_later(INTERVAL_S, sample, now_s)
+        if meter.counts:
+            profile.enable()
 
     sample(time.thread_time())
 

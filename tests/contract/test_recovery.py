@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager
 from copy import copy
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -86,6 +87,13 @@ def failed(member: Member, tenants: Sequence[Tenant]) -> list[Tenant]:
     return [each for each in tenants if not each.is_healthy(member)]
 
 
+def wait_for_health(member: Member, tenants: Sequence[Tenant], what: str) -> None:
+    """Waits until all are healthy at once. Polling all of them from the start is expensive."""
+    for tenant in tenants:
+        until(partial(tenant.is_healthy, member), f"{what}: {tenant}")
+    until(lambda: not failed(member, tenants), what)
+
+
 def wait_for_failure(member: Member, tenants: Sequence[Tenant]) -> None:
     """Waits for tenants whose last heartbeat has just been sent."""
     started = time.monotonic()
@@ -142,7 +150,7 @@ def lost(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
             for tenant in (*moved, *dead):
                 tenant.create(member)
                 created.append(tenant)
-            until(lambda: not failed(member, [*created, *idle]), "all tenants are healthy")
+            wait_for_health(member, [*created, *idle], "all tenants are healthy")
             run(f"--endpoints={member.server.endpoint}", "snapshot", "save", directory / "backup")
             saved = consul_snapshot(member, "GET")
         member.server.kill()
@@ -263,7 +271,7 @@ def test_applications_move_one_by_one(tmp_path: Path) -> None:
             for tenant in (*staying, *dying, *moving, late):
                 tenant.create(old)
                 (here if tenant in staying else leaving).append(tenant)
-            until(lambda: not failed(new, [*here, *leaving]), "all tenants are mirrored")
+            wait_for_health(new, [*here, *leaving], "all tenants are mirrored")
         there += moving
         wait_for_failure(old, [*dying, *moving, late])
         caught_up()

@@ -219,9 +219,12 @@ async def browser() -> AsyncIterator[Browser]:
             "--disable-sync",
             "--no-first-run",
             "--hide-scrollbars",
+            # Chromium's own window and address bar would cost more CPU time than most tests.
+            "--no-startup-window",
+            "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIReloadButton,"
+            "InitialWebUI,PreloadTopChromeWebUI,SpareRendererForSitePerProcess",
             "--remote-debugging-port=0",
             f"--user-data-dir={profile}",
-            "about:blank",
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.DEVNULL,
             env={**os.environ, "LANG": "C.UTF-8", "TMPDIR": profile},
