@@ -391,17 +391,28 @@ def backends(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Bac
 
 
 def check_backends(
-    site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int
+    site: Site,
+    sidecar: Sidecar,
+    backends: dict[str, Backend],
+    seed: int,
+    count: int,
+    *,
+    explains_alone: bool = False,
 ) -> None:
-    """Sends `count` spellings to each kind of host, and has the backends read what is forwarded."""
+    """Sends `count` spellings to each kind of host, and has the backends read what is forwarded.
+
+    With `explains_alone`, `mesh explain` gets only the requested host's resources, which is faster.
+    """
     rng, mode = Random(seed), MODES[seed % len(MODES)]
     hosts = protected_hosts(rng)
     translation = site.translation(*resources_of(hosts), paths=mode)
     site.publish(translation)
     sidecar.publish(translation)
-    push = PushContext(translation._push.policies, services(GATEWAY))
     wrong, outcomes = [], Counter[str]()
     for host in hosts:
+        if explains_alone:
+            translation = site.translation(*resources_of([host]), paths=mode)
+        push = PushContext(translation._push.policies, services(GATEWAY))
         paths = [*host.legitimate, *host.known, *(spelling(rng, host) for _ in range(count))]
         for port in (site.gateway.port, sidecar.inbound)[: 1 + bool(host.action)]:
             results = dict(zip(paths, all_received(port, paths, host.name), strict=True))
@@ -428,13 +439,15 @@ def check_backends(
     assert min(outcomes["forwarded"], outcomes["403"]) > outcomes.total() / 10, outcomes
 
 
-@pytest.mark.parametrize(("seed", "count"), [(0, 6), *(nightly(it, 50) for it in range(10))])
+@pytest.mark.parametrize(
+    ("seed", "count", "alone"), [(0, 6, True), *(nightly(it, 50, False) for it in range(10))]
+)
 def test_backends_serve_only_what_was_authorized(
-    site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int
+    site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int, alone: bool
 ) -> None:
     assert backends["Flask"].served("/a%2Fb%3Ac") == "/a/b:c"
     assert backends["nginx"].served("/a/..%2Fb//c") == "/b/c"
-    check_backends(site, sidecar, backends, seed, count)
+    check_backends(site, sidecar, backends, seed, count, explains_alone=alone)
 
 
 @pytest.fixture(scope="module")

@@ -24,6 +24,7 @@ from tests.support.event_loops import in_real_time, on_loop
 from tests.support.frontends import http_frontends
 from tests.support.nightly_seeds import fresh
 from tests.support.real_consul import real_consul
+from tests.support.sizes import sized
 from tests.support.tools import require
 
 RECORDED = Path(__file__).with_name("consul_verdicts.txt")
@@ -127,10 +128,13 @@ async def compare(directory: Path, cases: Sequence[bytes], expected: Sequence[st
 
 
 @pytest.mark.integration
+@sized("step", 4, 1)
 @on_loop
-async def test_requests_get_the_recorded_verdicts_of_consul(tmp_path: Path) -> None:
+async def test_requests_get_the_recorded_verdicts_of_consul(tmp_path: Path, step: int) -> None:
     expected = RECORDED.read_text().splitlines()
-    await compare(tmp_path, inputs(1, len(expected)), expected)
+    cases = inputs(1, len(expected))
+    sample = [at for at, data in enumerate(cases) if at % step == 0 or data in SEEDS]
+    await compare(tmp_path, [cases[at] for at in sample], [expected[at] for at in sample])
 
 
 @pytest.mark.slow

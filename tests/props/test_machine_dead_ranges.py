@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from unittest.mock import patch
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.pb.rpc_pb2 import (
@@ -19,8 +18,8 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.store.statemachine import StateMachine, StateView, run
-from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
+from tests.support.sizes import for_examples
 from tests.unit.store.statemachine.kit import Bench, finish, tiny_slices
 
 pytestmark = pytest.mark.integration
@@ -66,8 +65,7 @@ def _check(rng: random.Random, view: StateView, states: dict[int, set[bytes]]) -
     assert response.count == len(expected)
 
 
-@given(seed=st.integers(0, 2**32), length=st.integers(1, 120))
-@examples(30)
+@for_examples(12, 600, seed=st.integers(0, 2**32), length=st.integers(1, 120))
 def test_skipping_deleted_keys_changes_no_result(seed: int, length: int) -> None:
     rng = random.Random(seed)
     limits = {

@@ -86,7 +86,7 @@ def test_seed_is_repeatable_and_a_shorter_run_is_a_prefix() -> None:
 
 @pytest.mark.integration
 def test_shrink_minimizes_a_failing_seed() -> None:
-    case, outcome = shrink(Case(3, "canary"), budget=12)
+    case, outcome = shrink(Case(2, "canary"), budget=12)
     assert outcome.violation is not None
     assert outcome.violation.number == "canary"
     assert outcome.ticks < 500

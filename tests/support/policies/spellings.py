@@ -156,8 +156,9 @@ def resources_of(hosts: Sequence[Host]) -> Iterator[str]:
             operation = {"hosts": [host.name], **host.rule}
             spec = {"action": host.action, "rules": [{"to": [{"operation": operation}]}]}
             yield resource("AuthorizationPolicy", f"host-{at}", spec)
-    others = {"notHosts": [each.name for each in hosts if each.action == "ALLOW"]}
-    yield resource("AuthorizationPolicy", "others", {"rules": [{"to": [{"operation": others}]}]})
+    if restricted := [each.name for each in hosts if each.action == "ALLOW"]:
+        rule = {"to": [{"operation": {"notHosts": restricted}}]}
+        yield resource("AuthorizationPolicy", "others", {"rules": [rule]})
 
 
 def spelling(rng: Random, host: Host) -> str:

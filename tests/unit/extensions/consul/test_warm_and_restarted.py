@@ -284,9 +284,9 @@ IDENTITIES = ("anonymous", "user", "acl token")
     ("identity", "seed", "steps"),
     [
         ("anonymous", 0, 30),
-        ("anonymous", 3, 30),
         ("user", 1, 30),
         ("acl token", 2, 15),
+        nightly("anonymous", 3, 30),
         *(nightly(IDENTITIES[seed % 3], seed, 300) for seed in fresh(9, first=4)),
     ],
 )

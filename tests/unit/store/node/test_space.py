@@ -15,6 +15,7 @@ from kvstore.store.statemachine import CommandKind, features
 from kvstore.store.statemachine.features import SPACE_MANAGEMENT
 from kvstore.store.statemachine.limits import JOURNAL_PREFIX
 from tests.support.event_loops import on_loop
+from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, get, put, running
 
@@ -240,14 +241,20 @@ async def test_enabling_compaction_by_size_clears_an_earlier_alarm(tmp_path: Pat
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("settings", "share"), [(BY_SIZE, 8), (MANUAL, 2)])
+@pytest.mark.parametrize(
+    ("settings", "share", "written_bytes"),
+    [
+        *((BY_SIZE, 8, QUOTA // 3), nightly(BY_SIZE, 8, QUOTA)),
+        *((MANUAL, 2, QUOTA * 2 // 3), nightly(MANUAL, 2, QUOTA)),
+    ],
+)
 @on_loop
 async def test_the_service_history_has_a_limit_in_bytes(
-    tmp_path: Path, settings: Any, share: int
+    tmp_path: Path, settings: Any, share: int, written_bytes: int
 ) -> None:
     async with running(tmp_path, "a", "b", **settings) as nodes:
         node = nodes.by_name["a"]
-        for number in range(QUOTA // 8_000):
+        for number in range(written_bytes // 8_000):
             await write(node, JOURNAL_PREFIX + b"web", 8_000)
             await asyncio.sleep(0.1)
             if settings is MANUAL and number % 20 == 0:
@@ -269,10 +276,10 @@ async def test_the_service_history_while_a_member_is_down(
     """Trimming needs a feature, and enabling it needs every member."""
 
     async def flap(size_bytes: int) -> None:
-        for number in range(size_bytes // 8_000):
-            await write(node, JOURNAL_PREFIX + b"web", 8_000)
+        for number in range(size_bytes // 16_000):
+            await write(node, JOURNAL_PREFIX + b"web", 16_000)
             await asyncio.sleep(0.1)
-            if number % 20 == 0:
+            if number % 10 == 0:
                 await compact(node)
         await asyncio.sleep(2)
 

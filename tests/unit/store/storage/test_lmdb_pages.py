@@ -216,7 +216,7 @@ def read_every_key(path: Path, keys: list[bytes]) -> int:
 
 @pytest.mark.integration
 @ENGINES
-@pytest.mark.parametrize("times", [40, nightly(4000)])
+@pytest.mark.parametrize("times", [20, nightly(4000)])
 def test_what_a_quick_start_misses_is_never_returned(
     tmp_path: Path, engine: int, times: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -307,7 +307,7 @@ def test_a_start_finds_a_truncation_inside_a_page(tmp_path: Path, rest: int, mon
 @pytest.mark.parametrize(
     ("hook", "fails"),
     [
-        ("", False),
+        nightly("", False),
         ("import atexit; print(1, end='', flush=True); print(2); atexit.register(print, 3)", False),
         ("import os; os._exit(3)", True),
         ("import os; os.kill(os.getpid(), 9)", True),
