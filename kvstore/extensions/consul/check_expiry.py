@@ -15,11 +15,11 @@ critical is measured with `Ages`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Iterable
 from functools import partial
 
+from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.check_definitions import CheckDefinition
@@ -81,9 +81,7 @@ class CheckReaper:
         PRINCIPAL.set(MEMBER)
         await self._view.settle()
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.SWEEP_S):
-                    await self._keys.expired_event.wait()
+            await wait_event(self._keys.expired_event, limits.SWEEP_S)
             self._keys.expired_event.clear()
             if not self._member.is_leader:
                 await asyncio.sleep(limits.FOLLOWER_EXPIRY_DELAY_S)

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.check_states import checks_of
@@ -81,9 +82,7 @@ class SessionChecks:
                 self._member, SESSIONS, prefix_end(SESSIONS), self._loaded, self._changed
             )
         finally:
-            for task in self._monitors.values():
-                task.cancel()
-            await asyncio.gather(*self._monitors.values(), return_exceptions=True)
+            await cancel_and_wait(*self._monitors.values())
 
     async def _loaded(self, found: Sequence[Any], _revision: int) -> None:
         for key in list(self._monitors):

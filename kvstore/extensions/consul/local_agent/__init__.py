@@ -31,6 +31,7 @@ from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.limits import CALL_MAX_S, CALL_MIN_S, HEARTBEATS_PER_TTL
 from kvstore.base.listeners import BACKLOG, raise_file_limit
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.base.tls_contexts import member_context
 from kvstore.cli.context import Session
 from kvstore.extensions.consul.config_files.files import Definitions, read_definitions
@@ -344,9 +345,7 @@ class LocalAgent:
             await self._sync.flush()
 
     async def _leave(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         if self._leaves and self._sync.has_joined:
             await self._sync.leave()
 

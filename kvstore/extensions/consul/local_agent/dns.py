@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from kvstore.base.listeners import ConnectionListener
 from kvstore.base.name_lookups import resolve_async, try_addresses
+from kvstore.base.tasks import TaskSet
 from kvstore.extensions.consul import limits
 from kvstore.server.binding import DnsSockets
 
@@ -27,8 +28,8 @@ class DnsForwarder:
     def __init__(self, members: Sequence[Address]) -> None:
         self._members = random.sample(members, len(members))
         """The member that responded last is first."""
-        self._queries: set[asyncio.Task[None]] = set()
-        self._connections: set[asyncio.Task[None]] = set()
+        self._queries = TaskSet()
+        self._connections = TaskSet()
 
     def prefer(self, member: Address) -> None:
         """Sends later queries to this member first."""
@@ -98,13 +99,12 @@ class DnsForwarder:
         return query[:2] + bytes((query[2] | _IS_RESPONSE, _SERVFAIL)) + query[4:]
 
 
-def _start(work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> bool:
+def _start(work: Coroutine[Any, Any, None], tasks: TaskSet) -> bool:
     """Starts a task, unless there are too many."""
     if len(tasks) >= limits.DNS_CLIENTS_MAX:
         work.close()
         return False
-    tasks.add(task := asyncio.create_task(work))
-    task.add_done_callback(tasks.discard)
+    tasks.spawn(work)
     return True
 
 

@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 from kvstore.agent.limits import HEARTBEATS_PER_TTL
 from kvstore.agent.registration import RegistrationRejectedError
+from kvstore.base.tasks import wait_event
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.local_agent.members import Members, NoMemberError
 from kvstore.extensions.consul.local_agent.state import LocalCheck, LocalService, LocalState
@@ -88,8 +89,7 @@ class CatalogSync:
     async def flush(self) -> None:
         """Waits briefly for the catalog, so that a client finds what it has just registered."""
         self._state.notify()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._next_pass.wait(), limits.SYNC_WAIT_S)
+        await wait_event(self._next_pass, limits.SYNC_WAIT_S)
 
     async def require_admission(self) -> None:
         """Raises `ApiError` if the node was rejected. At startup, waits until that is known, or
@@ -120,8 +120,7 @@ class CatalogSync:
             self._logged = self._problems
             self._is_outdated |= bool(self._problems)
             delay_s = min(2 * delay_s, longest_s) if self._problems else limits.RETRY_S
-            with suppress(TimeoutError):
-                await asyncio.wait_for(changed.wait(), delay_s if self._problems else None)
+            await wait_event(changed, delay_s if self._problems else None)
 
     def _on_node_error(self, error: ApiError) -> None:
         """Raises RegistrationRejectedError if the agent has started without permission."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from unittest.mock import AsyncMock, Mock
@@ -53,6 +54,19 @@ async def test_results_are_written_with_the_token_of_a_check(tmp_path):
     state.update_ttl(state.checks["c"], "passing", "")
     await sync._write_service("web", state.services["web"], True)
     assert written == [("service", "critical"), ("check", "passing")]
+
+
+@on_loop
+async def test_a_change_at_the_moment_of_the_shutdown_does_not_keep_the_agent_running(tmp_path):
+    state = state_with(tmp_path / "state", "a")
+    members = Mock(call=AsyncMock(side_effect=ApiError(500, "No cluster leader")))
+    sync = CatalogSync(state, members, ConsulNode("n", "10.0.0.1"), Tokens("", "", ""), 10)
+    task = asyncio.create_task(sync.run())
+    await sync.flush()
+    state.notify()
+    task.cancel()
+    await asyncio.wait([task], timeout=60)
+    assert task.cancelled()
 
 
 def loaded(directory):
