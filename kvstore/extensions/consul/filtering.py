@@ -517,6 +517,8 @@ class Pattern:
     """A regular expression with a memory limit. Raises `PatternError` if it is invalid."""
 
     def __init__(self, text: str) -> None:
+        if problem := repetition_error(text):
+            raise PatternError(problem)
         options = re2.Options()
         options.log_errors = False
         options.never_capture = True
