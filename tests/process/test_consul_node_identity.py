@@ -57,6 +57,20 @@ def test_the_id_is_saved_a_clone_is_rejected_and_heartbeats_are_not_audited(tmp_
     assert 2 <= events.count("catalog/register") <= 3  # each start, but no heartbeat
 
 
+@pytest.mark.nightly
+def test_heartbeats_of_a_node_with_large_metadata_are_accepted(tmp_path):
+    with Site(tmp_path) as site:
+        site.secure()
+        node = site.token("node", 'node "host" { policy = "write" }')
+        site.write("a", node_meta={f"k{each}": "é" * 250 for each in range(60)})
+        agent = site.start(f"--token={node}")
+        until(site.member.checks, "the node is registered")
+        site.member.get(f"acl/policy/{site.member.get('acl/policy/name/node')['ID']}", "DELETE")
+        agent.stop(signal.SIGKILL)
+        site.start(f"--token={node}")
+        assert Api(site.local.port, site.member.token).put("session/create")
+
+
 def test_members_without_the_api_expire_checks_and_sessions(tmp_path):
     member, cluster = Api(*free_ports(1)), make_cluster(tmp_path, size=3)
     cluster.servers[0].extra = (f"--listen-consul=127.0.0.1:{member.port}",)
@@ -65,7 +79,7 @@ def test_members_without_the_api_expire_checks_and_sessions(tmp_path):
         checks = [{"TTL": ttl, "Status": "passing"} for ttl in ("1h", "3s")]
         member.put(REGISTER, {"Name": "other", "Port": 80, "Checks": [checks[0]] * 2})
         member.put(REGISTER, {"Name": "app", "Port": 80, "Checks": checks})
-        member.send("PUT", "session/create", {"NodeChecks": ["service:app:2"]})
+        member.put("session/create", {"NodeChecks": ["service:app:2"]})
         cluster.servers[0].kill()
 
         def status(service):
@@ -75,6 +89,20 @@ def test_members_without_the_api_expire_checks_and_sessions(tmp_path):
         until(lambda: status("app") == "DOWN", "the second check expires", 30)
         until(lambda: not client.get_prefix("/kvstore/consul/sessions/"), "the session ends")
         assert status("other") == "UP"
+
+
+@pytest.mark.slow
+def test_a_rollback_to_an_agent_of_1_0_keeps_its_sessions(tmp_path):
+    class OldAgent(Agent):
+        variables = {"PYTHONPATH": str(commits.require(RELEASE, tmp_path / "old"))}
+
+    with Site(tmp_path) as site:
+        agent = site.start("--ttl=10m")
+        session, before = site.local.put("session/create")["ID"], node_id(site)
+        agent.stop(signal.SIGKILL)
+        site.callback(OldAgent(tmp_path / "agent", site.cluster.endpoints, *site.flags).close)
+        until(lambda: node_id(site) != before, "the old agent has the node", 30)
+        assert site.member.get(f"session/info/{session}")
 
 
 @pytest.mark.slow
@@ -103,6 +131,8 @@ def test_an_agent_of_1_0_is_upgraded_without_losing_its_sessions(tmp_path, has_o
         taken = node_id(site)
         agent.send(signal.SIGSTOP)
         until(lambda: node_id(site) != taken, "the clone takes over", 30)
+        # Until its first heartbeat is stored, either agent may get the node.
+        until(lambda: site.member.checks()["serfHealth"] == "passing", "the clone is alive", 30)
         taken = node_id(site)
         agent.send(signal.SIGCONT)
         until(lambda: site.local.send("GET", "status/leader")[0] == 500, "one is rejected", 30)

@@ -89,12 +89,14 @@ class ConsulNode(NamedTuple):
 
     def with_attributes(self, new: ConsulNode) -> ConsulNode:
         """Returns this node with the attributes of `new`, retaining its checks and the ID of a live
-        agent. Raises `NameReservedError` if `new` has another ID, except for an agent of 1.0.0,
-        whose ID changes when it is upgraded."""
+        agent. Raises `NameReservedError` if `new` has another ID, except for an upgrade from an
+        agent of 1.0.0, or a rollback to one at the same address."""
+        old_id = agent_id(self.name, "")
         is_reserved = (
             self.has_live_agent
             and is_agent_id(self.name, self.id)
-            and self.id != agent_id(self.name, "")
+            and self.id != old_id
+            and (new.id, new.address) != (old_id, self.address)
         )
         if is_reserved and new.id not in ("", self.id):
             raise NameReservedError(self.name)

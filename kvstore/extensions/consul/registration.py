@@ -459,11 +459,11 @@ class Registrar:
 
     async def heartbeat(self, name: str, id_: str, address: str) -> bool:
         """Restarts a node's `serfHealth` without the client's permissions, because the client has
-        proved its right to the ID. Returns False unless the node has this ID and address."""
+        proved its right to the ID. Returns False unless the node has this ID, address and check."""
 
         def matches() -> bool:
             node = self._keys.nodes.get(name)
-            return node is not None and (node.id, node.address) == (id_, address)
+            return bool(node and node.check(ALIVE) and (node.id, node.address) == (id_, address))
 
         previous = PRINCIPAL.set(MEMBER)
         try:

@@ -89,7 +89,8 @@ class Members:
         secret: str = "",
     ) -> tuple[Any, str]:
         """Makes an idempotent request, and returns its result and index. Raises `ApiError`."""
-        content = b"" if body is None else json.dumps(body).encode()
+        # With escapes, a heartbeat could exceed the size that members read without a token.
+        text = "" if body is None else json.dumps(body, ensure_ascii=False)
         headers = {"X-Consul-Token": token} if token else {}
         if secret:
             headers[SECRET_HEADER] = secret
@@ -97,7 +98,7 @@ class Members:
             method,
             f"/v1/{path}",
             headers,
-            content,
+            text.encode(errors="backslashreplace"),
             wait_s=wait_s,
             timeout_s=self._timeout_s,
             is_own=True,

@@ -57,7 +57,8 @@ class Host:
         check |= {"Interval": 3.0, "SuccessBeforePassing": 2, "FailuresBeforeCritical": 2}
         state.update([LocalService(service)], [LocalCheck(check)])
         node = ConsulNode("host", address, agent_id("host", self.secret))
-        sync = CatalogSync(state, Mock(call=self.call), node, Tokens("", self.tokens[0], ""), TTL_S)
+        members = Mock(call=self.call, are_down=False)
+        sync = CatalogSync(state, members, node, Tokens("", self.tokens[0], ""), TTL_S)
         tasks = [*map(asyncio.create_task, (sync.run(), sync.watch(), sync.send_heartbeats()))]
         try:
             yield sync
@@ -148,6 +149,26 @@ async def test_only_its_own_agent_takes_over_a_live_node_of_1_0(tmp_path, is_upg
             await sync.flush()
             assert bool(sync.rejection) != is_upgraded
             assert (await node(api))["ID"] == (sync.node.id if is_upgraded else old_id)
+
+
+@pytest.mark.parametrize(("address", "status"), [("10.0.0.1", 200), ("10.0.0.2", 409)])
+@on_loop
+async def test_an_agent_of_1_0_replaces_a_live_one_only_at_its_address(tmp_path, address, status):
+    async with serving(tmp_path) as api:
+        body = {**NODE, "ID": agent_id("host", "secret"), "AgentTTL": "1h"}
+        await api.put("catalog/register", body)
+        body |= {"ID": agent_id("host", ""), "Address": address}
+        assert (await api.request("PUT", "catalog/register", body)).status == status
+
+
+@on_loop
+async def test_a_secret_does_not_update_the_check_of_a_service(tmp_path):
+    async with serving(tmp_path) as api:
+        check = {"CheckID": "serfHealth", "ServiceID": "web", "Status": "critical"}
+        body = {"ID": agent_id("host", "secret"), "Service": {"Service": "web"}, "Check": check}
+        await api.put("catalog/register", NODE | body)
+        assert (await api(**{SECRET_HEADER: "secret"}).rejected("catalog/register", NODE))[0] == 403
+        assert not await api.get("health/service/web?passing")
 
 
 @on_loop
