@@ -12,6 +12,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
+from urllib.parse import quote
 
 import dns.message
 import dns.query
@@ -343,6 +344,10 @@ def test_events_are_filtered_and_responses_are_relayed(site):
         site.member.put("event/fire/deploy", b"all")
         assert waiting.result() == [*mine, "all"]
 
+    for pattern, reason in (("(?=h)", b"invalid"), ("a{0,1000}" * 5, b"optional repetitions")):
+        status, text = local.send("PUT", f"event/fire/deploy?node={quote(pattern)}")
+        assert (status, reason in text) == (500, True)
+
     assert local.send("GET", "kv?keys")[0] == 307
     assert local.headers["Location"] == "/v1/kv/?keys"
     assert local.send("GET", "catalog/services?dc=unknown")[0] == 500
@@ -383,7 +388,10 @@ def test_changes_during_an_outage_need_a_known_token_that_is_still_valid(site):
     web.put(REGISTER, {"ID": "new", "Name": "web"})
     assert app.send("PUT", "agent/service/deregister/new")[0] == 403
     assert unknown.send("PUT", "agent/service/deregister/new")[0] == 500
-    app.put("agent/service/deregister/app")
+    agent.stop(signal.SIGKILL)
+    agent = site.start(f"--token={member.token}", wait=False)
+    status = until(lambda: app.send("PUT", "agent/service/deregister/app")[0], "it is open", 30)
+    assert (status, unknown.send("PUT", "agent/service/deregister/new")[0]) == (200, 500)
     app.put(REGISTER, {"ID": "second", "Name": "app"})
     agent.stop(signal.SIGKILL)
     server.start()

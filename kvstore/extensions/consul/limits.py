@@ -146,6 +146,8 @@ OUTPUT_SYNC_S: Final = 300.0
 """Delay of a change to a check's output alone, like Consul's `check_update_interval`."""
 DECISIONS_MAX: Final = 10_000
 """Authorization decisions that are kept for the time in which no member responds."""
+GRANTS_MAX: Final = 2 * LOCAL_SERVICES_MAX
+"""Decisions that allow a write and are also saved in the state file."""
 DEFERRED_MAX: Final = 4096
 """Changes to services and checks that wait for a member to authorize them."""
 RELAYED_INDEXES_MAX: Final = 50_000

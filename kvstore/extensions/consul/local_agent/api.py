@@ -80,8 +80,8 @@ class _LocalOrigins(OriginPolicy):
         return False
 
 
-def _digest(value: object) -> bytes:
-    return sha256(ascii(value).encode()).digest()
+def _digest(value: object) -> str:
+    return sha256(ascii(value).encode()).hexdigest()[:32]
 
 
 class LocalApi(HttpApi):
@@ -97,10 +97,7 @@ class LocalApi(HttpApi):
     ) -> None:
         self._state, self._sync, self._members, self._reload_files = state, sync, members, reload
         self._origins = _LocalOrigins(hosts)
-        self._decisions: BoundedCache[tuple[bytes, bytes], bool] = BoundedCache(
-            limits.DECISIONS_MAX
-        )
-        """By the digests of the token and of the permission."""
+        self._decisions = state.decisions
         self._event_matches: BoundedCache[str, bool] = BoundedCache(2 * limits.EVENTS_MAX)
         self._indexes: BoundedCache[int, bool] = BoundedCache(limits.RELAYED_INDEXES_MAX)
         self._routes: dict[str, tuple[str, Callable[[ConsulRequest], Awaitable[ConsulResult]]]] = {
@@ -271,7 +268,7 @@ class LocalApi(HttpApi):
         """Returns the resources to which a token has this access, and whether a member has just
         confirmed that. While none responds, their last decisions apply."""
         client, has_acls = _digest(token), self._state.has_acls
-        keys = {each: (client, _digest((access, each))) for each in resources}
+        keys = {each: f"{access} {client} {_digest(each)}" for each in resources}
         is_known = not has_acls or None not in map(self._decisions.get, keys.values())
         wait_s = limits.RETRY_S if self._members.are_down else limits.SYNC_WAIT_S
         try:
@@ -283,7 +280,7 @@ class LocalApi(HttpApi):
             return {each for each in keys if not has_acls or self._decisions.get(keys[each])}, False
         except ApiError as error:
             for key in self._decisions.list_keys() if error.status == HTTPStatus.FORBIDDEN else ():
-                if key[0] == client:
+                if client in key:
                     self._decisions.drop(key)
             raise
         for each, key in keys.items() if self._state.has_acls else ():
@@ -366,19 +363,17 @@ class LocalApi(HttpApi):
         """Authorizes, applies and saves a change of definitions. It is deferred if no member
         responds, or if earlier changes are, so that undoing one of those leaves it in place."""
         state = self._state
-        if await self._require(req, "write", needed) and not state.deferred:
-            apply()
-            return await self._commit()
+        is_deferred = not await self._require(req, "write", needed) or bool(state.deferred)
         if len(state.deferred) >= limits.DEFERRED_MAX:
             raise NoMemberError(f"{len(state.deferred)} changes are already waiting for a member")
         before, needs = state.definitions(), sorted(set(needed()))
         apply()
         after = state.definitions()
-        state.deferred += (
-            Deferred(key, before.get(key), req.token, needs)
-            for key in before | after
-            if before.get(key) is not after.get(key)
-        )
+        for key in [each for each in before | after if before.get(each) is not after.get(each)]:
+            if is_deferred:
+                state.deferred.append(Deferred(key, before.get(key), req.token, needs))
+            else:
+                state.replaying.pop(key, None)
         return await self._commit()
 
     async def _commit(self) -> ConsulResult:

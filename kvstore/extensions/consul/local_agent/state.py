@@ -4,7 +4,8 @@ As in Consul, maintenance mode is a critical check. What does not come from a de
 saved in the state file, together with the results of TTL checks.
 
 A change that is accepted while no member responds is also recorded as `Deferred`, with the
-definition that it has replaced. The members authorize it later, and it is undone if they deny it.
+definition that it has replaced. The members authorize it before each attempt to write it, and it is
+undone if they deny it.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.agent.health import LOCAL_HOST
 from kvstore.base.atomic_files import write_atomic
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE
 from kvstore.extensions.consul.check_definitions import CheckDefinition, CheckRequest
@@ -137,7 +139,8 @@ def parse_state(content: bytes) -> dict[str, Any]:
     """Parses a state file. A TTL result is a status, an output and the Unix time of its expiry.
     Raises ValueError."""
     try:
-        saved = {"tokens": {}, "deferred": [], "adopted": None, **json.loads(content)}
+        saved = {"tokens": {}, "deferred": [], "grants": [], "adopted": None}
+        saved |= json.loads(content)
         if saved["format"] != _FORMAT:
             raise ValueError("it was written by a later version")
         kinds = {"ServiceID": LocalService, "CheckID": LocalCheck}
@@ -150,6 +153,7 @@ def parse_state(content: bytes) -> dict[str, Any]:
                 for id_, (status, output, expires) in saved["results"].items()
             },
             "tokens": {name: (str(new), old) for name, (new, old) in saved["tokens"].items()},
+            "grants": [*map(str, saved["grants"])],
             "deferred": [
                 Deferred((kind, id_), old and kinds[kind](*old), token, [*map(tuple, needs)])
                 for (kind, id_), old, token, needs in saved["deferred"]
@@ -235,6 +239,10 @@ class LocalState:
         self.tokens: dict[str, tuple[str, str | None]] = {}
         """By kind, a token that Consul had persisted, and the one in the files at that time."""
         self.deferred: list[Deferred] = []
+        self.replaying: dict[tuple[str, str], Deferred] = {}
+        """By key, the deferred changes that are authorized, but not yet in the catalog."""
+        self.decisions: BoundedCache[str, bool] = BoundedCache(limits.DECISIONS_MAX)
+        """The members' last decisions, by the access and the digests of the token and resource."""
         self.is_provisional = False
         """Whether this is a first start, in which no client has changed anything yet."""
         self.lock_path = path.with_suffix(".lock")
@@ -245,7 +253,7 @@ class LocalState:
         self._scheduler = scheduler
         self._saving = asyncio.Lock()
         self._is_saved = True
-        self._saved_attributes = ("", "", True)
+        self._saved_attributes: object = ("", "", True, 0, [])
 
     def notify(self) -> None:
         self.changed.set()
@@ -309,28 +317,27 @@ class LocalState:
             **{("CheckID", id_): each for id_, each in self.checks.items()},
         }
 
-    def settle(self, allowed: Sequence[bool]) -> dict[tuple[str, str], str]:
+    def settle(self, allowed: Sequence[bool]) -> None:
         """Applies the members' decisions on all deferred changes. Each definition goes back to its
-        last allowed change. Returns the tokens of those changes."""
-        tokens: dict[tuple[str, str], str] = {}
+        last allowed change, which is then `replaying`."""
         undone = {}
         for change, is_allowed in zip(self.deferred[::-1], allowed[::-1], strict=True):
             if is_allowed:
-                tokens.setdefault(change.key, change.token)
-            elif change.key not in tokens:
+                self.replaying.setdefault(change.key, change)
+            elif change.key not in self.replaying:
                 _LOG.warning(
                     "undoing the change to %s %r, which its token may not make", *change.key
                 )
                 undone[change.key] = change.previous
         self.deferred = []
-        self.update(
-            [each for each in undone.values() if isinstance(each, LocalService)],
-            [each for each in undone.values() if isinstance(each, LocalCheck)],
-            without_services=[id_ for kind, id_ in undone if kind == "ServiceID"],
-            without_checks=[id_ for kind, id_ in undone if kind == "CheckID"],
-            is_limited=False,
-        )
-        return tokens
+        if undone:
+            self.update(
+                [each for each in undone.values() if isinstance(each, LocalService)],
+                [each for each in undone.values() if isinstance(each, LocalCheck)],
+                without_services=[id_ for kind, id_ in undone if kind == "ServiceID"],
+                without_checks=[id_ for kind, id_ in undone if kind == "CheckID"],
+                is_limited=False,
+            )
 
     # ---- checks ----------------------------------------------------------------------------
 
@@ -444,6 +451,8 @@ class LocalState:
         self.node_id, self.node_secret = saved.get("node_id", ""), saved.get("node_secret", "")
         self.tokens, self.deferred = saved["tokens"], saved["deferred"]
         self.has_acls = saved.get("has_acls") is not False
+        for key in saved["grants"]:
+            self.decisions.put(key, True)
         if saved["adopted"] is not None:
             self._adopted = saved["adopted"]
         is_outdated = self.lock_path.exists() and not self.lock_path.stat().st_mtime
@@ -474,7 +483,8 @@ class LocalState:
 
     async def _save(self) -> str:
         async with self._saving:
-            attributes = self.node_id, self.node_secret, self.has_acls
+            unwritten = len(self.replaying) + len(self.deferred)
+            attributes = self.node_id, self.node_secret, self.has_acls, unwritten, self._grants()
             try:
                 if not self._is_saved or attributes != self._saved_attributes:
                     self._is_saved, self._saved_attributes = True, attributes
@@ -488,6 +498,11 @@ class LocalState:
                 return problem
         return ""
 
+    def _grants(self) -> list[str]:
+        """Returns the latest decisions that allow a write, for a restart during an outage."""
+        keys = filter(self.decisions.get, self.decisions.list_keys())
+        return sorted([each for each in keys if each.startswith("write")][-limits.GRANTS_MAX :])
+
     def _document(self) -> dict[str, Any]:
         to_unix_s = time.time() - asyncio.get_running_loop().time()
         return {
@@ -496,10 +511,11 @@ class LocalState:
             "node_secret": self.node_secret,
             "has_acls": self.has_acls,
             "tokens": self.tokens,
+            "grants": self._grants(),
             "adopted": self._adopted,
             "deferred": [
                 (key, old and (old.fields, old.from_file), token, needs)
-                for key, old, token, needs in self.deferred
+                for key, old, token, needs in (*self.replaying.values(), *self.deferred)
             ],
             "services": [each.fields for each in self.services.values() if not each.from_file],
             "checks": [each.fields for each in self.checks.values() if not each.from_file],

@@ -13,20 +13,26 @@ import logging
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from kvstore.agent.limits import HEARTBEATS_PER_TTL
 from kvstore.agent.registration import RegistrationRejectedError
-from kvstore.base.tasks import wait_event
+from kvstore.base.tasks import poll_until, wait_event
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.local_agent.members import Members, NoMemberError
-from kvstore.extensions.consul.local_agent.state import LocalCheck, LocalService, LocalState
+from kvstore.extensions.consul.local_agent.state import (
+    Deferred,
+    LocalCheck,
+    LocalService,
+    LocalState,
+)
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, NameReservedError, is_agent_id
 from kvstore.extensions.consul.rows import Row, node_row, worst
 from kvstore.frontends.http.api_base import ApiError
 
 _LOG = logging.getLogger(__name__)
+_ADMISSION_POLL_S: Final = 0.01
 
 
 class Tokens(NamedTuple):
@@ -62,8 +68,8 @@ class CatalogSync:
         self.rejection = ""
         """Why the agent cannot have its node, or "" unless it was rejected."""
         self._clock = asyncio.get_running_loop().time
-        self._first_attempt = asyncio.Event()
-        """Set when the first attempt to get the node has ended."""
+        self._has_tried = False
+        """Whether the first attempt to get the node has ended."""
         self._held_until = 0.0
         """Until this time, no other agent can have taken the node."""
         self._is_catalog_unknown = True
@@ -77,8 +83,8 @@ class CatalogSync:
         self._service_tokens: dict[str, str] = {}
         self._check_owners: dict[str, str] = {}
         """What this process has written, which the agent token may be unable to read."""
-        self._replay_tokens: dict[tuple[str, str], str] = {}
-        """The tokens of the deferred changes that the current pass writes."""
+        self._failed_keys: set[tuple[str, str]] = set()
+        """The `Deferred.key` of everything that the current pass has failed to write."""
         self._is_outdated = True
         self._outputs_due = 0.0
         self._next_pass = asyncio.Event()
@@ -93,8 +99,11 @@ class CatalogSync:
 
     async def require_admission(self) -> None:
         """Raises `ApiError` if the node was rejected. At startup, waits until that is known, or
-        until no member has responded."""
-        await self._first_attempt.wait()
+        until no member has responded. An agent that has had the node waits for no retries."""
+        await poll_until(
+            lambda: self._has_tried or (self._state.node_id and self._members.are_down),
+            _ADMISSION_POLL_S,
+        )
         if self.rejection:
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, self.rejection)
 
@@ -111,7 +120,7 @@ class CatalogSync:
                 self._on_node_error(error)
                 longest_s = limits.SYNC_INTERVAL_MIN_S
             finally:
-                self._first_attempt.set()
+                self._has_tried = True
             done.set()
             for problem in self._problems - self._logged:
                 _LOG.warning("%s; retrying", problem)
@@ -176,7 +185,7 @@ class CatalogSync:
             self._is_outdated = False
             await self._or_heartbeat(self._read_catalog())
         await self._authorize_deferred()
-        self._first_attempt.set()
+        self._has_tried = True
         if with_output := self._clock() > self._outputs_due:
             self._outputs_due = self._clock() + limits.OUTPUT_SYNC_S
         state = self._state
@@ -195,7 +204,9 @@ class CatalogSync:
             if service and not (self._is_catalog_unknown and _lack_results(state.checks_of(id_))):
                 await self._write_service(id_, service, id_ in owners)
         await self._remove_others(withdraws)
-        self._replay_tokens.clear()
+        state.replaying = {
+            key: each for key, each in state.replaying.items() if self._is_unwritten(each)
+        }
         is_current = _includes(self._stored_node, self._node_row())
         if not (self.has_joined and self._is_alive() and (is_current or self._is_catalog_unknown)):
             await self._or_heartbeat(self._put_node())
@@ -219,16 +230,22 @@ class CatalogSync:
 
     async def _authorize_deferred(self) -> None:
         """Has the members decide on the changes that were accepted without them."""
-        allowed = []
-        for _, _, token, needs in self._state.deferred:  # which can grow meanwhile
+        state, allowed = self._state, []
+        state.deferred[:0] = state.replaying.values()  # their tokens may have been revoked since
+        state.replaying, self._failed_keys = {}, set()
+        for _, _, token, needs in state.deferred:  # which can grow meanwhile
             try:
                 allowed.append(await self._members.authorize(token, "write", needs) == set(needs))
             except ApiError as error:
                 if error.status != HTTPStatus.FORBIDDEN:
                     raise
                 allowed.append(False)
-        if allowed:
-            self._replay_tokens |= self._state.settle(allowed)
+        state.settle(allowed)
+
+    def _is_unwritten(self, change: Deferred) -> bool:
+        """A removed check counts as long as its service does, so that both are undone together."""
+        owner = change.previous.service_id if isinstance(change.previous, LocalCheck) else None
+        return change.key in self._failed_keys or ("ServiceID", owner) in self._failed_keys
 
     def _is_alive(self) -> bool:
         return self._checks.get(ALIVE, {}).get("Status") == "passing"
@@ -334,7 +351,7 @@ class CatalogSync:
     async def _remove_others(self, withdraws: bool) -> None:
         """Deregisters what the local state does not have, and all services if it `withdraws`."""
         state, tokens = self._state, self._service_tokens
-        replayed = {id_ for kind, id_ in self._replay_tokens if kind == "ServiceID"}
+        replayed = {id_ for kind, id_ in state.replaying if kind == "ServiceID"}
         for id_ in self._services.keys() | tokens.keys() | replayed:
             is_gone = withdraws or id_ not in state.services
             if is_gone and await self._deregister({"ServiceID": id_}, tokens.get(id_)):
@@ -363,8 +380,9 @@ class CatalogSync:
         if self._state.deferred and body.keys() & {"Checks", "ServiceID", "CheckID"}:
             raise NoMemberError("a change has yet to be authorized")
         rows = {"ServiceID": body.get("Service", {}).get("ID")}, body, *body.get("Checks", ())
-        keys = [(kind, row.get(kind)) for row in rows for kind in ("ServiceID", "CheckID")]
-        replayed = [self._replay_tokens[each] for each in keys if each in self._replay_tokens]
+        kinds = "ServiceID", "CheckID"
+        keys = [(kind, row[kind]) for row in rows for kind in kinds if row.get(kind)]
+        replayed = [each.token for each in map(self._state.replaying.get, keys) if each]
         for token in dict.fromkeys(replayed or tokens):
             try:
                 await self._members.call(
@@ -375,6 +393,7 @@ class CatalogSync:
                 raise
             except ApiError as error:
                 self._last_error = error.text
+        self._failed_keys.update(keys)
         self._problems.add(f"cannot {verb} {what}: {self._last_error}")
         return False
 

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvstore.base.tasks import running
 from kvstore.extensions.consul.local_agent.state import (
     Deferred,
     LocalCheck,
@@ -168,3 +169,55 @@ async def test_a_deferred_change_is_replayed_with_its_token(tmp_path, tokens, po
     ]
     assert sent == writes
     assert [each.row["Port"] for each in state.services.values()] == ([port] if port else [])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("is_revoked", [False, True])
+@on_loop
+async def test_a_failed_replay_never_falls_back_to_the_agents_token(tmp_path, is_revoked, restarts):
+    state, needs, tokens = loaded(tmp_path), [("service", "web")], []
+    check = LocalCheck({"CheckID": "c", "Name": "c", "ServiceID": "web", "TTL": 60.0})
+    state.deferred = [
+        Deferred(("ServiceID", "web"), LocalService({"Service": "web"}), "client", needs),
+        Deferred(("CheckID", "c"), check, "client", needs),
+    ]
+
+    async def call(_method, path, token, _body, **_):
+        if path == "catalog/deregister":
+            tokens.append(token)
+            if len(tokens) == 1:
+                raise ApiError(403, "ACL not found")
+
+    async def authorize(_token, _access, resources):
+        return set() if tokens and is_revoked else set(resources)
+
+    def new_sync():
+        members = Mock(call=call, authorize=authorize)
+        sync = CatalogSync(state, members, ConsulNode("n", "10.0.0.1"), Tokens("", "agent", ""), 10)
+        sync._read_catalog, sync._services = AsyncMock(), {"web": {}}
+        return sync
+
+    await (sync := new_sync())._reconcile()
+    if restarts:
+        await state.try_save()
+        state = loaded(tmp_path)
+        sync = new_sync()
+    for _ in range(2):
+        await sync._reconcile()
+    assert tokens == ["client"] * (1 if is_revoked else 2)
+    assert [*state.services, *state.checks] == (["web", "c"] if is_revoked else [])
+    await state.try_save()
+    assert not loaded(tmp_path).deferred
+
+
+@pytest.mark.parametrize(("node_id", "is_admitted"), [("id", True), ("", False)])
+@on_loop
+async def test_only_a_first_start_waits_for_members_that_are_down(tmp_path, node_id, is_admitted):
+    state = loaded(tmp_path)
+    state.node_id = node_id
+    members = Mock(are_down=False)
+    sync = CatalogSync(state, members, ConsulNode("n", "10.0.0.1"), Tokens("", "", ""), 10)
+    with running(sync.require_admission()) as tasks:
+        assert not (await asyncio.wait(tasks, timeout=1))[0]
+        members.are_down = True
+        assert bool((await asyncio.wait(tasks, timeout=1))[0]) == is_admitted
