@@ -79,7 +79,9 @@ def test_members_without_the_api_expire_checks_and_sessions(tmp_path):
         checks = [{"TTL": ttl, "Status": "passing"} for ttl in ("1h", "3s")]
         member.put(REGISTER, {"Name": "other", "Port": 80, "Checks": [checks[0]] * 2})
         member.put(REGISTER, {"Name": "app", "Port": 80, "Checks": checks})
-        member.put("session/create", {"NodeChecks": ["service:app:2"]})
+        member.send("PUT", "session/create", {"NodeChecks": ["service:app:2"]})
+        host = {"Node": "host", "Address": "10.0.0.1", "AgentTTL": "2s"}
+        member.put("catalog/register", {**host, "Service": {"Service": "hosted", "Port": 80}})
         cluster.servers[0].kill()
 
         def status(service):
@@ -88,7 +90,9 @@ def test_members_without_the_api_expire_checks_and_sessions(tmp_path):
 
         until(lambda: status("app") == "DOWN", "the second check expires", 30)
         until(lambda: not client.get_prefix("/kvstore/consul/sessions/"), "the session ends")
-        assert status("other") == "UP"
+        assert status("other") == status("hosted") == "UP"  # no agent can send heartbeats
+        cluster.servers[0].start()
+        until(lambda: status("hosted") == "DOWN", "a member with the API fails the node", 30)
 
 
 @pytest.mark.slow

@@ -55,7 +55,7 @@ async def run_without_api(context: ServerContext) -> None:
     try:
         await asyncio.gather(
             view.keys.run(),
-            CheckReaper(context, view, Registrar(context, view)).run(),
+            CheckReaper(context, view, Registrar(context, view), has_api=False).run(),
             SessionChecks(context, view, Leases(context.node)).run(),
         )
     finally:
@@ -65,7 +65,12 @@ async def run_without_api(context: ServerContext) -> None:
 class CheckReaper:
     """Background task that expires checks on one member."""
 
-    def __init__(self, context: ServerContext, view: ConsulView, registrar: Registrar) -> None:
+    def __init__(
+        self, context: ServerContext, view: ConsulView, registrar: Registrar, has_api: bool = True
+    ) -> None:
+        self._has_api = has_api
+        """Only members with the API fail nodes. While they are all down, no local agent can send
+        heartbeats, and every live host would lose its traffic and its locks."""
         self._member = context.node
         self._registry = context.registry
         self._view = view
@@ -108,7 +113,7 @@ class CheckReaper:
         for node in list(self._keys.nodes.values()):
             for check in node.checks:
                 expire = partial(self._expire_node_check, check.definition.id)
-                if expire(node) is not node:
+                if (self._has_api or check.definition.id != ALIVE) and expire(node) is not node:
                     await self._registrar.change_node(node.name, expire)
             if await self._is_abandoned(node):
                 await self._registrar.remove_abandoned(node)

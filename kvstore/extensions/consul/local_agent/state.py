@@ -139,7 +139,7 @@ def parse_state(content: bytes) -> dict[str, Any]:
     """Parses a state file. A TTL result is a status, an output and the Unix time of its expiry.
     Raises ValueError."""
     try:
-        saved = {"tokens": {}, "deferred": [], "grants": [], "adopted": None}
+        saved: dict[str, Any] = {"tokens": {}, "deferred": [], "grants": [], "adopted": None}
         saved |= json.loads(content)
         if saved["format"] != _FORMAT:
             raise ValueError("it was written by a later version")
