@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, Protocol
@@ -202,11 +202,10 @@ class Router(AuthenticatedApi):
         # The index of the event list is a hash.
         if not self._is_ahead(req) or req.request.path == "/v1/event/list":
             return False
-        with suppress(EtcdError, TimeoutError):
-            async with asyncio.timeout(min(req.requested_wait_s(), limits.FOREIGN_INDEX_WAIT_S)):
-                await self._member.linearize()
-            return self._is_ahead(req)
-        return False
+        # Without a leader, this fails. The member could otherwise only block on an index that may
+        # never be reached, or return an older result than the client has.
+        await self._member.linearize()
+        return self._is_ahead(req)
 
     def _is_ahead(self, req: ConsulRequest) -> bool:
         member, is_acl = self._member, req.request.path.startswith("/v1/acl/")

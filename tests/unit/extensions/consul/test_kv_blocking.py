@@ -84,6 +84,27 @@ async def test_another_clusters_index_does_not_block(tmp_path: Path) -> None:
 
 
 @on_loop
+async def test_a_member_catches_up_before_it_judges_an_index(tmp_path: Path) -> None:
+    async with http_frontends(tmp_path, make_app, "a", "b", "c") as frontends:
+        leader, follower = await frontends.world.leader(), await frontends.world.follower()
+        names = {each: name for name, each in frontends.world.registries.items()}
+
+        def query(index: int) -> asyncio.Task[HttpResponse]:
+            path = f"/v1/kv/a?raw&stale&index={index}&wait=60s"
+            return asyncio.create_task(frontends.get(path, member=names[follower]))
+
+        async with lagging(follower):
+            await frontends.put("/v1/kv/a", member=names[leader], data=b"one")
+            own = query(index_of(await frontends.get("/v1/kv/a", member=names[leader])))
+            foreign = query(10**6)
+            await asyncio.sleep(3)
+        assert (await asyncio.wait_for(foreign, 5)).body == b"one"
+        assert not own.done()
+        await frontends.put("/v1/kv/a", member=names[leader], data=b"two")
+        assert (await own).body == b"two"
+
+
+@on_loop
 async def test_creation_and_deletion_wake_queries(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         node = next(iter(frontends.world.nodes.by_name.values()))
