@@ -43,6 +43,9 @@ class SourceKind(ABC):
     async def clean(client: AsyncClient, origin: str) -> None:
         """Removes what was imported along with the instances that --clean has removed."""
 
+    async def follow(self) -> None:  # noqa: B027
+        """Synchronizes what must not delay the instances. Runs until canceled, inside `open`."""
+
     @abstractmethod
     def open(
         self, client: AsyncClient, reporter: ImportReporter

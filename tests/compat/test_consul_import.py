@@ -102,6 +102,47 @@ def test_keys_and_queries_are_synchronized_until_they_change_here(tmp_path):
         assert (keys(target), names()) == ({"mine": "here", "locked": "1"}, {"geo-", "TAKEN"})
 
 
+def test_copies_survive_a_token_that_loses_permissions(tmp_path):
+    with migration(tmp_path) as both:
+        source, target, log = both.source, both.target, tmp_path / "import.log"
+
+        def permit(*resources, id_=""):
+            rules = "\n".join(f'{each}_prefix "" {{ policy = "read" }}' for each in resources)
+            return source.put(f"acl/policy/{id_}".rstrip("/"), Name="import", Rules=rules)["ID"]
+
+        policy = permit("key", "node", "service")
+        register(source, "host", "192.0.2.1", {"Service": "web", "Port": 80})
+        source.request("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": x}} for x in ("a", "x//y")])
+        variables = both.variables | {"CONSUL_HTTP_TOKEN": source.issue("import")[1]}
+        with started(both.command("--keys", "--follow"), log, **variables):
+            until(lambda: "keys: 2 copied" in log.read_text(), "the keys")
+            until(lambda: get(target, "health/service/web"), "the instance")
+            write(source, f"kv/a?acquire={source.put('session/create')['ID']}")
+            until(lambda: "kept      a" in log.read_text(), "the hidden session")
+
+            permit("service", id_=policy)
+            write(source, "kv/b")
+            register(source, "host", "192.0.2.1", {"Service": "web", "Port": 81})
+            until(lambda: "kept      x//y" in log.read_text(), "the hidden key")
+            until(lambda: "kept      web/" in log.read_text(), "the hidden node")
+        assert get(target, "kv/?keys") == ["a", "x//y"] and get(target, "health/service/web")
+
+
+def test_a_node_stays_while_a_session_is_on_it(tmp_path):
+    with migration(tmp_path) as both:
+        source, target = both.source, both.target
+        register(source, "host", "192.0.2.1", {"Service": "web", "Port": 80})
+        both.run()
+        session = target.put("session/create", Node="host", Checks=[])["ID"]
+        source.put("catalog/deregister", Node="host", ServiceID="web")
+        both.run("--clean")
+        assert [each["Node"] for each in get(target, "catalog/nodes")] == ["host"]
+        assert write(target, f"kv/lock?acquire={session}") is True
+        target.put(f"session/destroy/{session}")
+        both.run()
+        assert not get(target, "catalog/nodes")
+
+
 def test_acl_queries_block_although_their_index_exceeds_the_revision(tmp_path):
     with migration(tmp_path) as both:
         for number in range(20):

@@ -155,21 +155,48 @@ async def test_consul_keys_are_copied_and_never_overwritten(cluster: Cluster) ->
         assert "keys: 2 different, 1 unchanged\n" in err
 
         consul.pairs |= dict.fromkeys(("changed", "deleted", "deleted here"), (b"old", 1))
+        consul.pairs |= dict.fromkeys(("here first", "equal"), (b"old", 0))
+        await here.put("/consul/kv/here first", "mine")
+        await here.put("/consul/kv/equal", "old")
         await run(cluster, *source)
-        await here.delete("/consul/kv/deleted here")
+        deleted = "deleted here", "here first", "equal"
+        for key in deleted:
+            await here.delete(f"/consul/kv/{key}")
         consul.pairs = {
             "changed": (b"new", 0),
-            "deleted here": (b"new", 0),
+            **dict.fromkeys(deleted, (b"new", 0)),
             "huge": (bytes(3 << 20), 0),
         }
-        out, _ = await run(cluster, *source)
-        assert "rejected  huge" in out
+        out, err = await run(cluster, *source, code=1)
+        assert "rejected  huge" in out and "--accept=huge" in err
         assert {pair.key[11:]: pair.value async for pair in here.scan("/consul/kv/")} == {
             b"app/a": b"changed here",
             b"app/c": b"3",
             b"changed": b"new",
         }
         assert not [pair async for pair in here.scan("/kvstore/consul/notes/changed")]
+
+
+@in_real_time("starts processes")
+async def test_instances_do_not_wait_for_keys(cluster: Cluster) -> None:
+    class SlowKeys(FakeConsul):
+        async def _keys(self, request: Any) -> Any:
+            await asyncio.Event().wait()
+
+    async with SlowKeys().running() as consul, AsyncClient(cluster.endpoints) as here:
+        await consul.register("slow-1", "slow")
+        async with following(cluster, "--from=consul", consul.url, "--keys") as process:
+            await until_async(lambda: found(here, "slow"), "the copy")
+            await consul.deregister("slow-1")
+
+            async def is_removed() -> bool:
+                return not await found(here, "slow")
+
+            await until_async(is_removed, "the removal")
+            process.send_signal(signal.SIGINT)
+            _, err = await process.communicate()
+        assert process.returncode == 1 and b"not all keys have been copied" in err
+        assert b"migration complete" not in err
 
 
 @in_real_time("starts processes")

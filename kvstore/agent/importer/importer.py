@@ -7,7 +7,7 @@ revision. A concurrent direct registration is therefore never overwritten.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from kvstore.agent.importer import limits
@@ -147,33 +147,47 @@ class Importer:
         on_round: Callable[[ImportPlan], None],
         on_problem: Callable[[str], None],
     ) -> None:
-        """Synchronizes until canceled, passing each round's plan to `on_round`.
+        """Synchronizes until canceled, passing each round's plan to `on_round`."""
 
-        While either registry is unavailable, nothing is removed. `on_problem` is called once when
-        an outage starts and once when it is over.
-        """
-        clock = asyncio.get_running_loop().time
-        backoff_s = limits.BACKOFF_MIN_S
-        last_error = ""
-        while True:
-            started_at = clock()
-            try:
-                on_round(await self.copy(await source.read()))
-                if last_error:
-                    on_problem("both registries are reachable again")
-                last_error, backoff_s = "", limits.BACKOFF_MIN_S
-                delay_s = (clock() - started_at) * limits.ROUND_DELAY_FACTOR
-                await asyncio.sleep(
-                    min(max(limits.ROUND_DELAY_MIN_S, delay_s), limits.ROUND_DELAY_MAX_S)
-                )
-                await source.changed()
-                continue
-            except SourceError as error:
-                message = f"{error}; keeping all imported instances"
-            except EtcdError as error:
-                message = f"the destination registry is unavailable: {error}"
-            if not last_error:
-                on_problem(message)
-            last_error = message
-            await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
+        async def run_round() -> None:
+            on_round(await self.copy(await source.read()))
+
+        await run_rounds(run_round, source.changed, on_problem, "instances")
+
+
+async def run_rounds(
+    run_round: Callable[[], Awaitable[object]],
+    changed: Callable[[], Awaitable[None]],
+    on_problem: Callable[[str], None],
+    items: str,
+) -> None:
+    """Runs a round after each change, until canceled. `items` names what the rounds copy.
+
+    While either registry is unavailable, nothing is removed. `on_problem` is called once when an
+    outage starts and once when it is over.
+    """
+    clock = asyncio.get_running_loop().time
+    backoff_s = limits.BACKOFF_MIN_S
+    last_error = ""
+    while True:
+        started_at = clock()
+        try:
+            await run_round()
+            if last_error:
+                on_problem("both registries are reachable again")
+            last_error, backoff_s = "", limits.BACKOFF_MIN_S
+            delay_s = (clock() - started_at) * limits.ROUND_DELAY_FACTOR
+            await asyncio.sleep(
+                min(max(limits.ROUND_DELAY_MIN_S, delay_s), limits.ROUND_DELAY_MAX_S)
+            )
+            await changed()
+            continue
+        except SourceError as error:
+            message = f"{error}; keeping all imported {items}"
+        except EtcdError as error:
+            message = f"the destination registry is unavailable: {error}"
+        if not last_error:
+            on_problem(message)
+        last_error = message
+        await asyncio.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)

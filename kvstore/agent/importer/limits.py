@@ -7,7 +7,7 @@ from typing import Final
 REQUEST_TIMEOUT_S: Final = 30.0
 """Timeout for requests to the source registry."""
 WAIT_S: Final = 60
-"""Wait time of Consul blocking queries, and the longest interval between reads of ZooKeeper."""
+"""The longest interval between reads of Consul or ZooKeeper."""
 DELTA_INTERVAL_S: Final = 10.0
 """Polling interval for Eureka deltas. Eureka's responses can be up to 30 s old anyway."""
 MISSING_S: Final = 90.0

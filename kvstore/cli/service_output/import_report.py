@@ -30,6 +30,8 @@ class ImportReporter:
         self._accepted = accepted
         self.left_out: dict[str, list[str]] = {}
         """By type, the names of the items whose copy or absence would change someone's access."""
+        self.unfinished: set[str] = set()
+        """The types of items whose copy has started and is not complete."""
         self._format = output_format
         self._prefix = "dry run, no changes made: " if dry_run else ""
         self._reported: set[_Line] = set()
@@ -40,12 +42,17 @@ class ImportReporter:
         return any(name == each or fnmatchcase(name, each) for each in self._accepted)
 
     def check_left_out(self) -> None:
-        """Raises CliError if an item in `left_out` has not been accepted."""
+        """Raises CliError if a copy is unfinished, or an item in `left_out` is not accepted."""
+        if self.unfinished:
+            raise CliError(
+                f"the import is incomplete: not all {' and '.join(sorted(self.unfinished))} have "
+                "been copied; run this command again"
+            )
         names = [x for each in self.left_out.values() for x in each if not self.accepts(x)]
         if names:
             raise CliError(
-                f"the import is incomplete: resolve the {len(names)} left out that would widen or "
-                f"lose access, or accept each by name, as in --accept={quote(names[0])}"
+                f"the import is incomplete: {len(names)} left out or rejected; resolve each, or "
+                f"accept it by name, as in --accept={quote(names[0])}"
             )
 
     def report(self, plan: ImportPlan, *, totals: bool) -> None:
@@ -56,7 +63,7 @@ class ImportReporter:
         self._show(lines)
         if totals:
             counts = Counter(line.what for line in lines)
-            print_notes(self._prefix + _format_totals(counts, plan.unchanged))
+            self.report_totals(counts + Counter(unchanged=plan.unchanged))
 
     def report_keys(
         self, outcomes: Mapping[str, str], reasons: Mapping[str, str], *, totals: bool
@@ -65,10 +72,12 @@ class ImportReporter:
         for name, outcome in outcomes.items():
             if outcome in reasons:
                 self.report_once(outcome, name, reasons[outcome])
+        self.left_out["keys"] = [name for name, each in outcomes.items() if each == "rejected"]
+        self.unfinished.discard("keys")
         counts = Counter("different" if each == "differs" else each for each in outcomes.values())
-        same = counts.pop("unchanged", 0)
+        counts["unchanged"] = counts.pop("unchanged", 0)  # it is printed last
         if totals or counts.keys() & {"copied", "changed", "removed"}:
-            print_notes(f"{self._prefix}keys: {_format_totals(counts, same)}")
+            self.report_totals(counts, "keys: ")
 
     def report_once(self, outcome: str, name: str, reason: str) -> None:
         """Prints a line unless it has been printed before."""
@@ -82,7 +91,8 @@ class ImportReporter:
 
     def report_totals(self, counts: Counter[str], heading: str = "") -> None:
         """Prints the number of nodes with each outcome."""
-        print_notes(self._prefix + heading + _format_totals(counts, 0))
+        totals = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
+        print_notes(self._prefix + heading + (totals or "nothing"))
 
     def _show(self, lines: list[_Line]) -> None:
         if self._format == "json":
@@ -92,13 +102,6 @@ class ImportReporter:
                 f"{each.what:<8}  {sanitize(each.name)}  {sanitize(each.text)}".rstrip()
                 for each in lines
             )
-
-
-def _format_totals(counts: Counter[str], same: int) -> str:
-    totals = [f"{count} {word}" for word, count in counts.items() if count]
-    if same:
-        totals.append(f"{same} unchanged")
-    return ", ".join(totals) or "nothing"
 
 
 def _changes(plan: ImportPlan) -> Iterator[_Line]:

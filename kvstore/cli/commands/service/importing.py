@@ -139,7 +139,7 @@ async def _run(session: Session, kind: SourceKind | None, options: dict[str, Any
         try:
             async with kind.open(client, reporter) as source:
                 if options["follow"]:
-                    await _follow(importer, source, reporter)
+                    await _follow(importer, kind, source, reporter)
                 else:
                     plan = await importer.copy(await source.read(), dry_run=dry_run)
                     reporter.report(plan, totals=True)
@@ -148,11 +148,18 @@ async def _run(session: Session, kind: SourceKind | None, options: dict[str, Any
     reporter.check_left_out()
 
 
-async def _follow(importer: Importer, source: Source, reporter: ImportReporter) -> None:
+async def _follow(
+    importer: Importer, kind: SourceKind, source: Source, reporter: ImportReporter
+) -> None:
     """Synchronizes until SIGINT or SIGTERM, then reports how many imported instances remain."""
-    await run_until_stopped(
-        importer.sync(source, lambda plan: reporter.report(plan, totals=False), print_notes)
-    )
+
+    async def sync() -> None:
+        await asyncio.gather(
+            importer.sync(source, lambda plan: reporter.report(plan, totals=False), print_notes),
+            kind.follow(),
+        )
+
+    await run_until_stopped(sync())
     remaining = await importer.remaining()
     if remaining:
         print_notes(

@@ -65,16 +65,20 @@ class ConsulSourceKind(HttpSourceKind):
         from kvstore.extensions.consul.importer.preflight import Preflight
 
         options, dry_run = self._options, self._options["dry_run"]
-        keys = KeyImporter(http, client, reporter, self.origin, options["prefix"], dry_run)
+        self._keys = KeyImporter(http, client, reporter, self.origin, options["prefix"], dry_run)
         source = ConsulSource(
             http,
             AclImporter(http, client, reporter, dry_run=dry_run, follow=options["follow"]).copy,
-            keys.copy_queries,
-            keys.copy if options["keys"] else None,
+            self._keys.copy_queries,
+            self._keys.copy if options["keys"] and not options["follow"] else None,
             nodes=NodeImporter(client, self.origin, dry_run=dry_run),
         )
         warn_of_keys = dry_run and not options["keys"]
         return Preflight(source, http, client, reporter, warn_of_keys=warn_of_keys)
+
+    async def follow(self) -> None:
+        if self._options["keys"]:
+            await self._keys.follow()
 
     @staticmethod
     async def clean(client: AsyncClient, origin: str) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
+from functools import cache
 from hashlib import sha256
 from typing import Any, Final, TypeAlias
 from uuid import NAMESPACE_OID, uuid5
@@ -87,7 +88,8 @@ class AclImporter:
         self._http, self._client, self._reporter, self._dry_run = http, client, reporter, dry_run
         self._indexes: dict[str, str] = {}
         """The source's indexes at the last complete copy, by path."""
-        self._reported: set[object] = set()
+        self._warn = cache(print_notes)
+        """Prints each warning once."""
         self._outcomes: dict[tuple[str, str], str] = {}
         """The first outcome of each record since the last complete copy, by kind and ID."""
         self._visited: dict[tuple[str, str], str] = {}
@@ -159,6 +161,7 @@ class AclImporter:
         # A change to an existing copy may be a revocation too.
         for kind, id_ in sorted(records, key=lambda each: each[1] not in local[each[0]]):
             if self._follow and clock() > deadline and len(self._outcomes) > handled:
+                self._reporter.unfinished.add("ACLs")
                 return False
             await self._visit(kind, id_, source, local)
         for kind in ("role", "policy"):
@@ -166,6 +169,7 @@ class AclImporter:
         if not self._indexes:
             self._reporter.report_totals(Counter(self._outcomes.values()), "ACLs: ")
         self._outcomes.clear()
+        self._reporter.unfinished.discard("ACLs")
         self._reporter.left_out["ACLs"] = list(filter(None, self._visited.values()))
         return True
 
@@ -317,18 +321,8 @@ class AclImporter:
     def _report(self, outcome: str, kind: str, id_: str, record: Fields, problem: str = "") -> None:
         """Prints a change, or a problem that is new."""
         self._outcomes.setdefault((kind, id_), outcome)
-        if not problem or self._is_new((id_, problem)):
-            name = _name(kind, id_, record)
-            self._reporter.report_node(outcome, name, problem or record.get("Description", ""))
-
-    def _warn(self, text: str) -> None:
-        if self._is_new(text):
-            print_notes(text)
-
-    def _is_new(self, problem: object) -> bool:
-        is_new = problem not in self._reported
-        self._reported.add(problem)
-        return is_new
+        report = self._reporter.report_once if problem else self._reporter.report_node
+        report(outcome, _name(kind, id_, record), problem or record.get("Description", ""))
 
 
 def _name(kind: str, id_: str, record: Fields) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Set
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
@@ -17,9 +18,10 @@ from kvstore.agent.importer import limits
 from kvstore.agent.importer.http_client import SourceClient, SourceResponse
 from kvstore.agent.importer.importer import DEFAULT_PREFIX, read_local
 from kvstore.agent.importer.source import SourceError, SourceSnapshot
+from kvstore.base.tasks import running
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
-from kvstore.extensions.consul.model.keys import ConsulEntry
+from kvstore.extensions.consul.model.keys import SESSIONS, ConsulEntry, Session
 from kvstore.extensions.consul.model.services import (
     instance_id,
     instance_of,
@@ -48,12 +50,13 @@ class ConsulSource:
         self,
         http: SourceClient,
         *copiers: Callable[[], Awaitable[dict[str, str]]] | None,
-        nodes: NodeImporter | None = None,
+        nodes: NodeImporter,
     ) -> None:
         """The `copiers` run before each read, and return more paths to watch with their indexes."""
         self._http, self._copiers, self._nodes = http, copiers, nodes
         self._indexes: dict[str, str] = {}
         """Last index seen for each blocking query."""
+        self._saw_servers = False
 
     async def read(self) -> SourceSnapshot:
         """Reads all services except Consul itself. Raises SourceError."""
@@ -61,9 +64,12 @@ class ConsulSource:
         for copy in filter(None, self._copiers):
             self._indexes |= await copy()
         # Record the indexes first, so that `changed` misses no later update.
-        for path in (_CHECKS, _NODES, _CATALOG):
-            catalog = await self._http.get(path, accept=(404,) if path == _NODES else ())
-            self._indexes[path] = catalog.headers.get(INDEX, "")
+        lists = {
+            path: await self._http.get(path, accept=(404,) if path == _NODES else ())
+            for path in (_CHECKS, _NODES, _CATALOG)
+        }
+        self._indexes |= {path: each.headers.get(INDEX, "") for path, each in lists.items()}
+        catalog = lists[_CATALOG]
         if not self._indexes[_CATALOG]:
             raise SourceError(
                 f"{self._http.base_url} did not send an {INDEX} header; check that it is a Consul "
@@ -87,9 +93,12 @@ class ConsulSource:
                 instances.append(_instance(entry, hosts_at))
             except ValidationError as error:
                 skipped[f"{data.get('Service')}/{data.get('ID')}"] = str(error)
-        complete = not any(each.headers.get(_FILTERED) == "true" for each in (catalog, *responses))
-        if self._nodes is None:
-            return SourceSnapshot(tuple(instances), skipped, complete)
+        # Older versions do not mark filtered results, but their servers vanish from them too.
+        sees_servers = _ITSELF in _object(catalog.data) and lists[_NODES].data != []
+        self._saw_servers |= sees_servers
+        complete = sees_servers == self._saw_servers and not any(
+            each.headers.get(_FILTERED) == "true" for each in (catalog, *responses)
+        )
         failed = {_node(each).name for each in entries if _checks(each).get(ALIVE) == "critical"}
         hosts = await self._nodes.switched(failed)
         switched = frozenset(each.name for each in instances if node_of(each) in hosts)
@@ -99,29 +108,25 @@ class ConsulSource:
     async def changed(self) -> None:
         """Waits until a blocking query reports a change, or an instance is added or removed here.
         Raises SourceError or EtcdError."""
-        waits = [self._next(*each) for each in self._indexes.items() if each[1]]
-        waits += [self._nodes.changed()] if self._nodes else []
-        waiting = set(map(asyncio.create_task, waits))
-        try:
-            done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            for each in done:
-                each.result()
-        finally:
-            for each in waiting:
-                each.cancel()
-            await asyncio.gather(*waiting, return_exceptions=True)
+        waits = [wait_for_change(self._http, *each) for each in self._indexes.items() if each[1]]
+        with running(*waits, self._nodes.changed()) as tasks:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.gather(*done)
 
-    async def _next(self, path: str, index: str) -> None:
-        """Repeats a blocking query until its index changes."""
-        path += f"{'&' if '?' in path else '?'}index={index}&wait={limits.WAIT_S}s"
-        # Consul adds a jitter of up to one sixteenth of the wait time.
-        query = partial(self._http.get, path, wait_s=limits.WAIT_S * 17 / 16, accept=(404,))
-        while (await query()).headers.get(INDEX) == index:  # noqa: ASYNC110
-            await asyncio.sleep(limits.ROUND_DELAY_MIN_S)  # not every list blocks
+
+async def wait_for_change(http: SourceClient, path: str, index: str) -> None:
+    """Retries a blocking query until its index changes, for at most `WAIT_S`, because no index
+    changes when the token regains a permission. Raises SourceError."""
+    path += f"{'&' if '?' in path else '?'}index={index}&wait={limits.WAIT_S}s"
+    query = partial(http.get, path, wait_s=limits.WAIT_S, accept=(404,))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limits.WAIT_S):
+            while (await query()).headers.get(INDEX, "") == index:  # noqa: ASYNC110
+                await asyncio.sleep(limits.ROUND_DELAY_MIN_S)  # not every list blocks
 
 
 class NodeImporter:
-    """Keeps a node's copy for as long as an instance here is on that node."""
+    """Keeps a node's copy for as long as an instance or a session here is on that node."""
 
     def __init__(self, client: AsyncClient, origin: str, *, dry_run: bool = False) -> None:
         self._client = client
@@ -163,6 +168,9 @@ class NodeImporter:
             return node_of_key(name) not in used
 
         with if_permitted(_NOT_PERMITTED):
+            # Removing a node would invalidate its sessions, and release their locks.
+            sessions = [Session.read(pair.value) async for pair in self._client.scan(SESSIONS)]
+            used |= {each.node for each in sessions if each}
             await self._copies.sync({each.key: each for each in originals}, is_unused)
 
 

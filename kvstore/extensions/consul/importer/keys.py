@@ -6,6 +6,7 @@ Sessions are not copied. Locks are therefore dropped, and so is whatever a sessi
 from __future__ import annotations
 
 import json
+import posixpath
 from base64 import b64decode
 from collections import Counter
 from collections.abc import Mapping
@@ -15,10 +16,12 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from kvstore.agent.importer.http_client import SourceClient
+from kvstore.agent.importer.importer import run_rounds
 from kvstore.agent.importer.source import SourceError
 from kvstore.cli.service_output.import_report import ImportReporter
+from kvstore.cli.service_output.present import print_notes
 from kvstore.client.aio import AsyncClient
-from kvstore.extensions.consul.importer.catalog import INDEX
+from kvstore.extensions.consul.importer.catalog import INDEX, wait_for_change
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
 from kvstore.extensions.consul.model.keys import NOTES, RELEASE, ConsulEntry, key_text
 from kvstore.extensions.consul.model.prepared_queries import QUERIES, Query, lookup_name, read_query
@@ -28,8 +31,8 @@ _TOP_LEVEL: Final = "/v1/kv/?recurse&keys&separator=/"
 """A short list whose index changes with every key."""
 _QUERY_LIST: Final = "/v1/query"
 _DENIED, _NOT_FOUND = 403, 404
-_MISSING: Final = (_NOT_FOUND, 301, 307, 400)
-"""Includes the responses for keys that no URL can address, such as `a//b`."""
+_UNADDRESSABLE: Final = (301, 307, 400)
+"""The statuses for keys that no URL can address, such as `a//b`."""
 _REASONS: Final = {
     "differs": "written or deleted in kvstore; not overwritten",
     "kept": "no longer visible at the source, for lack of permission",
@@ -59,18 +62,23 @@ async def copy_keys(
     sessions = (await http.get("/v1/session/list", accept=(_NOT_FOUND,))).data or ()
     entries, outcomes = {}, {}
     try:
-        releasing = {each["ID"] for each in sessions if each["Behavior"] == RELEASE}
+        behaviors = {each["ID"]: each["Behavior"] for each in sessions}
+        holders = {x["Key"].encode(): x["Session"] for x in listed if x.get("Session")}
         for each in listed:
             key = each["Key"].encode()
-            if each.get("Session") and each["Session"] not in releasing:
+            if key in holders and behaviors.get(holders[key]) != RELEASE:
                 outcomes[key] = "left out"
             else:
                 entries[key] = ConsulEntry(key, b64decode(each["Value"] or ""), int(each["Flags"]))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise SourceError(f"invalid key list from {http.base_url}: {error!r}") from None
 
+    async def is_gone(key: bytes) -> bool:
+        # A copy stays while it is unknown whether its session would delete it.
+        return holders[key] in behaviors if key in holders else await _is_gone(http, "/v1/kv/", key)
+
     copies = RecordCopies(client, origin, prefix.encode(), NOTES, dry_run, marks=bool(origin))
-    outcomes |= await copies.sync(entries, partial(_is_gone, http, "/v1/kv/"))
+    outcomes |= await copies.sync(entries, is_gone)
     by_name, counts = {key_text(k): v for k, v in outcomes.items()}, Counter(outcomes.values())
     different = tuple(name for name, outcome in by_name.items() if outcome == "differs")
     return KeyCopyResult(counts["copied"], counts["unchanged"], different, by_name)
@@ -78,7 +86,7 @@ async def copy_keys(
 
 @dataclass(slots=True)
 class KeyImporter:
-    """Copies keys and prepared queries. Each method returns a path to watch and its index, and
+    """Copies keys and prepared queries. Each copy returns a path to watch and its index, and
     raises SourceError or EtcdError."""
 
     http: SourceClient
@@ -90,13 +98,24 @@ class KeyImporter:
     _index: str | None = None
     """The source's index before the last complete copy of the keys."""
 
+    async def follow(self) -> None:
+        """Copies the keys until canceled. They have their own rounds, which may be long or fail, so
+        that revocations and health changes never wait for them."""
+        self.reporter.unfinished.add("keys")
+        await run_rounds(
+            self.copy,
+            lambda: wait_for_change(self.http, _TOP_LEVEL, self._index or ""),
+            print_notes,
+            "keys",
+        )
+
     async def copy(self) -> dict[str, str]:
-        """Copies the keys if any has changed."""
+        """Copies the keys."""
         index = (await self.http.get(_TOP_LEVEL, accept=(_NOT_FOUND,))).headers.get(INDEX, "")
         copy = partial(copy_keys, self.client, self.http, self.prefix, dry_run=self.dry_run)
         keys, is_first = None, self._index is None
         with if_permitted("keys are copied only once"):
-            keys = await copy(origin=self.origin) if index != self._index else None
+            keys = await copy(origin=self.origin)
         if keys or is_first:
             self.reporter.report_keys((keys or await copy()).outcomes, _REASONS, totals=is_first)
         self._index = index
@@ -153,7 +172,11 @@ def convert_query(listed: Query) -> Query:
 
 
 async def _is_gone(http: SourceClient, path: str, name: bytes) -> bool:
-    """Returns whether a record is deleted or held by a session. A list hides what the token may not
-    read, whereas this request is denied."""
-    response = await http.get(path + quote(name, safe=""), accept=(_DENIED, *_MISSING))
-    return response.status in _MISSING or any(x.get("Session") for x in response.data or ())
+    """Returns whether a record is deleted. A list hides what the token may not read, whereas this
+    request is denied."""
+    get = partial(http.get, accept=(_DENIED, _NOT_FOUND, *_UNADDRESSABLE))
+    status = (await get(path + quote(name, safe=""))).status
+    if status in _UNADDRESSABLE:  # the nearest key that has a URL shows the token's permission
+        nearest = posixpath.normpath(b"/" + name).lstrip(b"/")
+        return (await get(path + quote(nearest, safe=""))).status != _DENIED
+    return status == _NOT_FOUND

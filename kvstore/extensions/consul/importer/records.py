@@ -2,7 +2,8 @@
 
 Each copy is written together with a mark under `IMPORTED`, whose value is the source. A copy
 belongs to the import only while both have the same revision. Any other write or deletion therefore
-takes it over, also while no import runs.
+takes it over, also while no import runs. A record that was here first gets a mark alone, so that it
+does not come back once it is deleted.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from functools import cache
 from typing import Final
 
 from kvstore.agent.importer import limits
+from kvstore.base.tasks import running
 from kvstore.cli.service_output.present import print_notes
 from kvstore.client.aio import AsyncClient
 from kvstore.client.txn import Delete, ModRevision, Put
@@ -78,21 +80,22 @@ class RecordCopies:
 
         async def sync_one(name: bytes) -> str:
             original, copy, mark = originals.get(name), local.get(name), marks.get(name)
-            revision, is_copy = copy.mod_revision if copy else 0, self.owns(mark, copy)
+            mark_key, is_copy = IMPORTED + self.prefix + name, self.owns(mark, copy)
             if original is None:
                 if not (self._is_own(marks[name]) and await is_gone(name)):
                     return "kept" if is_copy else ""
-                if is_copy and await self._write(name, revision, None):
+                if is_copy and await self._write(name, copy, mark, None):
                     return "removed"
-                if not self.dry_run:
-                    await self.client.delete(IMPORTED + self.prefix + name)
+                await self._commit({mark_key: mark}, {mark_key: None})
                 return ""
+            if copy and mark is None and self.marks and not self.restores:
+                await self._commit({mark_key: None}, {mark_key: self.origin.encode()})
             note = notes.get(name)
-            flags = note.value if note and note.mod_revision == revision else b""
+            flags = note.value if note and copy and note.mod_revision == copy.mod_revision else b""
             if copy and (copy.value, flags) == (original.value, note_of(original)):
                 return "unchanged"
             is_new = copy is None and (mark is None or self.restores)
-            if (is_copy or is_new) and await self._write(name, revision, original):
+            if (is_copy or is_new) and await self._write(name, copy, mark, original):
                 return "changed" if copy else "copied"
             return "differs"
 
@@ -106,22 +109,32 @@ class RecordCopies:
                         raise
                     outcomes[name] = "rejected"
 
-        workers = [asyncio.create_task(work()) for _ in range(limits.MAX_CONCURRENCY)]
-        try:
+        with running(*(work() for _ in range(limits.MAX_CONCURRENCY))) as workers:
             await asyncio.gather(*workers)
-        finally:
-            for each in workers:
-                each.cancel()
         return {name: outcome for name, outcome in sorted(outcomes.items()) if outcome}
 
-    async def _write(self, name: bytes, revision: int, original: ConsulEntry | None) -> bool:
-        """Writes or deletes a copy. Returns False if it no longer has this revision."""
+    async def _write(
+        self,
+        name: bytes,
+        copy: KeyValue | None,
+        mark: KeyValue | None,
+        original: ConsulEntry | None,
+    ) -> bool:
+        """Writes or deletes a copy. Returns False if it or its mark has changed."""
         key = self.prefix + name
-        values = {key: original and original.value}
+        expected, values = {key: copy}, {key: original and original.value}
         if self.marks:
+            expected[IMPORTED + key] = mark
             values[IMPORTED + key] = original and self.origin.encode()
         if self.notes:
             values[self.notes + name] = (original and note_of(original)) or None
+        return await self._commit(expected, values)
+
+    async def _commit(
+        self, expected: Mapping[bytes, KeyValue | None], values: Mapping[bytes, bytes | None]
+    ) -> bool:
+        """Writes the values if the keys are still as expected. None stands for a missing key."""
+        compares = [ModRevision(k) == (x.mod_revision if x else 0) for k, x in expected.items()]
         operations = [Delete(k) if value is None else Put(k, value) for k, value in values.items()]
-        txn = self.client.txn().when(ModRevision(key) == revision).then(*operations)
+        txn = self.client.txn().when(*compares).then(*operations)
         return self.dry_run or (await txn.commit()).succeeded

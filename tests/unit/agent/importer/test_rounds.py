@@ -7,7 +7,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvstore.agent.importer.http_client import SourceResponse
 from kvstore.agent.importer.importer import Importer
+from kvstore.extensions.consul.importer.catalog import wait_for_change
 from tests.support.event_loops import on_loop
 
 
@@ -28,3 +30,14 @@ async def test_delay_spares_the_source_but_is_limited(round_s, delay_s):
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert second - first == pytest.approx(round_s + delay_s, abs=0.01)
+
+
+@pytest.mark.parametrize(("index", "delay_s"), [("8", 0), ("7", 60)])
+@on_loop
+async def test_consul_is_read_again_although_no_index_changes(index, delay_s):
+    """No index changes when the source token regains a permission."""
+    clock = asyncio.get_running_loop().time
+    http = Mock(get=AsyncMock(return_value=SourceResponse(200, {"X-Consul-Index": index}, [])))
+    started_at = clock()
+    await asyncio.wait_for(wait_for_change(http, "/v1/query", "7"), 100)
+    assert clock() - started_at == pytest.approx(delay_s, abs=0.01)

@@ -21,7 +21,7 @@ from tests.unit.extensions.consul.test_acl import client_with, rules, secured, s
 from tests.unit.extensions.consul.test_tokens import with_token
 
 
-async def copy(root, policies, tokens, *, on_get=None, accepted=()):
+async def copy(root, policies, tokens, *, on_get=None, accepted=(), reporter=None):
     """With `on_get`, which runs before each request to the source, copies as --follow does."""
     pages = {
         "acl/tokens": tokens,
@@ -45,7 +45,7 @@ async def copy(root, policies, tokens, *, on_get=None, accepted=()):
         return ImportAclResponse.FromString(await calls.call_raw(path, request, caller))
 
     source, client = SimpleNamespace(get=get, base_url="http://consul"), SimpleNamespace(call=call)
-    reporter = ImportReporter("simple", dry_run=False, accepted=accepted)
+    reporter = reporter or ImportReporter("simple", dry_run=False, accepted=accepted)
     await AclImporter(source, client, reporter, dry_run=False, follow=bool(on_get)).copy()
     return reporter
 
@@ -111,6 +111,7 @@ async def test_revocations_do_not_wait_for_a_long_copy(tmp_path, capsys):
     deleted, narrowed, last = (token_for(x, allow) for x in ("deleted", "narrowed", "last"))
     tokens = [deleted, narrowed, *(token_for(f"s{n}", allow) for n in range(8)), last]
     policies, seen = [allow, deny], []
+    reporter = ImportReporter("simple", dry_run=False)
 
     async def working():
         names = "deleted", "narrowed", "last"
@@ -121,12 +122,15 @@ async def test_revocations_do_not_wait_for_a_long_copy(tmp_path, capsys):
             await asyncio.sleep(0.6)
             seen.append(await working())
         if len(seen) == 3 and deleted in tokens:
+            with pytest.raises(CliError, match="not all ACLs"):
+                reporter.check_left_out()
             tokens.remove(deleted)
             narrowed["Policies"].append(deny)
             tokens.append(tokens.pop(0))
 
     async with secured(tmp_path) as root:
-        await copy(root, policies, tokens, on_get=on_get)
+        await copy(root, policies, tokens, on_get=on_get, reporter=reporter)
+        reporter.check_left_out()
         assert seen[2] == ["deleted", "narrowed"] and seen[6] == []
         assert await working() == ["last"]
         assert "ACLs: 13 copied\n" in capsys.readouterr().err
