@@ -69,7 +69,7 @@ def test_keys_and_queries_are_synchronized_until_they_change_here(tmp_path):
         with started(both.command("--keys", "--follow"), log, **both.variables):
             expected = {key: "1" for key in keys(source) if key != "leader"}
             until(lambda: keys(target) == expected, "the first copy")
-            assert names() == {"web", "geo-", "TAKEN"}
+            until(lambda: names() == {"web", "geo-", "TAKEN"}, "the queries")
             assert get(target, f"query/{web}/execute")["Service"] == "web"
 
             write(target, "kv/mine", b"here")
