@@ -190,9 +190,18 @@ class Host:
         return self._shell.directory / f"{self._starts}-{name}.log"
 
     def start_consul(self) -> None:
-        arguments = self._log("consul"), "agent", f"-config-dir={self._files}"
-        self._consul_agent = self._stack.enter_context(self.consul.started(*arguments))
-        until(lambda: not self.clients.send("agent/self").problem, "Consul's agent has joined", 60)
+        log = self._log("consul")
+        started = self.consul.started(log, "agent", f"-config-dir={self._files}")
+        agent = self._consul_agent = self._stack.enter_context(started)
+        until(
+            lambda: agent.poll() is not None or not self.clients.send("agent/self").problem,
+            "Consul's agent has joined",
+            60,
+        )
+        if agent.poll() is not None:
+            # Consul 1.7.3 has a race at startup. Its service manager would start it again.
+            assert "router.(*Manager).getServerList" in log.read_text(), log.read_text()
+            self.start_consul()
 
     def register(self, name: str, **fields: Any) -> str:
         return self.clients.send("agent/service/register", {"Name": name, **fields}).problem
