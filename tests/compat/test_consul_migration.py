@@ -392,7 +392,7 @@ def test_two_hosts_switch_after_a_failed_attempt(tmp_path: Path) -> None:
         def catalog(address: str) -> set[tuple[str, str, str]]:
             """Returns the healthy instances, with their nodes and the nodes' metadata."""
             return {
-                (name, row["Node"]["Node"], row["Node"]["Meta"]["rack"])
+                (name, row["Node"]["Node"], row["Node"]["Meta"].get("rack"))
                 for name in send(address, "", "catalog/services").body.keys() - {"consul"}
                 for row in send(address, "", f"health/service/{name}?passing").body
             }
