@@ -56,6 +56,8 @@ class ConsulSource:
         self._http, self._copiers, self._nodes = http, copiers, nodes
         self._indexes: dict[str, str] = {}
         """Last index seen for each blocking query."""
+        self._queries: dict[tuple[str, str], asyncio.Task[None]] = {}
+        """The blocking queries, by path and index."""
         self._saw_servers = False
 
     async def read(self) -> SourceSnapshot:
@@ -108,10 +110,23 @@ class ConsulSource:
     async def changed(self) -> None:
         """Waits until a blocking query reports a change, or an instance is added or removed here.
         Raises SourceError or EtcdError."""
-        waits = [wait_for_change(self._http, *each) for each in self._indexes.items() if each[1]]
-        with running(*waits, self._nodes.changed()) as tasks:
+        self._queries = {each: self._query(*each) for each in self._indexes.items() if each[1]}
+        with running(self._nodes.changed()) as local:
+            tasks = *local, *self._queries.values()
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             await asyncio.gather(*done)
+
+    def _query(self, path: str, index: str) -> asyncio.Task[None]:
+        """Returns the blocking query of an earlier round if it is still waiting, or starts one.
+
+        Consul counts a canceled query toward `http_max_conns_per_client` until its wait ends.
+        """
+        task = self._queries.get((path, index))
+        if task is None or task.done():
+            task = asyncio.create_task(wait_for_change(self._http, path, index))
+            # Nothing awaits a query that fails between rounds.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return task
 
 
 async def wait_for_change(http: SourceClient, path: str, index: str) -> None:
