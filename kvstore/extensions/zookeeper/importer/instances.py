@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from kvstore.agent.importer import limits
 from kvstore.agent.importer.source import SourceError, SourceSnapshot
+from kvstore.base.tasks import wait_event
 from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,
@@ -63,9 +64,7 @@ class ZooKeeperSource:
 
     async def changed(self) -> None:
         """Waits until a watch fires or the connection is lost."""
-        with suppress(TimeoutError):
-            # A change of an ACL triggers no watch.
-            await asyncio.wait_for(self._client.changed.wait(), limits.WAIT_S)
+        await wait_event(self._client.changed, limits.WAIT_S)  # An ACL's change triggers no watch.
 
     async def _read_nodes(self) -> list[tuple[str, bytes]]:
         await check_chroot(self._client)
