@@ -6,17 +6,20 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable, Sequence
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 
 from kvstore.base import faults
 from kvstore.base.versions import version_text
-from kvstore.server.config import ServerConfig, build_config
+from kvstore.server.early_check import start_store_check
 from kvstore.server.exits import ExitCode
 from kvstore.server.flagdoc import help_text
 from kvstore.server.logging import start_logging
 from kvstore.server.settings import UsageError, read_settings
+
+if TYPE_CHECKING:
+    from kvstore.server.config import ServerConfig
 
 
 class _ServeCommand(click.Command):
@@ -46,6 +49,10 @@ def serve(flags: tuple[str, ...]) -> None:
         if settings.flag("version"):
             click.echo(version_text())
             return
+        start_store_check(settings.data_dir())
+        # This imports most of the server, so it comes after the check has started.
+        from kvstore.server.config import build_config
+
         config = build_config(settings)
         fault_spec = os.environ.get(faults.VARIABLE)
         fault_points = faults.parse(fault_spec) if fault_spec else ()

@@ -21,7 +21,7 @@ from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 
-from kvstore.base.atomic_files import write_atomic
+from kvstore.base.atomic_files import file_stamp, write_atomic
 from kvstore.base.tls_contexts import key_file, new_context
 from kvstore.security import pem_files
 from kvstore.security.certificates import make_self_signed, pem, private_pem
@@ -133,7 +133,7 @@ class Credentials:
             _LOG.warning("%s", note)
 
     def _stat_files(self) -> _FileStamps:
-        return tuple(map(pem_files.file_stamp, self.settings.files))
+        return tuple(map(file_stamp, self.settings.files))
 
     async def _reload(self, stamps: _FileStamps) -> None:
         previous = self.load_error

@@ -72,18 +72,6 @@ class RevokedSerials:
         return ""
 
 
-def file_stamp(path: str | Path) -> tuple[int, ...]:
-    """Returns a value that changes whenever the file does; empty if the file is missing.
-
-    Follows symbolic links, because Kubernetes updates mounted secrets by replacing them.
-    """
-    try:
-        found = os.stat(path)
-    except (OSError, ValueError):
-        return ()
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
-
-
 def read_file(path: str, flag: str) -> bytes:
     """Returns the contents of a file. Raises BadFileError."""
     try:

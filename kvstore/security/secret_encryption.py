@@ -19,8 +19,9 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from kvstore.base.atomic_files import file_stamp
 from kvstore.base.text_files import decode
-from kvstore.security.pem_files import BadFileError, file_stamp, key_warning, read_file
+from kvstore.security.pem_files import BadFileError, key_warning, read_file
 
 _LOG = logging.getLogger(__name__)
 

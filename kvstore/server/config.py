@@ -214,7 +214,7 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
         f"--name is {name!r}, but must not contain '=' or ',', which are separators in "
         "--initial-cluster",
     )
-    data_dir = Path(settings.text("data-dir").replace("${name}", name))
+    data_dir = settings.data_dir()
     reject_if(not settings.text("data-dir"), "--data-dir must not be empty")
     wal_dir = settings.text("wal-dir")
     # Listen and advertise URLs.

@@ -135,6 +135,10 @@ class Settings:
         assert isinstance(value, kind), name
         return value
 
+    def data_dir(self) -> Path:
+        """Returns --data-dir, with the member's name in place of `${name}`."""
+        return Path(self.text("data-dir").replace("${name}", self.text("name")))
+
     def text(self, name: str) -> str:
         return self._value(name, str)
 

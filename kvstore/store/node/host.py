@@ -62,7 +62,7 @@ class Host(Protocol):
     def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
         """Like `verify_content`, but returns False if it has left records to a later check.
 
-        A long check also calls `meanwhile`, and ignores its errors.
+        A long check also calls `meanwhile`, and ignores its StorageError.
         """
 
     def repack(self, path: Path, stop: Callable[[], bool]) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 from itertools import islice
 from operator import add, lt, or_
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import google_crc32c
 
@@ -30,8 +30,11 @@ from kvstore.store.storage.long_keys import ID_BYTES, NODES
 
 Read = Callable[[int, int], bytes]
 """Returns the bytes at an offset, up to a length."""
+KeysRead = Literal["none", "ends", "all"]
+"""Which keys of a leaf its summary covers."""
 Leaf = tuple[int, bytes, bytes]
-"""The number of records in a leaf, and the lowest and the highest of the keys that were read."""
+"""The number of records in a leaf, and the lowest and the highest of the keys that were read.
+If none was read, the lowest is above the highest."""
 
 _extend: Final = google_crc32c.extend
 _MAGIC: Final = 0xBEEFC0DE
@@ -49,6 +52,7 @@ _BIG_VALUE, _TABLE = 1, 2
 _KEY_FLAGS, _INTEGER_KEYS, _ENCRYPTED = 0x7E, 8, 0x2000
 _DEPTH_MAX: Final = 32
 _NO_PAGE: Final = 2**64 - 1
+_ABOVE_ALL_KEYS: Final = b"\xff" * 512
 _TAIL: Final = "/tail"
 """The suffix of the table that has the rest of another table's long keys (`long_keys`)."""
 _FREE_LIST, _MAIN = "(free list)", "(main)"
@@ -161,7 +165,7 @@ class PageVerifier:
             raise _CorruptPageError("not an LMDB file")
         page_bytes = _DATABASE.unpack(_META.unpack(self._read(header, _META.size))[2])[0]
         _require(page_bytes.bit_count() == 1 and 512 <= page_bytes <= 65536, "invalid page size")
-        self._page_bytes = page_bytes
+        self._page_bytes, self._summarize = page_bytes, leaf_summarizer(start)
         before, pages = b"", self._read(0, 2 * page_bytes)
         while pages != before:  # a commit may be writing one of them
             before, pages = pages, self._read(0, 2 * page_bytes)
@@ -240,7 +244,7 @@ class PageVerifier:
             _require(min(offsets) == upper and len(set(offsets)) == len(offsets), "invalid nodes")
             self._found[kind] += 1
             if depth > 1:
-                self._branch(page, offsets, depth, low, high)
+                self._branch(number, page, offsets, depth, low, high)
             else:
                 self._leaf(page, offsets, low, high)
         except (_CorruptPageError, struct.error, UnicodeDecodeError, DiskError) as error:
@@ -260,7 +264,13 @@ class PageVerifier:
         return page
 
     def _branch(
-        self, page: bytes, offsets: list[int], depth: int, low: bytes, high: bytes | None
+        self,
+        number: int,
+        page: bytes,
+        offsets: list[int],
+        depth: int,
+        low: bytes,
+        high: bytes | None,
     ) -> None:
         unpack, body = _NODE.unpack_from, page[_NODE.size :]
         numbers, upper_bits, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
@@ -275,6 +285,9 @@ class PageVerifier:
         ):
             # A table's first and last leaf are always parsed, which proves its name.
             leaf = leaves[child] if start and not bits and child < len(leaves) else None
+            if leaf and leaf[1] > leaf[2] and not self._unchanged[number]:
+                # Below a changed branch, a leaf may be unchanged because its write was lost.
+                leaf = self._summarize(self._read_page(child, _LEAF), child, "ends")
             if leaf and end and start <= leaf[1] and leaf[2] < end and not seen[child]:
                 seen[child] = 1
                 sizes.append(leaf[0])
@@ -349,11 +362,11 @@ class PageVerifier:
         return [_NUMBER.unpack(key)[0].to_bytes(8) for key in keys]
 
 
-def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, bool], Leaf | None]:
+def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf | None]:
     """Returns a function that summarizes a page of this file, unless it is not a plausible leaf.
 
     A lost or torn write leaves the records of other keys, with valid checksums. The keys at both
-    ends of the page reveal that. Only `every_key` also reveals an old sector between them.
+    ends of the page reveal that. Only reading all keys also reveals an old sector between them.
     """
     is_old = first_page[16:24] == struct.pack("=II", _MAGIC, 1)
     header = _HEADER_BYTES[1 if is_old else 3]
@@ -370,16 +383,18 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, bool], Leaf | No
         is_valid = offsets and min(offsets) == first and len(set(offsets)) == len(offsets)
         return max(offsets) if is_valid else 0
 
-    def summarize(page: bytes, number: int, every_key: bool) -> Leaf | None:
+    def summarize(page: bytes, number: int, which: KeysRead) -> Leaf | None:
         found, flags, lower, first = unpack(page)
         if found != number or flags != _LEAF or lower % 2:
             return None
         listed = page[header : base + lower]
+        if which == "none":
+            return len(listed) // 2, _ABOVE_ALL_KEYS, b""
         last = last_node(listed, first)
         if not 0 < last <= last_max:
             return None
         keys = []
-        for offset in memoryview(listed).cast("H") if every_key else (first, last):
+        for offset in memoryview(listed).cast("H") if which == "all" else (first, last):
             at = key_start + offset
             keys.append(page[at : at + unpack_size(page, at - 2)[0]])
         keys.sort()

@@ -12,7 +12,7 @@ import os
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from operator import eq
@@ -20,15 +20,17 @@ from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
+from kvstore.base.atomic_files import file_stamp
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     DiskError,
+    StorageError,
     StoreCorruptError,
     StoreFailedError,
 )
 from kvstore.store.storage.layout import STORE_NAME
-from kvstore.store.storage.lmdb_pages import Leaf, PageVerifier, Read, leaf_summarizer
+from kvstore.store.storage.lmdb_pages import KeysRead, Leaf, PageVerifier, Read, leaf_summarizer
 from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.subprocesses import enter_background, run_module
 
@@ -43,6 +45,8 @@ _EVERY_KEY_BYTES: Final = 128 * 1024**2
 """Up to this size, a start has the time to read every key of the changed pages."""
 _SUMS_SUFFIX: Final = ".sum"
 """A CRC for each page. A wrong or outdated one only makes a check slower."""
+_early_checks: Final[dict[tuple[int, ...], Future[bool | None]]] = {}
+"""The checks that `verify_early` has started, by the stamp of the file."""
 
 
 @contextmanager
@@ -80,20 +84,37 @@ def verify_for_start(
     If many pages have changed, it verifies only what a read would not notice: that no page or
     record is missing or out of place. Every read verifies its records and their neighbors.
 
-    While a subprocess checks a large store, a thread runs `meanwhile`, whose errors are ignored.
+    While a subprocess checks a large store, this calls `meanwhile`, and ignores its StorageError.
     """
     size, databases = path.stat().st_size, database_names(tables)
     is_complete: bool | None = None
     with suppress(OSError, DiskError, StoreFailedError):
         if size > _START_IN_THREAD_BYTES:
-            with ThreadPoolExecutor(1) as thread:
-                thread.submit(meanwhile)
-                is_complete = _in_subprocess(_START, path, databases, lambda: False)
+            checking = _early_checks.pop(file_stamp(path), None) or _start_check(path, databases)
+            with suppress(StorageError):
+                meanwhile()
+            is_complete = checking.result()
         elif size > _IN_THREAD_BYTES:
             is_complete = _check_for_start(path, databases)
     if is_complete is None:
         verify_content(path, tables)
     return is_complete is not False
+
+
+def verify_early(path: Path, tables: Sequence[TableSpec]) -> None:
+    """Starts the check of a large store before the process has imported the rest of the member.
+
+    The directory is not locked yet, so `verify_for_start` uses the result only if the file has
+    not changed since.
+    """
+    with suppress(OSError, ValueError):
+        if path.stat().st_size > _START_IN_THREAD_BYTES:
+            stamp = file_stamp(path)
+            _early_checks[stamp] = _start_check(path, database_names(tables))
+
+
+def _start_check(path: Path, databases: list[str]) -> Future[bool | None]:
+    return ThreadPoolExecutor(1).submit(_in_subprocess, _START, path, databases, lambda: False)
 
 
 def _in_subprocess(check: str, path: Path, databases: list[str], stop: Callable[[], bool]) -> Any:
@@ -142,16 +163,17 @@ def _stored_sums(path: Path) -> array[int]:
 def _read_pages(
     path: Path, before: array[int], max_changed: int = sys.maxsize
 ) -> tuple[array[int] | None, list[Leaf | None], bytes]:
-    """Returns each page's checksum and, if it is unchanged, its summary as a leaf and a 1.
+    """Returns each page's checksum and, if it is unchanged, its record count as a leaf and a 1.
 
-    Beyond `max_changed` changes it returns no checksums, and treats all pages as unchanged. Each
-    record ends with its CRC-32C, so that of a page would not tell two records apart.
+    Beyond `max_changed` changes it returns no checksums, summarizes the keys of every leaf, and
+    treats all pages as unchanged. Each record ends with its CRC-32C, so that of a page would not
+    tell two records apart.
     """
     sums, unchanged, changed, size = array("I"), bytearray(), 0, mmap.PAGESIZE
     leaves: list[Leaf | None] = []
     with closing(OsDisk().open(path)) as file:
         summarize = leaf_summarizer(file.read_at(0, size))
-        is_small = file.size() <= _EVERY_KEY_BYTES
+        keys: KeysRead = "all" if file.size() <= _EVERY_KEY_BYTES else "ends"
         for offset in range(0, file.size(), _READ_PAGES * size):
             data = file.read_at(offset, _READ_PAGES * size)
             # A truncated page is omitted.
@@ -164,8 +186,10 @@ def _read_pages(
             same = same.ljust(len(pages), b"\0")
             unchanged += same
             changed += same.count(0)
+            if changed > max_changed and before:  # The keys of unchanged leaves are needed too.
+                return _read_pages(path, array("I"), max_changed)
             leaves += [
-                summarize(page, number, is_small and not is_same)
+                summarize(page, number, "none" if is_same else keys)
                 if is_same or max_changed < sys.maxsize
                 else None
                 for number, page, is_same in zip(count(len(leaves)), pages, same)

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from contextlib import closing, nullcontext, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import lmdb
 import pytest
@@ -65,7 +66,7 @@ def same_pages(before: bytes, after: bytes):
     for number in range(min(len(before), len(after)) // PAGE):
         old, new = (each[number * PAGE : (number + 1) * PAGE] for each in (before, after))
         unchanged.append(old == new)
-        leaves.append(summarize(bytes(new), number, False) if old == new else None)
+        leaves.append(summarize(bytes(new), number, "none") if old == new else None)
     return {"unchanged": bytes(unchanged), "leaves": leaves}
 
 
@@ -287,6 +288,35 @@ def test_a_quick_start_finds_records_of_an_earlier_use_of_a_page(
 
 
 @pytest.mark.patches
+@pytest.mark.parametrize("max_changed", [1, 1_000])
+def test_a_start_finds_a_leaf_that_is_unchanged_because_its_write_was_lost(
+    tmp_path: Path, max_changed: int, monkeypatch
+) -> None:
+    def overwrite(*numbers: int) -> bytes:
+        with closing(LmdbStore(path, TABLES)) as store, closing(store.write()) as txn:
+            txn.put_many("plain", [(b"%06d" % n, b"x" * 240) for n in numbers])
+            txn.commit()
+        return path.read_bytes()
+
+    monkeypatch.setattr(verification, "_IN_THREAD_BYTES", 0)
+    monkeypatch.setattr(verification, "_START_PAGES", max_changed)
+    path = filled(tmp_path, 0)
+    overwrite(*range(50, 290))  # frees leaves
+    overwrite(0)
+    before = overwrite(0)
+    verify_content(path, TABLES)
+    after = overwrite(*range(320, 500))
+    assert verify_for_start(path, TABLES) == (max_changed > 1)
+    pages = [slice(at, at + PAGE) for at in range(2 * PAGE, len(before), PAGE)]
+    reused = [each for each in pages if before[each] != after[each] and b"xxx" in after[each]]
+    assert len(reused) > 5
+    for page in reused:
+        path.write_bytes(after[: page.start] + before[page] + after[page.stop :])
+        with pytest.raises(StoreCorruptError):
+            verify_for_start(path, TABLES)
+
+
+@pytest.mark.patches
 @pytest.mark.parametrize("rest", [0, 3, 21, 512])
 def test_a_start_finds_a_truncation_inside_a_page(tmp_path: Path, rest: int, monkeypatch) -> None:
     monkeypatch.setattr(verification, "_IN_THREAD_BYTES", 0)
@@ -334,6 +364,27 @@ def test_a_start_verifies_a_large_store_in_a_subprocess(
     path.write_bytes(path.read_bytes().replace(b"00002345", b"00004321"))
     with pytest.raises(StoreCorruptError):
         verify_for_start(path, TABLES)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_an_early_check_counts_only_for_an_unchanged_file(
+    tmp_path, is_changed, monkeypatch
+) -> None:
+    check = Mock(side_effect=lambda _, *args: verification._check_for_start(*args[:2]))
+    monkeypatch.setattr(verification, "_in_subprocess", check)
+    monkeypatch.setattr(verification, "_START_IN_THREAD_BYTES", 0)
+    monkeypatch.setattr(verification, "_early_checks", {})
+    verification.verify_early(tmp_path / "missing", TABLES)
+    verification.verify_early(path := filled(tmp_path, 0), TABLES)
+    (early,) = verification._early_checks.values()
+    assert early.result()
+    if is_changed:
+        (other := tmp_path / "other").write_bytes(path.read_bytes().replace(b"000300", b"000301"))
+        other.replace(path)
+    with pytest.raises(StoreCorruptError) if is_changed else nullcontext():
+        assert verify_for_start(path, TABLES)
+    assert check.call_count == 1 + is_changed
 
 
 def test_a_subprocess_ends_with_its_member() -> None:

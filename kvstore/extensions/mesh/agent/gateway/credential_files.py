@@ -16,10 +16,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.x509.oid import NameOID, PublicKeyAlgorithmOID
 
+from kvstore.base.atomic_files import file_stamp
 from kvstore.client.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.certificate import reason
 from kvstore.extensions.mesh.credentials import CredentialUse
-from kvstore.security.pem_files import file_stamp
 
 CREDENTIAL_FILE_BYTES_MAX: Final = 16 << 20
 """Maximum size of a certificate, key, CA bundle or revocation list."""
