@@ -176,6 +176,22 @@ def test_member_with_mismatched_data_does_not_serve(
 
 
 @pytest.mark.integration
+def test_the_store_check_starts_before_the_server_is_imported() -> None:
+    code = """
+import sys
+from kvstore.cli import serve
+serve.start_store_check = lambda path: sys.exit(print(path, *sys.modules))
+serve.serve(["--name=a", "--data-dir=${name}.data"])
+"""
+    path, *modules = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment()
+    ).stdout.split()
+    assert path == "a.data"
+    assert "kvstore.store.storage.verification" in modules
+    assert "kvstore.store.node.node" not in modules
+
+
+@pytest.mark.integration
 def test_startup_does_not_import_optional_libraries() -> None:
     code = "import sys, kvstore.cli.serve, kvstore.server.daemon; print(*sys.modules)"
     modules = subprocess.run(
