@@ -283,6 +283,41 @@ def test_dns_exposes_no_hidden_service(tmp_path: Path, dns_user: bool) -> None:
         assert bool(copied()) == dns_user
 
 
+def test_dns_exposes_no_instance_on_a_hidden_node(tmp_path: Path) -> None:
+    with migration(tmp_path, f"--listen-dns=127.0.0.1:{free_ports(1)[0]}") as both:
+        source, target = both.source, both.target
+        nodes = {"web": ["public1"], "db": ["private1"], "api": ["public1", "private1"]}
+        for service, names in nodes.items():
+            for node in names:
+                address = "10.0.0.1" if node == "public1" else "10.0.0.2"
+                source.put(
+                    "catalog/register", Node=node, Address=address, Service={"Service": service}
+                )
+        rules = 'service_prefix "" { policy = "read" } node_prefix "public" { policy = "read" }'
+        source.put("acl/policy", Name="dns", Rules=rules)
+        source.issue("dns", id_=ANONYMOUS)
+
+        def visible(api: Api, token: str) -> dict[str, set[str]]:
+            rows = {x: api.request("GET", f"/v1/catalog/service/{x}", None, token) for x in nodes}
+            return {name: {each["Node"] for each in rows[name].data} for name in nodes}
+
+        output = both.run(code=1)
+        assert [x for x in nodes if f"service {x}  Consul hides" in output] == ["db", "api"]
+        expected = {"web": {"public1"}, "db": set(), "api": {"public1"}}
+        assert visible(target, target.token) == visible(source, "anonymous") == expected
+        both.run("--accept=service db", "--accept=service api")
+        assert visible(target, target.token) == visible(source, source.token)
+
+
+def test_hidden_service_is_named_if_a_member_does_not_respond(tmp_path: Path) -> None:
+    with migration(tmp_path) as both:
+        both.source.put("catalog/register", Node="n", Address="10.0.0.1", Service={"Service": "db"})
+        assert "Consul hides" not in both.run("--dry-run")
+        with Client(both.cluster.endpoints, token=both.target.token) as client:
+            client.member_add([f"http://127.0.0.1:{free_ports(1)[0]}"], is_learner=True)
+        assert "warning   service db  Consul hides" in both.run("--dry-run")
+
+
 def test_preflight_lists_what_does_not_carry_over(tmp_path: Path) -> None:
     with migration(tmp_path, config={"recursors": ["127.0.0.1:1"], "domain": "corp"}) as both:
         source = both.source

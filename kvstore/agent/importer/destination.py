@@ -11,9 +11,9 @@ from kvstore.errors import EtcdError
 from kvstore.pb.diagnostics_pb2 import ReportRequest, ReportResponse
 
 
-async def member_reports(client: AsyncClient, listener: str) -> list[ReportResponse] | None:
-    """Returns the flags of the members that have the flag `listener`, or None if no member reports
-    its flags, which it does only to an administrator. Raises EtcdError."""
+async def member_reports(client: AsyncClient, listener: str) -> tuple[list[ReportResponse], bool]:
+    """Returns the flags of the members that have the flag `listener`, and whether every member
+    reported its flags, which it does only to an administrator. Raises EtcdError."""
     reports = []
     members = (await client.member_list()).members
     urls = [url for member in members for url in member.client_urls[:1]]
@@ -22,4 +22,4 @@ async def member_reports(client: AsyncClient, listener: str) -> list[ReportRespo
         call = Unary.of(ReportRequest(), Effect.READ, as_is, limits.MEMBER_TIMEOUT_S, endpoint)
         with suppress(EtcdError):
             reports.append(await client.call(call))
-    return [each for each in reports if listener in each.flags] if reports else None
+    return [each for each in reports if listener in each.flags], len(reports) > len(members)

@@ -13,7 +13,7 @@ from kvstore.agent.importer.http_client import SourceClient
 from kvstore.agent.importer.source import Source, SourceSnapshot
 from kvstore.cli.service_output.import_report import ImportReporter
 from kvstore.client.aio import AsyncClient
-from kvstore.model.instances import consul_data
+from kvstore.model.instances import Instance, consul_data, node_of
 
 _ABSENT: Final = (400, 401, 404, 501)
 """The statuses of a feature that this version lacks, or that is disabled."""
@@ -79,6 +79,14 @@ _SETTINGS: Final[Mapping[str, tuple[object, str]]] = {
     ),
 }
 """By the name in `agent/self`, the value that kvstore has too, and the remedy for any other."""
+_EXPOSED: Final = (
+    "Consul hides it from DNS on some or all nodes, but a member's DNS serves all instances; "
+    "enable authentication and set --dns-user, or use --accept to expose it"
+)
+_MAYBE_EXPOSED: Final = (
+    "Consul hides it from DNS on some or all nodes; check that every member with --listen-dns has "
+    "a --dns-user that cannot read it"
+)
 _RESTART: Final = (
     "a service manager would restart Consul's agent after SIGKILL, and it would take the port "
     "back; disable restarts on this host first, as with Restart=no and `systemctl disable consul`"
@@ -86,7 +94,7 @@ _RESTART: Final = (
 
 
 class Preflight:
-    """Wraps a source. It reports with the first read, and omits the services that Consul's DNS
+    """Wraps a source. It reports with the first read, and omits the instances that Consul's DNS
     hides and the members' DNS would expose."""
 
     def __init__(
@@ -114,42 +122,38 @@ class Preflight:
             self._has_reported = True
         if not self._dns_is_open:
             return snapshot
-        hidden = {x for x in await self._hidden(snapshot) if not self._reporter.accepts(x)}
-        self._reporter.left_out["services"] = sorted(hidden)
-        reason = (
-            "Consul hides it from DNS, but a member's DNS serves all services; enable "
-            "authentication and set --dns-user, or use --accept to expose it"
-        )
+        hidden = [x for x in await self._hidden(snapshot) if not self._reporter.accepts(_item(x))]
+        items = self._reporter.left_out["services"] = sorted(set(map(_item, hidden)))
+        names = {each.name for each in hidden}
         return snapshot._replace(
-            instances=tuple(x for x in snapshot.instances if f"service {x.service}" not in hidden),
-            skipped={**snapshot.skipped, **dict.fromkeys(hidden, reason)},
+            instances=tuple(each for each in snapshot.instances if each.name not in names),
+            skipped={**snapshot.skipped, **dict.fromkeys(items, _EXPOSED)},
         )
 
     async def changed(self) -> None:
         """Waits for the source."""
         await self._source.changed()
 
-    async def _hidden(self, snapshot: SourceSnapshot) -> set[str]:
-        """Returns the services that DNS cannot read. Like a request without a token, it uses the
-        agent's default token, and needs permission for the nodes too."""
-        services, nodes = [
-            (await self._http.get(f"/v1/catalog/{each}", accept=(403,), anonymous=True)).data
+    async def _hidden(self, snapshot: SourceSnapshot) -> list[Instance]:
+        """Returns the instances that DNS cannot read. Like a request without a token, it uses the
+        agent's default token, and needs permission for both the service and the node."""
+        services, rows = [
+            (await self._http.get(f"/v1/catalog/{each}", accept=(403,), anonymous=True)).data or ()
             for each in ("services", "nodes")
         ]
-        return {
-            f"service {each.service}"
+        nodes = {each["Node"] for each in rows}
+        return [
+            each
             for each in snapshot.instances
-            if not nodes or consul_data(each).get("name", each.service) not in (services or ())
-        }
+            if node_of(each) not in nodes
+            or consul_data(each).get("name", each.service) not in services
+        ]
 
     async def _check_dns(self, snapshot: SourceSnapshot) -> None:
-        reports = await member_reports(self._client, "listen-dns")
-        self._dns_is_open = any(
-            not (x.auth_enabled and "dns-user" in x.flags) for x in reports or ()
-        )
-        if reports != [] and not self._dns_is_open:
-            remedy = "Consul hides it from DNS; check that the members' --dns-user cannot read it"
-            self._warn(sorted(await self._hidden(snapshot)), remedy)
+        reports, from_all = await member_reports(self._client, "listen-dns")
+        self._dns_is_open = any(not (x.auth_enabled and "dns-user" in x.flags) for x in reports)
+        if (reports or not from_all) and not self._dns_is_open:
+            self._warn(sorted(map(_item, await self._hidden(snapshot))), _MAYBE_EXPOSED)
 
     async def _check_features(self, snapshot: SourceSnapshot) -> None:
         for path, (select, remedy) in _UNSUPPORTED.items():
@@ -190,3 +194,8 @@ class Preflight:
     def _warn(self, names: Iterable[str], remedy: str) -> None:
         for name in dict.fromkeys(names):
             self._reporter.report_node("warning", name, remedy)
+
+
+def _item(instance: Instance) -> str:
+    """Returns the name under which an instance is reported and accepted."""
+    return f"service {instance.service}"

@@ -57,7 +57,7 @@ class Preflight:
 
     async def check_settings(self, client: AsyncClient) -> None:
         """Prints warnings about the ensemble. Raises SourceError or EtcdError."""
-        members = [each.flags for each in await member_reports(client, "listen-zookeeper") or ()]
+        members = [each.flags for each in (await member_reports(client, "listen-zookeeper"))[0]]
         self._missing_schemes = {
             scheme for scheme, flag in _SCHEME_FLAGS.items() if any(flag not in x for x in members)
         }
