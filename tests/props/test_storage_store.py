@@ -127,6 +127,9 @@ class Dicts:
         found = min((k for k in self.databases[tail] if k >= key), default=None)
         return None if found is None else (found, self.databases[tail][found])
 
+    def records(self, start: bytes) -> list[tuple[bytes, bytes]]:
+        return sorted(each for each in self.databases[True].items() if each[0] >= start)
+
     def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         found = max((k for k in self.databases[tail] if key is None or k < key), default=None)
         return None if found is None else (found, self.databases[tail][found])

@@ -475,6 +475,14 @@ class _Databases:
         item = _check_around(self._spec, self._choose(tail)[1], self._cursor(tail), key)
         return None if item is None else (item[0], item[1][:_PAYLOAD_END])
 
+    def records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self.at_or_after(True, start)
+        self._tail_cursor.set_range(start)
+        for key, stored in self._tail_cursor.iternext():
+            if _extend(self._spec.tail_seed, key + stored) != RESIDUE:
+                _raise_corrupt(self._spec, key)
+            yield key, stored[:_PAYLOAD_END]
+
     def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         cursor = self._cursor(tail)
         _check_around(self._spec, self._choose(tail)[1], cursor, key or _AFTER_ALL_KEYS)

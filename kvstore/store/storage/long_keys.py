@@ -22,6 +22,7 @@ node has exactly one pointer, so a table's records can be counted without a scan
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.store.storage.limits import KEY_BYTES_MAX
@@ -43,6 +44,9 @@ class LongKeyEngine(Protocol):
 
     def at_or_after(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
         """Returns the first record with a key >= `key`."""
+
+    def records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the records of the second database with keys >= `start`, in order."""
 
     def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         """Returns the last record with a key < `key`, or the last of all if `key` is None."""
@@ -186,11 +190,9 @@ class LongKeys:
                         heads.append(segment)
                         upper = upper and upper.below(segment)
                         lower = lower.below(segment) if lower and key == bound_pointer else None
-                        node = value
+                        node = value if lower or upper else self._skip_chain(value, heads)
                         at, bound_pointer = _first_at(node, lower)
-                        # The nodes of one key are usually adjacent, which saves a search.
-                        if lower is not None or found is None or not found[0].startswith(node):
-                            found = engine.at_or_after(True, at)
+                        found = engine.at_or_after(True, at)
                         continue
                 elif upper is None or rest < upper.fragment:
                     yield b"".join(heads) + rest, value
@@ -225,7 +227,7 @@ class LongKeys:
                         heads.append(segment)
                         lower = lower and lower.below(segment)
                         upper = upper.below(segment) if upper and key == bound_pointer else None
-                        node = value
+                        node = value if lower or upper else self._skip_chain(value, heads)
                         at, bound_pointer = _last_below(node, upper)
                         continue
                 elif lower is None or rest >= lower.fragment:
@@ -238,6 +240,17 @@ class LongKeys:
             node, at, lower, depth = stack.pop()
             del heads[depth:]
             bound_pointer = None
+
+    def _skip_chain(self, node: bytes, heads: list[bytes]) -> bytes:
+        """Descends through nodes whose only record is a pointer to the next node in the database,
+        as most nodes of a key are. Appends their segments, and returns the node reached."""
+        for (key, child), (following, _) in pairwise(self._engine.records(node)):
+            is_pointer = key.startswith(node) and len(key) > ID_BYTES + KEY_BYTES_MAX
+            if not (is_pointer and following.startswith(child)):
+                break
+            heads.append(key[ID_BYTES:-1])
+            node = child
+        return node
 
     def _unused_id(self) -> int:
         last = self._engine.wrap(True, None)
