@@ -51,6 +51,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.users import Principal
 
 _PUT: Final = "/etcdserverpb.KV/Put"
+_UNPARSABLE: Final = b"\0"
 _IGNORING: Final = (b"\x28\x01", b"\x30\x01")
 """The end of a put with `ignore_value` or `ignore_lease`, which a batch would not record."""
 
@@ -124,6 +125,8 @@ class _MethodAuditor:
         result = OK if error is None else result_of(error)
         if kind is None and result != DENIED:
             return
+        if error is not None and "request is too large" in error.message:
+            payload = _UNPARSABLE  # parsing would take the time that the rejection saves
         request: Any = None
         fields: Fields = {}
         # A message that cannot be parsed must neither hide the call nor prevent its response.

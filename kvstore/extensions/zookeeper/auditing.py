@@ -28,6 +28,8 @@ from kvstore.store.statemachine.znodes.types import (
 )
 
 API: Final = "zookeeper"
+_ACL_ENTRIES_MAX: Final = 4096
+"""The ACL entries that are listed for one multi. Its nodes get equal shares."""
 _MODES: Final = {each.value: each.name.lower() for each in CreateMode}
 _RESULTS: Final[dict[int, str]] = {
     Code.OK: OK,
@@ -56,7 +58,8 @@ def record(
         writes = [at for at, each in enumerate(request.operations) if type(each) is not Check]
         listed = [(at, request.operations[at]) for at in writes[:ITEMS_MAX]]
         fields["nodes"] = [
-            {"operation": _name(each), "path": _path(each, paths, at), **_details(each, code)}
+            {"operation": _name(each), "path": _path(each, paths, at)}
+            | _details(each, code, min(ITEMS_MAX, _ACL_ENTRIES_MAX // len(listed)))
             for at, each in listed
         ]
         if len(writes) > ITEMS_MAX:
@@ -64,7 +67,7 @@ def record(
     elif isinstance(request, Write):
         subject = request.operation
         fields["path"] = _path(subject, paths, 0)
-        fields |= _details(subject, code)
+        fields |= _details(subject, code, ITEMS_MAX)
     elif (path := getattr(request, "path", None)) is not None:
         fields["path"] = without_secrets(path)
     if session_id:
@@ -85,14 +88,16 @@ def summary(request: Any) -> tuple[str, Iterator[dict[str, str]]]:
     )
 
 
-def _details(operation: Operation, code: int) -> Fields:
+def _details(operation: Operation, code: int, acl_entries_max: int) -> Fields:
     """Returns the node type and the ACL, unless the request was rejected and may be invalid."""
     fields: Fields = {}
     if _RESULTS.get(code) in (OK, UNKNOWN):
         if isinstance(operation, Create):
             fields["mode"] = _MODES.get(operation.flags, "invalid")
         if isinstance(operation, Create | SetAcl):
-            fields["acl"] = acl_entries(operation.acl)
+            fields["acl"] = acl_entries(operation.acl[:acl_entries_max])
+            if len(operation.acl) > acl_entries_max:
+                fields["acl_omitted"] = len(operation.acl) - acl_entries_max
     return fields
 
 

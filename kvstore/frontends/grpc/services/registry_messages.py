@@ -83,7 +83,7 @@ def selection_of(message: Any) -> Selection:
         ) from None
     return Selection(
         health,
-        tuple(sorted(set(message.tags))[: TAGS_MAX + 1]),  # enough to match no instance
+        tuple(sorted([*set(message.tags)][: TAGS_MAX + 1])),  # enough to match no instance
         message.version,
         message.prefer_zone,
         message.only_preferred,
