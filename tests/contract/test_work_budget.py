@@ -165,7 +165,7 @@ class Client:
         try:
             (self.body,) = islice(call, responses - 1, responses)
         except grpc.RpcError as error:
-            if error.code().name != "RESOURCE_EXHAUSTED":
+            if error.code().name not in ("RESOURCE_EXHAUSTED", "INVALID_ARGUMENT"):
                 raise
             return False
         finally:
@@ -352,12 +352,14 @@ def discovery(kind: Any, resource: str, **fields: Any) -> Any:
     return kind(node={"id": new_name(), "cluster": "web"}, type_url=url, **fields)
 
 
+@case("Resources of one type that an xDS client names", GRPC, slow=True)
 def xds_names(c: Client, size: int) -> bool:
     kind = discovery_pb2.DiscoveryRequest
     request = discovery(kind, "config.listener.v3.Listener", resource_names=names(size))
     return c.stream(XDS + "StreamAggregatedResources", [request])
 
 
+@case("Resources of one type that an xDS client names", GRPC, slow=True)
 def xds_delta_names(c: Client, size: int) -> bool:
     return xds_delta(c, "config.cluster.v3.Cluster", resource_names_subscribe=names(size))
 
@@ -365,6 +367,22 @@ def xds_delta_names(c: Client, size: int) -> bool:
 def xds_delta(c: Client, kind: str, responses: int = 1, **fields: Any) -> bool:
     request = discovery(discovery_pb2.DeltaDiscoveryRequest, kind, **fields)
     return c.stream(XDS + "DeltaAggregatedResources", [request], responses)
+
+
+def xds_metadata(c: Client, metadata: dict[str, Any]) -> bool:
+    request = discovery(discovery_pb2.DiscoveryRequest, "config.listener.v3.Listener")
+    request.node.metadata.update(metadata)
+    return c.stream(XDS + "StreamAggregatedResources", [request])
+
+
+@case("xDS request, without its resource names", GRPC, overhead=200, slow=True)
+def xds_foreign_metadata(c: Client, size: int) -> bool:
+    return xds_metadata(c, {f"{at:04x}": True for at in range(size // 12 + 1)})
+
+
+@case("Values in the `kvstore` metadata of an xDS node", GRPC, slow=True)
+def xds_own_metadata(c: Client, size: int) -> bool:
+    return xds_metadata(c, {"kvstore": dict.fromkeys(names(size - 1), True)})
 
 
 def xds_secrets(c: Client, size: int) -> bool:
@@ -715,8 +733,6 @@ MANY_ITEMS: dict[str, Callable[[Client, int], bool]] = {
     ),
     "session name": lambda c, size: c.consul("session/create", {"Name": "x" * 10 * size}),
     "query tags": prepared_query,
-    "xDS names": xds_names,
-    "xDS delta names": xds_delta_names,
     "xDS secrets": xds_secrets,
     "keep-alives": lambda c, size: c.stream(KEEP_ALIVE, [message(KEEP_ALIVE, ID=1)] * size, size),
     "watchers": lambda c, size: c.stream(
@@ -732,7 +748,6 @@ MANY_ITEMS: dict[str, Callable[[Client, int], bool]] = {
         *[nightly(name, 20_000, False) for name in ("mesh files", "session name", "query tags")],
         *[nightly(name, 5_000, False) for name in ("keep-alives", "watchers")],
         nightly("xDS secrets", 20_000, False),
-        *[nightly(name, 2_000, False) for name in ("xDS names", "xDS delta names")],
     ],
 )
 def test_many_items_are_accepted(client: Client, name: str, size: int, counts: bool) -> None:

@@ -45,6 +45,7 @@ class AckState:
         "opened",
         "response_owed",
         "sent",
+        "unresolved",
         "wildcard",
     )
 
@@ -56,6 +57,8 @@ class AckState:
         """Whether the client has a wildcard subscription."""
         self.named: set[str] = set()
         """The resources that the client subscribes to by name."""
+        self.unresolved: dict[str, None] = {}
+        """New subscriptions whose dependencies have not been looked up."""
         self.sent: dict[str, str] = {}
         """The last versions sent, which need not be sent again."""
         self.acked: dict[str, str] = {}

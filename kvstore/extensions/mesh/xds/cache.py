@@ -151,6 +151,8 @@ class ResourceCache:
         self._continue_build = False
         """Whether the next step continues a build in progress instead of starting a new one."""
         self._notifications: deque[tuple[CacheSubscriber, CacheEntry]] = deque()
+        self._unused: deque[CacheEntry] = deque()
+        """Entries to evict. They never get a subscriber again."""
         self.build_count = 0
         """Total number of builds."""
 
@@ -172,7 +174,7 @@ class ResourceCache:
     ) -> CacheEntry:
         """Subscribes to the entry for a client returned by `shared`, and returns the entry."""
         entry = self._entries.get((reference, client))
-        if entry is None:
+        if entry is None or not entry.subscribers:
             entry = self._entries[reference, client] = CacheEntry(reference, client)
             if reference.name.startswith(INBOUND) or client.gateway:
                 self._authz_entries[entry] = None
@@ -182,14 +184,17 @@ class ResourceCache:
         return entry
 
     def unsubscribe(self, entry: CacheEntry, subscriber: CacheSubscriber) -> None:
-        """Unsubscribes from an entry, and evicts it if it has no subscribers left."""
+        """Unsubscribes from an entry, which `work` evicts if it has no subscribers left."""
         entry.subscribers.pop(subscriber, None)
         if not entry.subscribers:
+            self._unused.append(entry)
+
+    def _evict(self, entry: CacheEntry) -> None:
+        if self._entries.get((entry.reference, entry.client)) is entry:
             del self._entries[entry.reference, entry.client]
-            self._authz_entries.pop(entry, None)
-            self._unbuilt.pop(entry, None)
-            self._failed.pop(entry, None)
-            self._index(entry, entry.result, _UNBUILT)
+        for table in (self._authz_entries, self._unbuilt, self._failed):
+            table.pop(entry, None)
+        self._index(entry, entry.result, _UNBUILT)
 
     def dependents(self, service: ServiceName) -> Iterable[CacheEntry]:
         """Returns the entries that depend on a service's instances."""
@@ -307,6 +312,7 @@ class ResourceCache:
             or self._others
             or self._listeners
             or self._builds
+            or self._unused
         )
 
     @property
@@ -331,6 +337,8 @@ class ResourceCache:
         """Runs one step. Returns whether it notified a subscriber, which causes further work."""
         if self.notify(1):
             return True
+        if self._unused and not self._urgent:
+            self._evict(self._unused.popleft())
         if self._builder is None:
             return False
         queue = self._urgent or self._priority or self._others or self._listeners

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
+from itertools import count
 from typing import Any, Final, NamedTuple
 
 from envoy.config.core.v3.base_pb2 import ControlPlane
@@ -20,7 +21,6 @@ from envoy.service.discovery.v3.discovery_pb2 import (
     ResourceError,
 )
 from google.protobuf.any_pb2 import Any as Packed
-from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import Code, EtcdError
@@ -32,6 +32,7 @@ from kvstore.extensions.mesh.xds.cache import CacheEntry
 from kvstore.extensions.mesh.xds.delta import DeltaRequest
 from kvstore.extensions.mesh.xds.sotw import SotwRequest
 from kvstore.model.names import ValidationError
+from kvstore.pb.xds_outline_pb2 import XdsRequestOutline
 
 NAMES_MAX: Final = 20_000
 """Maximum resources of one type that a client may subscribe to by name."""
@@ -39,6 +40,11 @@ TOO_MANY_NAMES: Final = EtcdError(
     Code.RESOURCE_EXHAUSTED,
     f"discovery: too many subscriptions; the maximum is {NAMES_MAX} resources per type",
 )
+OTHER_BYTES_MAX: Final = 512 * 1024
+"""Maximum size of a request without its resource names."""
+METADATA_VALUES_MAX: Final = 10_000
+"""Maximum number of values in the `kvstore` field of a node's metadata. An upstream takes up to
+five."""
 CACHED_REQUEST_BYTES_MAX: Final = 256
 """Requests up to this size are cached, so that identical ones are parsed only once."""
 REQUEST_CACHE_SIZE: Final = 4_096
@@ -90,26 +96,30 @@ def read_request(payload: bytes, *, sotw: bool) -> ParsedRequest:
 def _read(payload: bytes, sotw: bool) -> ParsedRequest:
     kind = DiscoveryRequest if sotw else DeltaDiscoveryRequest
     try:
+        _check_size(XdsRequestOutline.FromString(payload))
         message = kind.FromString(payload)
     except DecodeError as error:
         raise EtcdError(Code.INVALID_ARGUMENT, f"discovery: malformed request: {error}") from None
-    lists = (
-        (message.resource_names,)
-        if sotw
-        else (
-            message.resource_names_subscribe,
-            message.resource_names_unsubscribe,
-            message.initial_resource_versions,
-        )
-    )
-    if max(map(len, lists)) > NAMES_MAX:  # processing every name would block the event loop
-        raise TOO_MANY_NAMES
     client = _client(message.node) if message.HasField("node") else None
-    names = tuple(lists[0])
+    names = tuple(message.resource_names if sotw else message.resource_names_subscribe)
     resource_type = _KINDS.get(message.type_url)
     request = None if resource_type is None else _request(resource_type, message, names, sotw=sotw)
     nack_message = "" if request else message.error_detail.message
     return ParsedRequest(request, message.type_url, names, client, nack_message)
+
+
+def _check_size(outline: XdsRequestOutline) -> None:
+    """Rejects a request whose decoding would block the event loop."""
+    for field, names in outline.ListFields():
+        if len(names) > NAMES_MAX:
+            raise TOO_MANY_NAMES
+        outline.ClearField(field.name)
+    if (size := outline.ByteSize()) > OTHER_BYTES_MAX:
+        raise EtcdError(
+            Code.RESOURCE_EXHAUSTED,
+            f"discovery: request is too large: {size} bytes without its resource names (limit "
+            f"{OTHER_BYTES_MAX}); send less node metadata",
+        )
 
 
 _read_cached: Final = lru_cache(maxsize=REQUEST_CACHE_SIZE)(_read)
@@ -141,10 +151,12 @@ def _client(node: Any) -> ClientInfo:
         version = f"{number.major_number}.{number.minor_number}.{number.patch}"
     agent = f"{node.user_agent_name} {version}".strip()
     is_grpc = agent.lower().startswith(_GRPC)
+    # Other programs' metadata may be large, and converting it is slow.
+    own = node.metadata.fields.get("kvstore")
     try:
         xds_client = client_of_node(
             node.id,
-            MessageToDict(node.metadata),
+            {} if own is None else {"kvstore": _json(own, count())},
             region=node.locality.region,
             zone=node.locality.zone,
             dialect=Dialect.GRPC if is_grpc else Dialect.ENVOY,
@@ -152,6 +164,18 @@ def _client(node: Any) -> ClientInfo:
     except ValidationError as error:
         raise EtcdError(Code.INVALID_ARGUMENT, f"discovery: node {node.id!r}: {error}") from None
     return ClientInfo(xds_client, agent)
+
+
+def _json(value: Any, counter: Iterator[int]) -> Any:
+    """Converts a protobuf Value. Raises ValidationError if it has too many nested values."""
+    if next(counter) >= METADATA_VALUES_MAX:
+        raise ValidationError(f"the kvstore metadata has more than {METADATA_VALUES_MAX} values")
+    kind = value.WhichOneof("kind")
+    if kind == "struct_value":
+        return {name: _json(each, counter) for name, each in value.struct_value.fields.items()}
+    if kind == "list_value":
+        return [_json(each, counter) for each in value.list_value.values]
+    return None if kind in (None, "null_value") else getattr(value, kind)
 
 
 _HEAD_CACHE_SIZE: Final = 64

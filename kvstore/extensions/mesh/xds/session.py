@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
@@ -36,6 +37,10 @@ clients.
 Further resources go in the next response. Initial responses, and state-of-the-world cluster and
 listener responses, are never split.
 """
+STEP_RESOURCES: Final = 1000
+"""Maximum resources in a response that may be split, which limits the time to encode it."""
+STEP_SUBSCRIPTIONS: Final = 200
+"""New subscriptions that are processed per event loop iteration."""
 
 WILDCARD: Final = "*"
 """The resource name that subscribes to everything intended for the client."""
@@ -172,7 +177,7 @@ class XdsSession(ABC):
         state.named.add(name)
         if not knows:
             state.resend(name)
-        self._expect(self.dependencies.add((Reference(state.kind, name),)))
+        state.unresolved[name] = None
 
     # ---- responses -----------------------------------------------------------------------------
 
@@ -180,13 +185,29 @@ class XdsSession(ABC):
     def has_pending(self) -> bool:
         """Whether there may be something to send."""
         for state in self._order:
-            if (state.due or state.response_owed) and state.in_flight is None:
+            if state.unresolved or ((state.due or state.response_owed) and state.in_flight is None):
                 return True
         return self.dependencies.may_have_unused
 
+    @property
+    def is_resolving(self) -> bool:
+        """Whether some subscriptions are not in `dependencies` yet."""
+        return any(state.unresolved for state in self._order)
+
+    def _resolve(self, state: AckState) -> bool:
+        """Adds some new subscriptions to `dependencies`. Returns whether those were the last."""
+        for name in list(islice(state.unresolved, STEP_SUBSCRIPTIONS)):
+            del state.unresolved[name]
+            if name in state.named:
+                self._expect(self.dependencies.add((Reference(state.kind, name),)))
+        return not state.unresolved
+
     def next(self) -> Push | None:
         """Returns the next response, if any. The caller must send it, because later responses build
-        on it."""
+        on it. While `is_resolving` is true, the caller must call again later."""
+        for state in self._order:
+            if state.unresolved and not self._resolve(state):
+                return None
         clusters = self._order[0]
         for state in self._order:
             if state.in_flight is None and (state.due or state.response_owed):
@@ -208,10 +229,10 @@ class XdsSession(ABC):
 
     def _diff(self, state: AckState, *, may_remove: bool, complete: bool = False) -> ResourceDiff:
         """Computes the difference between what the client has and should have. If `complete` is
-        true, it is not split across responses."""
+        true, only resources that do not exist may be left for a later response."""
         versions: dict[str, str] = {}
         removed: list[str] = []
-        if complete and not self.dependencies.is_complete:
+        if (complete or len(state.due) > STEP_RESOURCES) and not self.dependencies.is_complete:
             # Comparing again for each resource that is built would take quadratic time.
             return ResourceDiff(versions, removed, True)
         blocked = False
@@ -229,11 +250,14 @@ class XdsSession(ABC):
                 blocked = True
             elif state.sent.get(name) == resource.version:
                 del state.due[name]
+            elif resource.version == ABSENT and len(versions) >= STEP_RESOURCES and complete:
+                continue
             elif is_routing and not self._may_send(state, name, resource):
                 blocked = True
             else:
                 size += resource.size_bytes
-                if size > RESPONSE_BYTES_MAX and versions and not complete:
+                is_full = size > RESPONSE_BYTES_MAX or len(versions) >= STEP_RESOURCES
+                if is_full and versions and not complete:
                     break
                 versions[name] = resource.version
         return ResourceDiff(versions, removed, blocked)

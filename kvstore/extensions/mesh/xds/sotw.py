@@ -114,8 +114,8 @@ class SotwSession(XdsSession):
         for name in removed:
             state.drop(name)
         # Resources that may not be removed yet are still in `sent`.
-        names = dict.fromkeys((*state.named, *state.sent, *versions)) if is_full else versions
-        present = [name for name in names if self._exists(state, name)]
+        names = state.sent | versions if is_full else versions
+        present = [name for name, version in names.items() if version and self._exists(state, name)]
         absent = [name for name, version in versions.items() if version == ABSENT]
         return Push(state.kind, self._mark_sent(state, versions), present, absent)
 

@@ -74,7 +74,7 @@ class StreamHost(Protocol):
         """Returns the listeners that a client receives without naming them."""
 
     def schedule(self) -> None:
-        """Schedules the building of missing resources."""
+        """Schedules the building of missing resources, and the eviction of unused ones."""
 
     def acknowledged(self, stream: XdsStream, results: Collection[BuildResult]) -> None:
         """Handles a client's ACK or NACK of these endpoints."""
@@ -230,6 +230,8 @@ class XdsStream:
             if not self._replies:
                 push = self.session.next()
                 if push is None:
+                    if self.session.is_resolving:
+                        self._wake()
                     break
                 self._send(push)
             responses.append(self._replies.popleft())
@@ -300,6 +302,7 @@ class XdsStream:
             entry = self._entries.pop(reference, None)
             if entry is not None:
                 self._cache.unsubscribe(entry, self)
+        self._member.schedule()
 
     def on_update(self, entry: CacheEntry) -> None:
         """Handles a cache entry that was built or has a new version."""
@@ -375,7 +378,7 @@ class XdsStream:
         """Releases all subscriptions after the client has disconnected."""
         self.closed = True
         entries = (*self._entries.values(), *self._previous.values())
-        results = [each.result for each in entries if each.reference.type is ResourceType.ENDPOINTS]
+        results = [each.result for each in entries if each.reference.type is _ENDPOINTS]
         self._release([*self._entries])
         # The session's callbacks form reference cycles with this stream.
         kind = SotwSession if self._sotw else DeltaSession

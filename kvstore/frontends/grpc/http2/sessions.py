@@ -239,6 +239,7 @@ class BidiCall(SendingStream):
             size = sender.send(messages)
             self._method.sent += len(messages)
             self._context.table.sent_bytes += size
+            self._connection.iteration_budget -= limits.MESSAGE_COST_BYTES * len(messages)
             if sender.queued:
                 return sender.send_state()
             if self._unread:

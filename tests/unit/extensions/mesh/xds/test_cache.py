@@ -86,6 +86,16 @@ def changed(cache: ResourceCache, *names: ServiceName, outlines: Any = ()) -> No
     work(cache)
 
 
+def test_entry_that_awaits_eviction_is_not_reused() -> None:
+    cache = cache_of(FakeBuilder(), PAYMENT)
+    one, two = FakeSubscriber(cache, "1"), FakeSubscriber(cache, "2")
+    cache.unsubscribe(one.hold(ENDPOINTS), one)
+    entry = two.hold(ENDPOINTS)
+    work(cache)
+    assert (one.updates, two.updates) == ([], ["ClusterLoadAssignment 1"])
+    assert len(cache) == 1 and list(cache.dependents(PAYMENT)) == [entry]
+
+
 def test_equivalent_clients_share_one_build() -> None:
     builder = FakeBuilder()
     cache = cache_of(builder, PAYMENT)
@@ -99,9 +109,11 @@ def test_equivalent_clients_share_one_build() -> None:
     assert one.updates == two.updates == ["ClusterLoadAssignment 1", "Listener 1"]
     for item in items[:2]:
         cache.unsubscribe(item, one)
+    work(cache)
     assert len(cache) == 2
     for item in items[2:]:
         cache.unsubscribe(item, two)
+    work(cache)
     assert len(cache) == 0
     builder.built.clear()
     changed(cache, PAYMENT, outlines=(PAYMENT,))

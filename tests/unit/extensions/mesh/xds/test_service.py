@@ -206,7 +206,10 @@ async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path:
             kinds = {ResourceType.ENDPOINTS}
             await until_async(
                 lambda: (
-                    not any(it.reference.type in kinds for it in discovery.cache.dependents(about))
+                    not any(
+                        it.subscribers and it.reference.type in kinds
+                        for it in discovery.cache.dependents(about)
+                    )
                 )
             )
             assert discovery.cache.build_count == made

@@ -1,4 +1,4 @@
-"""The cost of adding one service to a gateway that has many."""
+"""Sessions with many resources: what they send, and the work of each step."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.xds.delta import DeltaRequest, DeltaSession
+from kvstore.extensions.mesh.xds.session import STEP_RESOURCES, STEP_SUBSCRIPTIONS
+from kvstore.extensions.mesh.xds.sotw import SotwRequest, SotwSession
 
 TABLE = Reference(ResourceType.ROUTES, "edge|8080")
 
@@ -49,3 +51,34 @@ def test_adding_one_cluster_does_not_rescan_the_route_table() -> None:
     session.on_resource(TABLE)
     assert sent_names() == ["c1000", TABLE.name]
     assert lookups < 50
+
+
+@pytest.mark.parametrize("kind", [ResourceType.LISTENER, ResourceType.ENDPOINTS])
+@pytest.mark.parametrize("sotw", [False, True])
+def test_many_subscriptions_are_served_in_steps(kind: ResourceType, sotw: bool) -> None:
+    versions = {f"n{at}": "1" * (at % 2) for at in range(2 * STEP_RESOURCES + 500)}
+    existing = {name for name, version in versions.items() if version}
+    session = (SotwSession if sotw else DeltaSession)(
+        lambda of: FakeResource(versions[of.name]), lambda: (), lambda _: None
+    )
+
+    def request(names: list[str], nonce: str = "") -> None:
+        if sotw:
+            session.handle_request(SotwRequest(kind, names, nonce))
+        else:
+            session.handle_request(DeltaRequest(kind, () if nonce else names, nonce=nonce))
+
+    request([*versions])
+    assert session.next() is None and len(session.dependencies.names[kind]) == STEP_SUBSCRIPTIONS
+    present, absent = set(), []
+    while session.has_pending:
+        if push := session.next():
+            if sotw and kind is ResourceType.LISTENER:  # the client drops all others
+                assert set(push.names) == existing
+            else:
+                assert len(push.names) + len(push.removed) <= STEP_RESOURCES
+            assert len(push.removed) <= STEP_RESOURCES
+            present |= set(push.names)
+            absent += push.removed
+            request([*versions], push.nonce)
+    assert present == existing and sorted(absent) == sorted(versions.keys() - existing)
