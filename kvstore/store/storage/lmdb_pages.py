@@ -101,7 +101,7 @@ class PageVerifier:
 
         `unchanged` has a 1 for each page that is the same as when the store was known to be
         intact. `leaves` has the summaries of such pages (`leaf_summarizer`). Their records are only
-        counted, if their keys are within the parent's bounds."""
+        counted. Their keys are compared with the parent's bounds only if the parent has changed."""
         self._databases = set(databases)
         self._read = read
         self._unchanged, self._leaves = unchanged, leaves

@@ -12,11 +12,12 @@ import os
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from operator import eq
 from pathlib import Path
+from threading import Thread
 from typing import Any, Final
 from zlib import crc32
 
@@ -114,7 +115,17 @@ def verify_early(path: Path, tables: Sequence[TableSpec]) -> None:
 
 
 def _start_check(path: Path, databases: list[str]) -> Future[bool | None]:
-    return ThreadPoolExecutor(1).submit(_in_subprocess, _START, path, databases, lambda: False)
+    """Waits in a daemon thread, so that a process with an invalid flag exits without waiting."""
+    result: Future[bool | None] = Future()
+
+    def check() -> None:
+        try:
+            result.set_result(_in_subprocess(_START, path, databases, lambda: False))
+        except Exception as error:
+            result.set_exception(error)
+
+    Thread(target=check, daemon=True).start()
+    return result
 
 
 def _in_subprocess(check: str, path: Path, databases: list[str], stop: Callable[[], bool]) -> Any:

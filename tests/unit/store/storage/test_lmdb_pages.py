@@ -29,6 +29,7 @@ from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.verification import verify_content, verify_for_start
 from tests.support.builds import environment
 from tests.support.sizes import nightly
+from tests.support.time_limits import within_s
 
 PAGE = 4096
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True), TableSpec("unused"))
@@ -385,6 +386,20 @@ def test_an_early_check_counts_only_for_an_unchanged_file(
     with pytest.raises(StoreCorruptError) if is_changed else nullcontext():
         assert verify_for_start(path, TABLES)
     assert check.call_count == 1 + is_changed
+
+
+@pytest.mark.integration
+def test_an_early_check_does_not_delay_the_exit(tmp_path) -> None:
+    code = """
+import pathlib, sys, threading
+from kvstore.store.storage import verification
+verification._in_subprocess = lambda *_: threading.Event().wait()
+verification._START_IN_THREAD_BYTES = -1
+verification.verify_early(pathlib.Path(sys.argv[1]), ())
+assert verification._early_checks
+"""
+    (path := tmp_path / "store").touch()
+    subprocess.run([sys.executable, "-c", code, path], check=True, timeout=within_s(10))
 
 
 def test_a_subprocess_ends_with_its_member() -> None:
