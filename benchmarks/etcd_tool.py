@@ -34,6 +34,9 @@ _VALUE_BYTES = 256
 _WRITES = ("--key-size=8", f"--val-size={_VALUE_BYTES}", "--key-space-size=10000")
 _PUT = ("put", *_WRITES, "--sequential-keys")
 _TXN = ("txn-put", *_WRITES)
+_MIXED = ("txn-mixed", *_WRITES, "--limit=10", "--rw-ratio=4")
+_LARGE_TXN = (*_TXN, "--txn-ops=64")
+_LARGE_PUT = ("put", "--key-size=8", "--val-size=512000", "--key-space-size=100")
 _RANGE = ("range", _KEY)
 _KEEP_ALIVE = ("lease-keepalive",)
 
@@ -47,6 +50,8 @@ class Row:
     connections: int
     secure: bool = False
     """Whether it uses TLS and authentication, and all members rather than the leader."""
+    all_members: bool = False
+    requests_min: int = 4000
 
     @property
     def title(self) -> str:
@@ -55,14 +60,17 @@ class Row:
 
 
 ROWS = (
-    Row("put-1", "Puts", _PUT, 1, 1),
+    Row("put-1", "Puts", _PUT, 1, 1, requests_min=200),
     Row("put", "Puts", _PUT, 128, 16),
     Row("put-1000", "Puts", _PUT, 1000, 100),
     Row("range", "Linearizable reads", _RANGE, 128, 16),
     Row("serializable", "Serializable reads", (*_RANGE, "--consistency=s"), 128, 16),
     Row("txn", "Transactions", _TXN, 128, 16),
+    Row("txn-mixed", "Short ranges and puts", _MIXED, 128, 16, all_members=True),
+    Row("txn-64", "Transactions of 64 puts", _LARGE_TXN, 32, 8, requests_min=200),
+    Row("put-512k", "Puts of 512 KB", _LARGE_PUT, 8, 4, requests_min=50),
     Row("keepalive", "Keep-alives", _KEEP_ALIVE, 64, 8),
-    Row("secure-put-1", "Puts", _PUT, 1, 1, secure=True),
+    Row("secure-put-1", "Puts", _PUT, 1, 1, secure=True, requests_min=200),
     Row("secure-put", "Puts", _PUT, 128, 16, secure=True),
     Row("secure-range", "Linearizable reads", _RANGE, 128, 16, secure=True),
     Row("secure-txn", "Transactions", _TXN, 128, 16, secure=True),
@@ -73,19 +81,20 @@ ROWS = (
 def parse_report(output: str, total: int) -> tuple[float, float]:
     """Returns the rate and the p99 in ms. Raises InvalidRunError unless all requests succeeded.
 
-    The tool exits with status 0 even if every request failed.
+    The tool exits with status 0 even if every request failed. For a mixed load, it prints one
+    report for the reads and one for the writes.
     """
     report, _, errors = output.partition("Error distribution:")
     if errors:
         raise InvalidRunError(f"benchmark reported errors: {' '.join(errors.split())[:500]}")
-    rate = re.search(r"Requests/sec:\s+(\S+)", report)
-    p99 = re.search(r"\s99% in (\S+) secs", report)
-    if rate is None or p99 is None:
+    rates = re.findall(r"Requests/sec:\s+(\S+)", report)
+    p99s = re.findall(r"\s99% in (\S+) secs", report)
+    if not rates or not p99s:
         raise InvalidRunError(f"benchmark printed no rate or no p99: {output[-500:]!r}")
     count = sum(map(int, re.findall(r" \[(\d+)\]\s+\|", report)))
     if count != total:
         raise InvalidRunError(f"benchmark's histogram has {count} of {total} requests")
-    return float(rate[1]), 1000 * float(p99[1])
+    return sum(map(float, rates)), 1000 * max(map(float, p99s))
 
 
 def module_version(binary: bytes) -> str:
@@ -103,7 +112,7 @@ class _Runner:
 
     def __call__(self) -> Run:
         """Measures one run. The tool takes a number of requests, so the last rate determines it."""
-        warm_up = 200 if self._row.clients == 1 else 4000
+        warm_up = self._row.requests_min
         try:
             if not self._rate:
                 self._side.settle()
@@ -124,7 +133,8 @@ class _Runner:
         ]  # fmt: skip
         security = side.protection
         if security is None or security.identity is None:
-            command.append(f"--endpoints={side.leader.endpoint}")
+            members = side.cluster.servers if row.all_members else [side.leader]
+            command.append(f"--endpoints={','.join(each.endpoint for each in members)}")
         else:
             endpoints = ",".join(f"https://{each.endpoint}" for each in side.cluster.servers)
             command += [
@@ -141,7 +151,9 @@ class _Runner:
         output = run_tool(command, 60 + 10 * self._seconds)
         used_s = cpu_s(side.pids()) - before
         rate, p99_ms = parse_report(output, total)
-        written, expected = side.revision() - revision, total * (row.arguments in (_PUT, _TXN))
+        writes = re.search(r"Total Write Ops: (\d+)", output)
+        expected = int(writes[1]) if writes else total * row.arguments[0].endswith("put")
+        written = side.revision() - revision
         if written != expected:
             raise InvalidRunError(f"the revision advanced by {written}, expected {expected}")
         return Run(rate, 1e6 * used_s / total, p99_ms)

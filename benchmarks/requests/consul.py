@@ -44,6 +44,7 @@ class Row(NamedTuple):
 _NODE = {"Node": "node-$i", "Address": "172.16.0.1", "SkipNodeUpdate": True}
 _INSTANCE = {**_NODE, "Service": {"Service": "new-$i", "ID": "n$n"}}
 _TXN = [{"KV": {"Verb": "set", "Key": f"txn/$n/{each}", "Value": "dg=="}} for each in range(3)]
+_READS = [{"KV": {"Verb": "get", "Key": f"config/$i/{each}"}} for each in range(3)]
 ROWS = (
     Row("kv-get", "kv/config/$i/0"),
     Row("kv-get-uncached", "kv/config/$i/0?n=$n"),
@@ -75,6 +76,7 @@ ROWS = (
     Row("kv-cas", "kv/cas/$n?cas=0", "v"),
     Row("kv-acquire", "kv/lock/$n?acquire=$s", "v"),
     Row("txn", "txn", _TXN),
+    Row("txn-get", "txn", _READS),
     Row("session-create", "session/create", {"TTL": "24h"}),
     Row("register", "catalog/register", _INSTANCE),
     Row("register-all-servers", "catalog/register", _INSTANCE, all_servers=True),
