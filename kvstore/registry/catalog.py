@@ -305,7 +305,7 @@ class Catalog:
 
     def members_changed(self) -> None:
         """Marks the catalog ready if this member has just joined (see `interfaces.Overlay`)."""
-        if not self._ready.is_set() and self._in_sync.is_set() and self._node.joined:
+        if not self._ready.is_set() and self._in_sync.is_set() and self._node.cluster.joined:
             self._ready.set()
             self._notify_reload()
 
@@ -359,7 +359,7 @@ class Catalog:
         self._loading = True
         self._in_sync.clear()
         self._reload_pending = False
-        self._node.read(partial(_read_everything, self._specs), self._loaded, linearizable=False)
+        self._node.kv.read(partial(_read_everything, self._specs), self._loaded, linearizable=False)
 
     def _loaded(self, content: _Content | None, error: EtcdError | None) -> None:
         if error == STOPPED:
@@ -378,7 +378,7 @@ class Catalog:
                 self._content.take(change, Reason("deregistered"))
         content.revision = max(content.revision, self._node.revision)
         self._in_sync.set()
-        if self._node.joined:
+        if self._node.cluster.joined:
             self._ready.set()
         self._notify_reload()
 

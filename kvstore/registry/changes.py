@@ -11,7 +11,7 @@ Concurrent single-key changes are batched into one log entry:
    Otherwise they wait for the in-flight entries, for at most `BATCH_WAIT_S`, and are proposed
    together. Batches therefore grow with the load.
 2. A log entry has one user, so only changes by the same user are batched. The same goes for the
-   term condition (see `caught_up_term`).
+   term condition (see `Membership.caught_up_term`).
 3. Each change has its own condition and outcome (`kvstore/store/statemachine/batch.py`). If an
    entry is rejected for its size or for lack of space, its changes are retried individually.
 
@@ -137,7 +137,7 @@ class Writer:
         also recreate an instance that has just been deregistered.
         """
         node, key = self._node, instance_key(entry.name)
-        if node.over_quota(len(key) + len(value)):
+        if node.maintenance.over_quota(len(key) + len(value)):
             raise NO_SPACE
         request = TxnRequest(
             compare=[Compare(key=key, target=Compare.MOD, mod_revision=entry.revision)],
@@ -159,7 +159,9 @@ class Writer:
         """Revokes a lease unless it has keys. After an error, it expires on its own."""
         node = self._node
         try:
-            if not await node.read_async(lambda view: view.lease_keys(lease), linearizable=False):
+            if not await node.kv.read_async(
+                lambda view: view.lease_keys(lease), linearizable=False
+            ):
                 payload = LeaseRevokeRequest(ID=lease).SerializeToString()
                 await node.write_async(CommandKind.LEASE_REVOKE, payload, PRINCIPAL.get())
         except EtcdError as error:
@@ -397,7 +399,7 @@ class WriteBatcher:
             new_leases.enter_context(self._node.renewals.keeping_alive(leases, batch[0].principal))
         with TraceScope([trace for each in batch for trace in each.traces]):
             items = [each.item for each in batch]
-            self._node.write_batch(
+            self._node.kv.write_batch(
                 items, done, if_term=batch[0].if_term, principal=batch[0].principal
             )
 
@@ -425,13 +427,3 @@ def _can_share_entry(one: _QueuedWrite, other: _QueuedWrite) -> bool:
 IF_TERM: Final[ContextVar[int]] = ContextVar("IF_TERM", default=0)
 """The only term in which the writes that this task passes to `WriteBatcher` apply, or 0 for any.
 In another term they raise `TERM_ENDED`, and this member has then caught up."""
-
-
-def caught_up_term(node: Node) -> int:
-    """Returns the term if this member is the leader and has applied all committed entries,
-    including one of its own term. Otherwise returns 0."""
-    if not node.is_leader or node.fenced:
-        return 0
-    raft = node.runtime.core.raft
-    commit = raft.commit_index
-    return raft.term if raft.applied_index == commit and raft.term_at(commit) == raft.term else 0

@@ -94,7 +94,7 @@ class ExpiryManager:
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
         self._catalog = catalog
-        self._liveness = Liveness(limits.HEARTBEAT_MARGIN_S, node.longest_stall_s)
+        self._liveness = Liveness(limits.HEARTBEAT_MARGIN_S, node.leases.longest_stall_s)
         self._names: dict[int, InstanceName] = {}
         self._services: dict[ServiceName, _TrackedService] = {}
         self._active: dict[ServiceName, None] = {}
@@ -605,7 +605,7 @@ class ExpiryManager:
             or self._heartbeat_state(lease) is HeartbeatState.HELD
         ):
             return None
-        self._node.mark_expiring((lease,))
+        self._node.leases.mark_expiring((lease,))
         reason = expired(entry.instance).line
         return BatchItem(
             instance_key(entry.name), entry.revision, BatchAction.DELETE, reason=reason
@@ -662,7 +662,7 @@ def _is_silent(entry: CatalogEntry) -> bool:
 
 
 async def _update_log_time(node: Node, term: int) -> None:
-    features, step_ms = node.background_tasks.features, limits.CLOCK_STEP_S * 1000
+    features, step_ms = node.maintenance.features, limits.CLOCK_STEP_S * 1000
     is_enabled = CLOCK_CORRECTION in node.machine.features
     behind_ms = node.wall_ms() - node.machine.clock_ms
     is_jump = is_enabled and behind_ms > JOURNAL_STEP_MAX_MS
@@ -675,6 +675,6 @@ async def _update_log_time(node: Node, term: int) -> None:
             await features.demand(CLOCK_CORRECTION)
             await awaited(partial(node.write, CommandKind.SET_CLOCK, payload, term=term))
         elif is_step and not is_jump:
-            await node.write_batch_async([], if_term=term)
+            await node.kv.write_batch_async([], if_term=term)
         else:  # Only this member's clock is wrong.
             await asyncio.sleep(limits.EXPIRY_RETRY_S)

@@ -57,6 +57,7 @@ from kvstore.registry.changes import InstanceUpdate
 from kvstore.registry.health_reserve import submit_health
 from kvstore.registry.lifecycle import after_result
 from kvstore.registry.service import RegistryService, capable_members
+from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.statemachine import ANY_REVISION, MEMBER, BatchAction, BatchItem
 
 if TYPE_CHECKING:
@@ -253,7 +254,7 @@ class HealthChecker:
         if self._lease:
             with contextlib.suppress(EtcdError, TimeoutError):
                 async with asyncio.timeout(limits.CHECKER_LEAVE_S):
-                    await self._node.write_batch_async(
+                    await self._node.kv.write_batch_async(
                         [BatchItem(key, ANY_REVISION, BatchAction.DELETE) for key in self._keys]
                     )
 
@@ -263,7 +264,7 @@ class HealthChecker:
         await self._catalog.wait_ready()
         while True:
             try:
-                if not self._lease and not self._node.is_learner:
+                if not self._lease and not self._node.cluster.is_learner:
                     await self._join()
                 await self._rebalance()
                 self._beat()
@@ -274,7 +275,7 @@ class HealthChecker:
             await asyncio.sleep(limits.CHECKING_TICK_S)
 
     async def _join(self) -> None:
-        lease = self._node.new_lease_id()
+        lease = self._node.leases.new_id()
         name = self._node.config.name.encode()
         own, *features = self._keys
         begin, join = BatchAction.PUT_NEW_LEASE, BatchAction.PUT_LEASE
@@ -385,7 +386,7 @@ class HealthChecker:
             chunk = due[start : start + size]
             leases = own + [assignment.lease for assignment in chunk]
             done = partial(self._renewed, bool(own), chunk)
-            self._node.renew_leases(leases, done, permitted=True, wait=False)
+            self._node.leases.renew(Renewal(leases, permitted=True, wait=False), done)
             own = []
 
     def _renewed(

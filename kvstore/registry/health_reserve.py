@@ -65,12 +65,12 @@ async def submit_health(
     principal: Principal | None = MEMBER,
     qualifies: Callable[[], bool] = lambda: True,
 ) -> BatchResult:
-    """Like `Node.write_batch_async`, but uses the reserve if the store is full and `qualifies`.
+    """Like `kv.write_batch_async`, but uses the reserve if the store is full and `qualifies`.
 
     The items must be all puts or all deletes, because a rejected batch is retried as a whole.
     """
     try:
-        response = await node.write_batch_async(items, if_term=if_term, principal=principal)
+        response = await node.kv.write_batch_async(items, if_term=if_term, principal=principal)
         if not lacked_space(response) or not qualifies():
             return response
     except EtcdError as error:
@@ -93,10 +93,10 @@ async def use_reserve(
     principal: Principal | None = MEMBER,
 ) -> BatchResult:
     """Writes health changes to a full store. Raises NO_SPACE if the reserve is unavailable."""
-    if node.runtime.disk_monitor.low_on_space:
+    if node.maintenance.disk.low_on_space:
         raise DISK_SPACE_LOW
     percent = 100 if principal is MEMBER else _CLIENT_PERCENT
-    with node.background_tasks.quota.reserving(batch_cost(items), percent):
+    with node.maintenance.quota.reserving(batch_cost(items), percent):
         if not await _enable(node):
             raise NO_SPACE
         settled = with_final_ttls(items, node.machine.config.min_lease_ttl_s)
@@ -131,7 +131,7 @@ async def put_in_reserve(
 
 async def _enable(node: Node) -> bool:
     """Enables the feature if every member supports it. Returns whether it is enabled."""
-    features = node.background_tasks.features
+    features = node.maintenance.features
     try:
         await features.demand(HEALTH_RESERVE, _QUERY_TIMEOUT_S)
     except EtcdError as error:

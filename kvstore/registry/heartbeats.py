@@ -20,6 +20,7 @@ from kvstore.registry.catalog import Catalog
 from kvstore.registry.errors import not_written
 from kvstore.registry.limits import HEARTBEAT_CHUNK
 from kvstore.store.node.callbacks import Done, awaited
+from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.node.users import MEMBER, Principal
 from kvstore.store.statemachine import BatchAction, BatchItem
 
@@ -49,7 +50,7 @@ class Heartbeats:
         """Processes heartbeats. `done` receives a TTL for each lease, followed by one for each
         name.
 
-        `permitted` is as in `Node.lease_keep_alive`.
+        `permitted` is as in `LeaseCalls.keep_alive`.
         """
         catalog = self._catalog
         all_known = all(catalog.on_lease(lease) is not None for lease in leases) and all(
@@ -136,7 +137,7 @@ class Heartbeats:
                     value = encode_stored(entry.valid_instance._replace(extra=extra))
                     put, reason = BatchAction.PUT_KEEP, "updated: heartbeats moved to this cluster"
                     item = BatchItem(instance_key(name), entry.revision, put, value, reason=reason)
-                    self._node.write_batch([item], lambda _response, _error: None)
+                    self._node.kv.write_batch([item], lambda _response, _error: None)
 
     def _lease_of(self, name: InstanceName) -> int:
         """Returns the lease that the registry granted to an instance, or 0."""
@@ -173,11 +174,11 @@ class Heartbeats:
             done(self._ttls(leases, dict(zip(ours, renewed, strict=True))), None)
         elif len(ours) == 1:
             # Use the single keep-alive path, which a follower batches per event loop iteration.
-            self._node.lease_keep_alive(
+            self._node.leases.keep_alive(
                 chunk[0], partial(_as_list, on_renewed), permitted=permitted
             )
         else:
-            self._node.renew_leases(chunk, on_renewed, permitted=permitted)
+            self._node.leases.renew(Renewal(chunk, permitted), on_renewed)
 
     def _ttls(self, leases: list[int], renewed: dict[int, int]) -> list[int]:
         """Returns the heartbeat TTLs, which are shorter than the lease TTLs."""

@@ -134,7 +134,7 @@ class History:
             return None if oldest is None else (oldest.revision, oldest.time_ms)
             yield
 
-        return await self._node.read_async(reading, linearizable=False)
+        return await self._node.kv.read_async(reading, linearizable=False)
 
     async def revision_at(self, time_ms: int) -> int:
         """Returns a revision with the state at `time_ms`, or 0 if that time predates the
@@ -145,7 +145,7 @@ class History:
             return 0 if oldest is None else _revision_at(view, oldest, time_ms)
             yield
 
-        return await self._node.read_async(reading, linearizable=False)
+        return await self._node.kv.read_async(reading, linearizable=False)
 
     async def since(
         self,
@@ -183,7 +183,7 @@ class History:
                     yield
             return found
 
-        return await self._node.read_async(reading, linearizable=False)
+        return await self._node.kv.read_async(reading, linearizable=False)
 
     async def at(
         self,
@@ -216,7 +216,7 @@ class History:
             instances = [_past_instance(key, value) for key, value in sorted(values.items())]
             return PastService(at, newest.time_ms if newest is not None else 0, instances)
 
-        return await self._node.read_async(reading, linearizable=False)
+        return await self._node.kv.read_async(reading, linearizable=False)
 
     def _required_revision(self, view: StateView, time_ms: int) -> int:
         """Like `revision_at`, but raises if the history cannot tell."""

@@ -49,7 +49,7 @@ class Registry:
         """Attaches to the node, loads the catalog and starts the background tasks."""
         self.node.attach_overlay(self)
         serve_clock(self.node)
-        self.node.background_tasks.features.has_instances = lambda: bool(self.catalog.services)
+        self.node.maintenance.features.has_instances = lambda: bool(self.catalog.services)
         self.catalog.load()
         if self.health_checker is not None:
             self.health_checker.start()

@@ -130,7 +130,7 @@ class RegistryService:
                 "an instance with cluster-run checks cannot be persistent; remove `lasting` or "
                 "the checks"
             )
-        lease = 0 if persistent else self.node.new_lease_id()
+        lease = 0 if persistent else self.node.leases.new_id()
         address, ports = address_and_ports(requested)
         requested = requested._replace(
             id=requested.id or default_instance_id(requested.service, address, ports),
@@ -172,7 +172,7 @@ class RegistryService:
             await self._require_checkers(requested.checks)
         await self.catalog.wait_in_sync()
         if requested.lease in self.node.machine.leases:  # a client has granted that ID meanwhile
-            requested = requested._replace(lease=self.node.new_lease_id())
+            requested = requested._replace(lease=self.node.leases.new_id())
         if owner is not None and owner.lease:
             successor = await self._successor(requested.name, owner)
             if successor is not None and not (
@@ -308,7 +308,7 @@ class RegistryService:
         """Processes heartbeats. `done` receives a TTL for each lease, then one for each name.
 
         A TTL of 0 means that the instance has no lease from the registry and must register again.
-        `permitted` is as in `Node.lease_keep_alive`.
+        `permitted` is as in `LeaseCalls.keep_alive`.
         """
         self._heartbeats.process(leases, names, done, permitted)
 
@@ -531,7 +531,7 @@ class RegistryService:
             return None
         try:
             async with asyncio.timeout(limits.EXPLAIN_LEASE_S):
-                return (await self.node.lease_time_to_live(entry.lease, False)).ttl
+                return (await self.node.leases.times(entry.lease, False)).ttl
         except (EtcdError, TimeoutError):
             return None
 

@@ -121,10 +121,12 @@ class AckTracker:
         self.proxies: Callable[[ServiceName], Iterable[AckingSubscriber]] = lambda _service: ()
         """Returns the proxies that receive a service's endpoints."""
         now = asyncio.get_running_loop().time()
-        self._reconnected_at = now + RECONNECT_S if node.start_revision > _FIRST_REVISION else now
+        self._reconnected_at = (
+            now + RECONNECT_S if node.kv.start_revision > _FIRST_REVISION else now
+        )
         """Until this time, subscribers from before the restart may not have reconnected."""
         watching.on_left = self.update
-        node.register_rpc(_METHOD, self._wait_locally)
+        node.cluster.register_rpc(_METHOD, self._wait_locally)
 
     def ack(self, id_: str, scope: Scope, revision: int) -> bool:
         """Records that a subscriber has applied everything up to `revision`. Returns False if the
@@ -163,7 +165,7 @@ class AckTracker:
         started = loop.time()
         name = names[0]
         request = [*name.of, instance_key(name), revision, int(wait_s * 1000)]
-        members = [self._node.member_id, *self._node.remote_members]
+        members = [self._node.member_id, *self._node.cluster.remote_members]
         results = await asyncio.gather(
             *(self._query_member(member, request, wait_s + ACK_SLICE_S) for member in members)
         )
@@ -249,7 +251,7 @@ class AckTracker:
         """Counts the clients that receive a change but cannot acknowledge it, by kind."""
         counts = {
             _WITHOUT_ID: without_id,
-            _ETCD_WATCH: self._node.watches.watchers_of(key),
+            _ETCD_WATCH: self._node.kv.watches.watchers_of(key),
             **{kind: count(service) for kind, count in self.non_acking.items()},
         }
         return {kind: count for kind, count in counts.items() if count}

@@ -75,7 +75,7 @@ class VacantServices:
         await self._loaded.wait()
 
     def _read(self, stop: int | None) -> None:
-        self._node.read(partial(_read_page, stop), partial(self._add, stop), linearizable=False)
+        self._node.kv.read(partial(_read_page, stop), partial(self._add, stop), linearizable=False)
 
     def _add(self, stop: int | None, page: _Page | None, error: EtcdError | None) -> None:
         assert self._loaded is not None

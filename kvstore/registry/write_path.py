@@ -59,7 +59,7 @@ class WritePath:
         self._delayed: dict[bytes, float] = {}
         """The keys for which another member has priority, and the loop time at which it ends."""
         self._priority_calls: set[asyncio.Future[Any]] = set()
-        node.register_rpc(_PRIORITY, self._grant_priority)
+        node.cluster.register_rpc(_PRIORITY, self._grant_priority)
 
     def is_busy(self, key: bytes) -> bool:
         """Returns whether a request for this key would have to wait."""
@@ -118,7 +118,7 @@ class WritePath:
         if len(queue) >= limits.WRITE_QUEUE_MAX:
             raise not_written(TOO_MANY_REQUESTS)
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._node.request_timeout_s / 2
+        deadline = loop.time() + self._node.cluster.timing.request_s / 2
         released: asyncio.Future[bool] = loop.create_future()
         queue.append(released)
         try:
@@ -140,7 +140,7 @@ class WritePath:
 
     async def _retry(self, keys: Sequence[bytes], attempt: Callable[[], Awaitable[T]]) -> T:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._node.request_timeout_s
+        deadline = loop.time() + self._node.cluster.timing.request_s
         for retries in count(1):
             started = loop.time()
             try:
@@ -160,7 +160,10 @@ class WritePath:
     def _request_priority(self, keys: Sequence[bytes], seconds: float) -> None:
         node, request = self._node, [keys[: limits.WRITE_BATCH_ITEMS], seconds]
         calls = asyncio.gather(
-            *(node.peer_rpc.call(each, _PRIORITY, request) for each in node.connected_members),
+            *(
+                node.peer_rpc.call(each, _PRIORITY, request)
+                for each in node.cluster.connected_members
+            ),
             return_exceptions=True,
         )
         self._priority_calls.add(calls)

@@ -262,8 +262,8 @@ class _Server:
 
     @property
     def is_closing_files(self) -> bool:
-        has_started = hasattr(self, "node") and hasattr(self.node, "runtime")
-        return has_started and self.node.runtime.is_closing_files
+        has_started = hasattr(self, "node") and hasattr(self.node, "status")
+        return has_started and self.node.status.is_closing_files
 
     def _create_node(self) -> Node:
         config, metrics, security = self._config, self._metrics, self._security
@@ -307,7 +307,7 @@ class _Server:
     async def _drain(self, grpc: GrpcServer) -> None:
         # Reject the writes that still have no leader while their clients are still connected.
         reject_timer = asyncio.get_running_loop().call_later(
-            self._grace_s / 2, self.node.reject_leaderless_writes
+            self._grace_s / 2, self.node.cluster.reject_leaderless_writes
         )
         await grpc.stop(self._grace_s)
         reject_timer.cancel()

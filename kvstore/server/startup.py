@@ -164,7 +164,7 @@ def record_crashes(data_dir: Path) -> None:
 
 async def check_corruption(node: Node) -> None:
     """Aborts the startup if this member's data differs from that of its peers."""
-    differing = await node.background_tasks.corruption_checker.differing()
+    differing = await node.maintenance.corruption_checker.differing()
     if differing:
         raise ServerStopError(
             ExitCode.CORRUPT,
@@ -186,7 +186,7 @@ def has_data(node: Node) -> bool:
     """Returns whether the member has caught up at least once, or was restored from a backup."""
     members = node.machine.members
     own = members.get(node.member_id)
-    if own is None or node.repairing:
+    if own is None or node.status.repairing:
         return False
     if own.client_urls:
         return True
@@ -208,7 +208,7 @@ async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapp
 
 
 def _waits_for(node: Node) -> str:
-    return REPAIRING if node.repairing else CATCHING_UP
+    return REPAIRING if node.status.repairing else CATCHING_UP
 
 
 async def wait_for_data(node: Node) -> None:
@@ -236,16 +236,16 @@ async def wait_until_published(node: Node, timeout_s: float) -> None:
     They may have changed since the last start. Publishing them needs a leader.
     """
     if not await poll_until(
-        lambda: not node.leader_id or node.background_tasks.published, POLL_S, timeout_s
+        lambda: not node.leader_id or node.maintenance.published, POLL_S, timeout_s
     ):
         _LOG.warning("client URLs not published after %g s: serving anyway", timeout_s)
 
 
 async def wait_for_learner(node: Node) -> None:
     """Waits until a learner has caught up, so that it can be promoted once it reports readiness."""
-    while node.is_learner:
+    while node.cluster.is_learner:
         try:
-            await node.background_tasks.staleness.confirm()
+            await node.maintenance.staleness.confirm()
         except EtcdError as error:
             detach(error)
             await asyncio.sleep(POLL_S)

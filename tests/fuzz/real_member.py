@@ -72,12 +72,12 @@ class _MonitoredMember:
         await self._checks.run("livez", LIVE_CHECKS)
         await self._checks.run("readyz", READY_CHECKS)
         generate_latest(self._metrics.registry)
-        for member_id, alarm in self._node.alarms():
+        for member_id, alarm in self._node.status.alarms():
             request = rpc_pb2.AlarmRequest(memberID=member_id)
             request.action = rpc_pb2.AlarmRequest.DEACTIVATE
             request.alarm = alarm  # type: ignore[assignment]
             await self._node.write_async(CommandKind.ALARM, request.SerializeToString())
-        assert not self._node.alarms()
+        assert not self._node.status.alarms()
         put = rpc_pb2.PutRequest(key=b"alive").SerializeToString()
         await self._node.write_async(CommandKind.PUT, put)
 

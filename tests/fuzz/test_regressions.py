@@ -200,7 +200,10 @@ def test_lease_renewal_fails_on_malformed_leader_response(ttls: object) -> None:
         transport: Any = None
         peer_rpc = PeerRpcClient(transport, own, lambda: 1, 1.0)
         node: Any = SimpleNamespace(
-            stopped=False, fenced=False, peer_rpc=peer_rpc, register_rpc=lambda *_: None
+            stopped=False,
+            fenced=False,
+            peer_rpc=peer_rpc,
+            cluster=SimpleNamespace(register_rpc=lambda *_: None),
         )
         core: Any = SimpleNamespace(
             is_leader=False, timing=Timing(100, 10), machine=SimpleNamespace(features={})

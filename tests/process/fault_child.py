@@ -37,6 +37,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.statemachine import CommandKind, StateMachine
 from kvstore.store.storage.errors import StorageError
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.server.single_member import NoNetwork
 from tests.unit.store.node.nodes import get
@@ -138,12 +139,12 @@ class Traffic:
 
 
 async def compact(node: Node, revision: int) -> None:
-    if revision <= node.compact_revision:
+    if revision <= node.machine.compact_revision:
         return
     request = rpc_pb2.CompactionRequest(revision=revision)
     await node.write_async(CommandKind.COMPACT, request.SerializeToString())
     swept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    node.call_after_sweep(lambda: swept.set_result(None))
+    node.maintenance.call_after_sweep(lambda: swept.set_result(None))
     await swept
 
 
@@ -170,10 +171,10 @@ async def run_workload(node: Node, seed: int) -> None:
     traffic = Traffic(node, seed)
     for _ in range(3):
         await traffic.burst(30)
-        await attempt(node.runtime.snapshots.make())
+        await attempt(runtime_of(node).snapshots.make())
         await traffic.burst(12)
         await attempt(compact(node, node.revision - 10))
-        await attempt(node.defragment())
+        await attempt(node.maintenance.defragment())
     await traffic.burst(6)
 
 
@@ -192,7 +193,7 @@ async def join(directory: Path, seed: int) -> None:
     await until_async(lambda: first.leader_id)
     if len(first.machine.members) == 1:
         await Traffic(first, seed).burst(30)
-        await first.member_add([urls["b"]], False)
+        await first.cluster.add([urls["b"]], False)
     second = Node(config(directory, "b", urls, "existing"), network=TcpNetwork())
     await second.start()
     await until_async(lambda: first.leader_id == second.leader_id != 0)
@@ -213,7 +214,7 @@ async def settle_both(directory: Path, seed: int) -> None:
     urls = urls_of(directory)
     first = Node(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
     await first.start()
-    raft = first.runtime.core.raft
+    raft = runtime_of(first).core.raft
     # A single member elects itself and applies its whole log, unless the log adds a second member.
     await until_async(
         lambda: (
@@ -249,8 +250,14 @@ async def hashes(node: Node) -> list[int]:
     """Returns the history and state hashes, with the applied index at which they were taken."""
     while True:
         index = node.machine.applied_index
-        result = await node.hash_kv(0)
-        taken = [result.hash, result.compact_revision, await node.hash(), node.revision, index]
+        result = await node.maintenance.hashes.at(0)
+        taken = [
+            result.hash,
+            result.compact_revision,
+            await node.maintenance.hashes.of_state(),
+            node.revision,
+            index,
+        ]
         if node.machine.applied_index == index:
             return taken
 

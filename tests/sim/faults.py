@@ -566,7 +566,7 @@ class Faults:
 
         async def update(process: Process) -> None:
             with suppress(EtcdError):
-                await process.node.member_update(process.member_id, (url_of(process.name),))
+                await process.node.cluster.update(process.member_id, (url_of(process.name),))
 
         def await_successor() -> None:
             successor = self.cluster.leader()

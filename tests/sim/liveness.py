@@ -241,7 +241,10 @@ class LivenessPhase:
         self._world.log(f"core {' '.join(names)}")
 
     def _core_is_up(self) -> bool:
-        return all(p.serving and p.node is not None and not p.node.disk_problem for p in self.core)
+        return all(
+            p.serving and p.node is not None and p.node.maintenance.disk.problem is None
+            for p in self.core
+        )
 
     def _core_is_connected(self) -> bool:
         listening = self.cluster.network.listening

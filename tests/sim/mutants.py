@@ -15,6 +15,7 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.base.listeners import ReservedFiles
+from kvstore.extensions.zookeeper import server as zookeeper_server
 from kvstore.extensions.zookeeper import session as zookeeper
 from kvstore.extensions.zookeeper import watches as zookeeper_watches
 from kvstore.frontends.dns.responder import Responder
@@ -27,10 +28,11 @@ from kvstore.store.node.data import log_repair
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.join_check import JoinChecker
+from kvstore.store.node.kv import KeyValues
+from kvstore.store.node.leases.calls import LeaseCalls, Renewal
 from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.membership_propagation import MembershipPropagation
-from kvstore.store.node.node import Node
 from kvstore.store.node.transport import JoinState, JoinStatus
 from kvstore.store.statemachine import compaction, handlers, machine
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
@@ -348,13 +350,13 @@ def _logins_outlive_passwords() -> Patches:
 
 @_mutant("M28", "a read is authorized before the member has caught up", "users")
 def _reads_are_permitted_too_soon() -> Patches:
-    range_response = Node.range_response
+    range_response = KeyValues.range_response
 
-    def authorize_early(self: Node, request: Any, done: Any, caller: Any = None) -> None:
-        self.users.permit_range(caller.principal, request.key, request.range_end)
+    def authorize_early(self: KeyValues, request: Any, done: Any, caller: Any = None) -> None:
+        self._users.permit_range(caller.principal, request.key, request.range_end)
         range_response(self, request, done)
 
-    return [patch.object(Node, "range_response", authorize_early)]
+    return [patch.object(KeyValues, "range_response", authorize_early)]
 
 
 @_mutant("M29", "a watch continues after its permission is revoked", "users")
@@ -510,10 +512,21 @@ def _moves_do_not_fence() -> Patches:
 
 @_mutant("M48", "ZooKeeper requests do not renew their session", "zookeeper")
 def _requests_do_not_renew() -> Patches:
-    def renew(_node: Node, ids: Sequence[int], done: Callable[..., None], **_: Any) -> None:
-        done([1] * len(ids), None)
+    renew_leases = LeaseCalls.renew
 
-    return [patch.object(Node, "renew_leases", renew)]
+    class SessionRenewal(Renewal):
+        pass
+
+    def renew(self: LeaseCalls, renewal: Renewal, done: Callable[..., None]) -> None:
+        if isinstance(renewal, SessionRenewal):
+            done([1] * len(renewal.lease_ids), None)
+        else:
+            renew_leases(self, renewal, done)
+
+    return [
+        patch.object(LeaseCalls, "renew", renew),
+        patch.object(zookeeper_server, "Renewal", SessionRenewal),
+    ]
 
 
 @_mutant("M49", "every stall of a slow leader extends a lease, not only the longest", "throttled")

@@ -45,6 +45,7 @@ from tests.sim.prng import Prng
 from tests.sim.tracking.internals import durable_log, fingerprint
 from tests.sim.world import SECOND, World
 from tests.support.apis import build_api
+from tests.support.internals import runtime_of
 
 if TYPE_CHECKING:
     from raft.types import HardState
@@ -126,7 +127,10 @@ class Process:
     @property
     def runtime(self) -> MemberRuntime | None:
         """The components of the started node, or None if it is not running."""
-        return getattr(self.node, "runtime", None)
+        try:
+            return None if self.node is None else runtime_of(self.node)
+        except AttributeError:
+            return None
 
     def _parts(self) -> MemberRuntime:
         runtime = self.runtime

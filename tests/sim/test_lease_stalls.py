@@ -291,7 +291,7 @@ def test_a_renewal_does_not_wait_for_the_revocation_of_another_lease_in_its_batc
 
         def renew():
             for each in (expired, LEASE):
-                follower.node.lease_keep_alive(
+                follower.node.leases.keep_alive(
                     each, lambda ttl, _, id_=each: ttls.update({id_: ttl})
                 )
 

@@ -84,9 +84,9 @@ class Store:
             "TxnRequest": CommandKind.TXN,
         }.get(type(request).__name__)
         if isinstance(request, pb.RangeRequest):
-            result = _call_sync(lambda done: self._node.range(request, done))
+            result = _call_sync(lambda done: self._node.kv.range(request, done))
         elif kind is CommandKind.TXN and call.effect.value == "read":
-            result = _call_sync(lambda done: self._node.read_txn(request, False, done))
+            result = _call_sync(lambda done: self._node.kv.read_txn(request, False, done))
         else:
             assert kind is not None, request
             result = self._write(kind, request)

@@ -31,9 +31,9 @@ async def site(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Fro
         frontend = WebUiMount(context)
         ui_frontends.append(frontend)
         node = context.node
-        checks = HealthChecks(node, node.metrics, 1.0)
+        checks = HealthChecks(node, node.status.metrics, 1.0)
         return make_app(
-            node, node.metrics, checks, hosts=context.hosts, extra_routes=frontend.handlers
+            node, node.status.metrics, checks, hosts=context.hosts, extra_routes=frontend.handlers
         )
 
     async with http_frontends(directory, make, *names, **fields) as cluster:

@@ -18,4 +18,4 @@ def journal_since(view: StateView, revision: int, limit: int) -> list[JournalRec
 
 def snapshot_chunks(node: Node, size: int = 32_768) -> AsyncIterator[tuple[bytes, int]]:
     """Streams the member's snapshot file as (chunk, remaining bytes) pairs."""
-    return node.backup(size, in_chunks(size))
+    return node.maintenance.backups.messages(size, in_chunks(size))

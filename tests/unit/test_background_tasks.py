@@ -25,6 +25,7 @@ from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.znodes import Create, CreateMode, Delete, Reap, SetData
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.consul.test_acl import secured
@@ -79,7 +80,7 @@ WITHOUT_SUCH_TASKS = {
     *("extensions/mesh/services/identity.py", "extensions/mesh/services/identity_store.py"),
     *("extensions/zookeeper/session.py", "frontends/grpc/authentication.py"),
     *("frontends/grpc/keys.py", "registry/changes.py", "registry/health_reserve.py"),
-    *("registry/heartbeats.py", "store/node/member_changes.py", "store/node/node.py"),
+    *("registry/heartbeats.py", "store/node/member_changes.py", "store/node/kv.py"),
     *("extensions/consul/registration.py", "store/node/users.py"),
     # They only add or update.
     *("extensions/mesh/ext_authz/grant_server.py", "extensions/mesh/ext_authz/usage_recorder.py"),
@@ -234,7 +235,7 @@ async def test_deposed_leader_expires_and_compacts_nothing(tmp_path):
         await put(old.node, b"leased", lease=leases[1])
         observer = Observer(other)
         cluster.nodes.network.isolate(old.node.member_id)
-        raft = old.node.runtime.core.raft
+        raft = runtime_of(old.node).core.raft
         tick = type(raft).tick
         with patch.object(type(raft), "tick", lambda each: each is raft or tick(each)):
             await until_async(lambda: other.node.leader_id not in (0, old.node.member_id))
@@ -286,7 +287,7 @@ async def test_replaced_checker_reports_nothing(tmp_path, monkeypatch):
 @on_loop
 async def test_zookeeper_reaper_spares_nodes_in_use(tmp_path):
     async with zookeeper.serving(tmp_path, "a", "b") as (_, (leader, follower)):
-        tree, applier = leader.tree, follower.tree.node.runtime.core.applier
+        tree, applier = leader.tree, runtime_of(follower.tree.node).core.applier
         await asyncio.sleep(1)
         await tree.write([Create("/c", flags=CreateMode.CONTAINER), Create("/c/a"), Delete("/c/a")])
         await tree.write([Create("/ttl", flags=CreateMode.TTL, ttl_ms=1)])

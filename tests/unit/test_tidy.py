@@ -213,6 +213,37 @@ def test_request_bodies_are_read_in_one_module() -> None:
     assert not read, "\n".join(read)
 
 
+NODE_MEMBERS = {
+    "kv", "leases", "renewals", "cluster", "maintenance", "status", "users",
+    "start", "stop", "wait_stopped", "stopped", "waits_for", "attach_overlay",
+    "config", "member_id", "term", "leader_id", "is_leader", "peer_rpc", "clock", "wall_ms",
+    "machine", "revision", "header", "write", "write_async", "linearize",
+}  # fmt: skip
+
+
+def test_node_stays_narrow() -> None:
+    """A new operation belongs in one of the parts."""
+    tree = ast.parse((ROOT / "kvstore/store/node/node.py").read_text())
+    names = {
+        node.attr if isinstance(node, ast.Attribute) else node.name
+        for node in ast.walk(tree)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        or (isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self")
+    }
+    assert {name for name in names if not name.startswith("_")} == NODE_MEMBERS
+
+
+def test_runtime_is_private_to_the_node_package() -> None:
+    used = [
+        f"{path.relative_to(ROOT)}:{node.lineno}: {ast.unparse(node)}"
+        for path in sources("kvstore")
+        if not path.is_relative_to(ROOT / "kvstore/store/node")
+        for node in attributes_in(path, {"_runtime"})
+        if ast.unparse(node.value) != "self"
+    ]
+    assert not used, "\n".join(used)
+
+
 def test_no_import_cycles_between_packages() -> None:
     def top(name: str) -> str:
         is_separate = name.startswith(("kvstore.extensions.", "kvstore.agent.commands"))

@@ -110,7 +110,7 @@ class BackupJobs:
 
     async def _read_lineage(self) -> str:
         request = rpc_pb2.RangeRequest(key=LINEAGE_KEY, serializable=True)
-        result: ReadResult = await awaited(lambda done: self._node.range(request, done))
+        result: ReadResult = await awaited(lambda done: self._node.kv.range(request, done))
         found = rpc_pb2.RangeResponse.FromString(result.body).kvs
         # Hashed, because a client may have stored anything in the key.
         return hashlib.sha256(found[0].value).hexdigest()[:16] if found else ""
@@ -122,7 +122,7 @@ class BackupJobs:
             value = secrets.token_hex(16).encode()
             item = BatchItem(LINEAGE_KEY, ABSENT, BatchAction.PUT_KEEP, value)
             try:
-                await self._node.write_batch_async([item])
+                await self._node.kv.write_batch_async([item])
             except EtcdError as error:
                 detach(error)
         return await self._read_lineage()
@@ -137,7 +137,7 @@ class BackupJobs:
         def pack(data: memoryview, remaining: int) -> list[tuple[memoryview, int]]:
             return [(data, remaining)]
 
-        chunks = self._node.backup(_CHUNK_BYTES, pack, reject)
+        chunks = self._node.maintenance.backups.messages(_CHUNK_BYTES, pack, reject)
         is_first = True
         async with contextlib.aclosing(cast("AsyncGenerator[tuple[memoryview, int]]", chunks)) as c:
             async for data, remaining in c:
@@ -158,7 +158,7 @@ class BackupJobs:
         request = {
             "operation": operation,
             "settings": asdict(self._settings),
-            "cluster_id": self._node.cluster_id,
+            "cluster_id": self._node.cluster.id,
             **arguments,
         }
         ours, theirs = socket.socketpair()

@@ -61,7 +61,7 @@ class MarkRecorder:
             # Extending the last mark would claim that nothing changed in the time that was skipped.
             del self._data[-MARK.size :]
         self._merge(TimeMark(self._node.revision, applied_ms, min(complete_ms, applied_ms)))
-        obsolete = max(self._position(self._node.compact_revision), len(self) - _MAX_MARKS)
+        obsolete = max(self._position(self._node.machine.compact_revision), len(self) - _MAX_MARKS)
         del self._data[: obsolete * MARK.size]
 
     def _discard_after(self, now_ms: int) -> None:
@@ -100,7 +100,9 @@ class MarkRecorder:
 
     async def _fill_gap(self, first: int, last: int) -> None:
         members = self._node.machine.members
-        voters = [each for each in self._node.remote_members if not members[each].is_learner]
+        voters = [
+            each for each in self._node.cluster.remote_members if not members[each].is_learner
+        ]
         await asyncio.gather(*(self._copy_from(peer, first, last) for peer in voters))
 
     async def _copy_from(self, peer: int, first: int, last: int) -> None:
@@ -130,7 +132,7 @@ class MarkRecorder:
 async def recording_marks(node: Node) -> AsyncIterator[None]:
     """Records time marks and adds them to the member's backups."""
     recorder = MarkRecorder(node)
-    node.register_rpc(_RPC, recorder.serve)
-    node.runtime.backups.time_marks = recorder
+    node.cluster.register_rpc(_RPC, recorder.serve)
+    node.maintenance.backups.time_marks = recorder
     async with in_background(recorder.run, "time marks"):
         yield

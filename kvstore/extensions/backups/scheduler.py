@@ -48,7 +48,7 @@ class Scheduler(Collector):
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Runs the schedule. On exit, abandons a backup in progress."""
-        self._node.register_rpc(BACKUP_STATUS, self._report)
+        self._node.cluster.register_rpc(BACKUP_STATUS, self._report)
         async with in_background(self._run, "backup schedule"):
             yield
 
@@ -71,7 +71,9 @@ class Scheduler(Collector):
         node, now = self._node, self._node.clock()
         return MemberStatus(
             self._interval_s,
-            is_ready=bool(node.leader_id) and not node.fenced and now >= self._retry_at,
+            is_ready=bool(node.leader_id)
+            and not node.maintenance.disk.fenced
+            and now >= self._retry_at,
             is_leader=node.is_leader,
             is_busy=self._busy_since is not None,
             busy_s=0.0 if self._busy_since is None else now - self._busy_since,
@@ -107,7 +109,7 @@ class Scheduler(Collector):
 
     async def _poll(self) -> dict[int, MemberStatus]:
         """Returns the status of the other members that take part, and learns of their backups."""
-        peers = self._node.connected_members
+        peers = self._node.cluster.connected_members
         statuses = await asyncio.gather(*map(self._fetch, peers))
         return {peer: each for peer, each in zip(peers, statuses, strict=True) if each is not None}
 

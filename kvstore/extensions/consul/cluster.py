@@ -22,10 +22,11 @@ from kvstore.extensions.consul.nodes import node_id
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.frontends.grpc.member_barrier import APPLIED_METHOD
-from kvstore.frontends.grpc.raft_position import RaftPosition, fetch_position
+from kvstore.frontends.grpc.raft_position import fetch_position
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.context import ServerContext
 from kvstore.model.times import rfc3339
+from kvstore.store.node.results import RaftPosition
 from kvstore.store.statemachine.auth.acl import Access
 
 CONSUL_VERSION: Final = "1.22.0"
@@ -62,9 +63,9 @@ class Server(NamedTuple):
 async def servers_of(context: ServerContext) -> list[Server]:
     """Returns the cluster members."""
     node = context.node
-    alive = {node.member_id, *node.connected_members}
+    alive = {node.member_id, *node.cluster.connected_members}
     servers = []
-    for member in await node.members(False):
+    for member in await node.cluster.members(False):
         url = urlsplit(member.peer_urls[0] if member.peer_urls else "")
         name, host = member.name or f"{member.id:x}", url.hostname or context.host
         servers.append(
@@ -107,7 +108,7 @@ class ClusterEndpoints:
 
     def _leader_id(self) -> int:
         """Returns 0 on an isolated member, so that local agents leave it."""
-        return 0 if self._node.is_isolated else self._node.leader_id
+        return 0 if self._node.cluster.is_isolated else self._node.leader_id
 
     async def _version(self, _req: ConsulRequest) -> ConsulResult:
         return ConsulResult(

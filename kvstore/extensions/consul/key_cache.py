@@ -42,7 +42,7 @@ async def sync_keys(
     request = RangeRequest(key=start, range_end=end, serializable=True)
     while True:
         try:
-            result: ReadResult = await awaited(lambda done: node.range(request, done))
+            result: ReadResult = await awaited(lambda done: node.kv.range(request, done))
             await on_load(RangeResponse.FromString(result.body).kvs, result.revision)
             await _watch(node, start, end, result.revision + 1, on_event)
         except EtcdError as error:
@@ -55,7 +55,7 @@ async def _watch(
 ) -> None:
     """Delivers events until the watch is canceled by a compaction."""
     woken = asyncio.Event()
-    stream = node.watches.open(woken.set)
+    stream = node.kv.watches.open(woken.set)
     create = WatchCreateRequest(key=start, range_end=end, start_revision=revision)
     try:
         stream.request(WatchRequest(create_request=create))

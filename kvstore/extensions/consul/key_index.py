@@ -165,15 +165,14 @@ class KeyIndex:
 
     async def run(self) -> None:
         """Loads the index when it is needed, until canceled."""
-        observers, observer = self._node.runtime.core.applier.observers, self._apply
-        observers.append(observer)
+        unsubscribe = self._node.kv.subscribe(self._apply, *self._prefixes)
         try:
             while await self._wanted.wait():
                 if self._node.clock() >= self._reload_at:
                     await self._load()
                 self._wanted.clear()
         finally:
-            observers.remove(observer)
+            unsubscribe()
             self._drop(0)
 
     async def _load(self) -> None:
@@ -198,10 +197,9 @@ class KeyIndex:
             self._drop(_RELOAD_S)
             return
         for change in changes:
-            if change.key.startswith(self._prefixes):
-                if self._changed is not None:
-                    self._changed.add(change.key)
-                self._set(change.key, change.kv if change.kind == PUT else None)
+            if self._changed is not None:
+                self._changed.add(change.key)
+            self._set(change.key, change.kv if change.kind == PUT else None)
 
     def _set(self, key: bytes, pair: bytes | None) -> None:
         if not self._is_loaded and self._changed is None:

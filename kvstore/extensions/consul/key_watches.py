@@ -48,7 +48,7 @@ class _Scope:
     ) -> None:
         loop = asyncio.get_running_loop()
         self.waiters = waiters
-        self.since = node.watches.current
+        self.since = node.kv.watches.current
         """The scope has observed every change after this revision."""
         self.changed = 0
         """The revision of the last change."""
@@ -63,7 +63,7 @@ class _Scope:
         def woken() -> None:
             loop.call_soon(on_ready, self)
 
-        self.stream = node.watches.open(woken)
+        self.stream = node.kv.watches.open(woken)
         for key, end in ranges:
             create = WatchCreateRequest(key=key, range_end=end)
             self.stream.request(WatchRequest(create_request=create))

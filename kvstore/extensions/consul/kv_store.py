@@ -83,7 +83,6 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.registry.changes import caught_up_term
 from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.auth.acl import Access
@@ -258,7 +257,7 @@ class KeyStore:
     async def tree(self, prefix: bytes, charge: ChargeBytes) -> ReadResult:
         """Returns the local entries with a prefix that the client may read, sorted by key."""
         job = partial(_small_tree, _parts(self._prefix, prefix))
-        revision, bodies = await self._node.read_async(job, linearizable=False)
+        revision, bodies = await self._node.kv.read_async(job, linearizable=False)
         if bodies is None:
             _, found = await self._tree(prefix, charge, revision=revision)
         else:
@@ -282,7 +281,7 @@ class KeyStore:
         revision, keys = self._node.revision, self.index.under(start)
         if keys is None and separator:
             job = partial(_first_keys, start, separator, may_read)
-            revision, keys = await self._node.read_async(job, linearizable=False)
+            revision, keys = await self._node.kv.read_async(job, linearizable=False)
         if keys is None:
             keys = []
             with self.read_budget() as charge:
@@ -350,7 +349,7 @@ class KeyStore:
             nonlocal linearizable
             term = 0
             if "lock" in verbs and not linearizable:
-                term = caught_up_term(self._node)
+                term = self._node.cluster.caught_up_term()
                 linearizable = not term
             revision, pending = await self._read_state(operations, stale=not linearizable)
             # The read may have caught up with a change to users.

@@ -37,14 +37,14 @@ class LockDelays:
         self._timers: dict[bytes, tuple[LostLock, float]] = {}
         """Each key's latest delay, and its end on the member's monotonic clock."""
         self._retry_at = 0.0
-        node.runtime.core.applier.observers.append(self._on_applied)
+        node.kv.subscribe(self._on_applied)
 
     async def run(self) -> None:
         """Enables the records for locks that were acquired while a member did not support them."""
         while LOCK_DELAYS not in self._node.machine.features:
             await asyncio.sleep(_RETRY_S)
             with suppress(EtcdError):
-                if await self._node.read_async(
+                if await self._node.kv.read_async(
                     lambda view: view.keys(LOCKS, 1), linearizable=False
                 ):
                     await self.enable()
@@ -54,7 +54,7 @@ class LockDelays:
         node = self._node
         if LOCK_DELAYS not in node.machine.features and node.clock() >= self._retry_at:
             try:
-                await node.background_tasks.features.demand(LOCK_DELAYS, _PEER_TIMEOUT_S)
+                await node.maintenance.features.demand(LOCK_DELAYS, _PEER_TIMEOUT_S)
             except EtcdError as error:
                 detach(error)
                 level = logging.DEBUG if self._retry_at else logging.WARNING

@@ -238,7 +238,7 @@ class NodeKeys:
             if error != NO_SPACE or not registered:
                 raise
             detach(error)
-            lease = self._member.new_lease_id()
+            lease = self._member.leases.new_id()
             if not await put_in_reserve(self._member, key, value, lease=lease, ttl_s=ttl_s):
                 raise CONTENDED from None
         await self.refresh()

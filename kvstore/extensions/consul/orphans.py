@@ -17,9 +17,9 @@ async def delete_orphaned_notes(node: Node, kv_prefix: bytes) -> None:
     last: bytes | None = b""
     while last is not None:
         find = partial(_find_orphans, kv_prefix, last)
-        deletions, last = await node.read_async(find, linearizable=False)
+        deletions, last = await node.kv.read_async(find, linearizable=False)
         if deletions:
-            await node.write_batch_async(deletions)
+            await node.kv.write_batch_async(deletions)
 
 
 def _find_orphans(

@@ -54,7 +54,7 @@ from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
 from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.changes import IF_TERM, InstanceUpdate, caught_up_term
+from kvstore.registry.changes import IF_TERM, InstanceUpdate
 from kvstore.registry.errors import TERM_ENDED
 from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.users import MEMBER
@@ -192,7 +192,11 @@ class Registrar:
         writes_once = len(check_requests) < 2 or not any(
             each.definition.ttl_s for each in check_requests
         )
-        if requested is not None and writes_once and (term := caught_up_term(self._member)):
+        if (
+            requested is not None
+            and writes_once
+            and (term := self._member.cluster.caught_up_term())
+        ):
             await self._registry.catalog.wait_in_sync()
             await self._view.settle()
             if self._view.find(node_of(requested), service_id_of(requested)) is None:

@@ -109,7 +109,7 @@ class SessionEndpoints:
         lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
         # The checks are evaluated on the local state, and again after the write has updated it.
         for attempt in range(_CREATE_ATTEMPTS):
-            lease = self._node.new_lease_id()
+            lease = self._node.leases.new_id()
             # Sessions with consecutive prefixes share pages in the store.
             id_ = new_id(lease, (lease & 0xFFFF) << 48 | secrets.randbits(48))
             if attempt:

@@ -242,7 +242,7 @@ class Restore:
         if saved.silent and heartbeat:
             # The new lease must not make an expired check pass.
             saved = after_check_update(saved, heartbeat, "critical", EXPIRED, now_ms)
-        lease = self._node.new_lease_id() if saved.ttl_s else 0
+        lease = self._node.leases.new_id() if saved.ttl_s else 0
         return saved.changed(_RESTORED, now_ms, lease=lease, stale=False)
 
 
@@ -291,5 +291,5 @@ def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
 
 
 async def _submit(node: Node, *items: BatchItem) -> bool:
-    result = await node.write_batch_async(items, principal=PRINCIPAL.get())
+    result = await node.kv.write_batch_async(items, principal=PRINCIPAL.get())
     return all(each.failure == BatchFailure.NONE for each in result.outcomes)

@@ -62,14 +62,14 @@ async def read_ranges(
     """Returns the revision and a response for each request, without checking permissions. With
     `stale`, reads this member's local state."""
     request = TxnRequest(success=[RequestOp(request_range=each) for each in requests])
-    result: ReadResult = await awaited(lambda done: node.read_txn(request, stale, done))
+    result: ReadResult = await awaited(lambda done: node.kv.read_txn(request, stale, done))
     found = TxnResponse.FromString(result.body).responses
     return result.revision, [each.response_range for each in found]
 
 
 def peek_values(node: Node, keys: Sequence[bytes]) -> list[StoredValue | None] | None:
     """Like a stale `read_values` that does not wait. Returns None if it would have to."""
-    found = node.runtime.core.peek(keys)
+    found = node.kv.peek(keys)
     if found is None:
         return None
     return [None if each is None else stored_value(KeyValue.FromString(each)) for each in found]
@@ -117,7 +117,7 @@ async def read_pages(
         serializable=True,
         keys_only=keys_only,
     )
-    async for at, body, _ in node.range_chunks(request, limits.PAGE_BYTES):
+    async for at, body, _ in node.kv.range_chunks(request, limits.PAGE_BYTES):
         charge(len(body))
         yield at, RangeResponse.FromString(body).kvs
 
@@ -138,7 +138,7 @@ def readable(permissions: UserPermissions | None, kvs: Sequence[Any]) -> Sequenc
 
 
 def responses(stream: Any) -> Iterator[WatchResponse]:
-    """Yields the pending responses of a `Node.watches` stream."""
+    """Yields the pending responses of a `KeyValues.watches` stream."""
     while stream.pending:
         for message in stream.take(limits.WATCH_BATCH_MESSAGES, limits.WATCH_BATCH_BYTES):
             yield WatchResponse.FromString(message)
@@ -198,7 +198,7 @@ class Leases:
     async def granted(self, ttl_s: int) -> AsyncIterator[int]:
         """Grants a lease for the writes in the block, and revokes it if the block fails. Until
         then the client cannot renew it, so it is kept alive."""
-        lease = self._node.new_lease_id()
+        lease = self._node.leases.new_id()
         try:
             with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
                 request = LeaseGrantRequest(ID=lease, TTL=ttl_s)
@@ -258,10 +258,10 @@ class Leases:
         node = self._node
         if not key:
             return await node.renewals.renew(lease, PRINCIPAL.get())
-        if node.try_renew(lease):
+        if node.leases.try_renew(lease):
             return True
         permitted = node.users.state.enabled
         permit_key(node, key)
         return bool(
-            await awaited(lambda done: node.lease_keep_alive(lease, done, permitted=permitted))
+            await awaited(lambda done: node.leases.keep_alive(lease, done, permitted=permitted))
         )

@@ -65,7 +65,7 @@ class DiagnosticsService(GrpcService):
         if request.metrics:
             from prometheus_client import generate_latest
 
-            response.metrics = generate_latest(self._node.metrics.registry).decode()
+            response.metrics = generate_latest(self._node.status.metrics.registry).decode()
             # The method is registered only if backups are scheduled.
             with suppress(EtcdError):
                 status = await self._node.peer_rpc.call(
@@ -107,7 +107,7 @@ class DiagnosticsService(GrpcService):
 
     async def _scan_prefixes(self, seconds: float, response: pb.ReportResponse) -> None:
         sizes, space = PrefixSizes(), response.space
-        space.service_history_bytes = await self._node.read_async(
+        space.service_history_bytes = await self._node.kv.read_async(
             lambda view: view.journal_bytes(), linearizable=False
         )
         with suppress(TimeoutError):
@@ -146,7 +146,7 @@ class DiagnosticsService(GrpcService):
     async def _key_sizes(
         self, position: bytes, is_history: bool
     ) -> tuple[list[tuple[bytes, int]], bytes | None]:
-        return await self._node.read_async(
+        return await self._node.kv.read_async(
             lambda view: view.history_sizes(position) if is_history else view.key_sizes(position),
             linearizable=False,
         )

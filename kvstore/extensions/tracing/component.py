@@ -24,7 +24,7 @@ from kvstore.frontends.grpc.call import (
 )
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.server.component import ComponentContext
-from kvstore.store.node.stages import StageRecorder, TraceScope
+from kvstore.store.node.stages import TraceScope
 
 _LOG = logging.getLogger(__name__)
 
@@ -42,12 +42,11 @@ async def tracing(config: TracingConfig, context: ComponentContext) -> AsyncIter
     member = {
         "kvstore.member.name": node.config.name,
         "kvstore.member.id": f"{node.member_id:x}",
-        "kvstore.cluster.id": f"{node.cluster_id:x}",
+        "kvstore.cluster.id": f"{node.cluster.id:x}",
     }
     exporter = await asyncio.to_thread(Exporter, config, member, context.metrics.registry)
     sampler = Sampler(config.rate_per_million, exporter)
-    runtime = node.runtime
-    runtime.core.recorder = StageRecorder(runtime.loop.is_turning)
+    node.status.record_stages()
     trace_methods(context.api.table, sampler)
     context.middlewares.append(tracing_middleware(sampler))
     _LOG.info(

@@ -53,7 +53,7 @@ class WebUi(AuthenticatedApi):
         self._write_access = WriteAccess(context)
         self._static_files = StaticFiles()
         self._calls = context.calls
-        self._login = LoginHandlers(self._logins, context.node.cluster_id)
+        self._login = LoginHandlers(self._logins, context.node.cluster.id)
         self.stats = MemberStats(context.node, context.calls.table)
         self._catalog = context.registry.catalog
         service_list = ServiceList(self._catalog)

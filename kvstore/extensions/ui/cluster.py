@@ -121,7 +121,7 @@ class MemberStats:
         self._requested_at = loop.time()
         if self._sampler is None or self._sampler.done():
             self._sampler = loop.create_task(self._sample(), name="web UI statistics")
-        status = self._node.status()
+        status = self._node.status.endpoint()
         return {
             "version": status.version,
             "kvstore_version": __version__,
@@ -131,7 +131,7 @@ class MemberStats:
             "store_in_use_bytes": status.db_in_use,
             "quota_bytes": status.quota,
             "compacts_by_size": bool(self._node.config.auto_compaction_quota_percent),
-            "disk_free_bytes": self._node.free_disk_bytes(),
+            "disk_free_bytes": self._node.maintenance.disk.free_bytes,
             "problems": status.errors,
             "requests": list(self._requests),
             "latency_ms": list(self._latency_ms),
@@ -177,7 +177,7 @@ class MemberStats:
 
 async def backup_status(node: Node) -> dict[str, Any] | None:
     """Returns None if no reachable member has a backup destination."""
-    members = [node.member_id, *node.connected_members]
+    members = [node.member_id, *node.cluster.connected_members]
     responses = await asyncio.gather(
         *(
             node.peer_rpc.try_call(each, BACKUP_STATUS, None, limits.STATS_TIMEOUT_S)

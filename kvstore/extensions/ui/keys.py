@@ -133,7 +133,7 @@ class KeyHandlers(HandlerGroup):
         """Returns the versions of a key, newest first."""
         key, before = req.keys["key"], req.number("revision")
         self._node.users.permit_range(PRINCIPAL.get(), key, b"")
-        versions, next_cursor = await self._node.read_async(
+        versions, next_cursor = await self._node.kv.read_async(
             lambda view: view.versions(key, before, limits.VERSIONS_MAX, limits.VERSIONS_BYTES_MAX),
             linearizable=False,
         )
@@ -151,7 +151,7 @@ class KeyHandlers(HandlerGroup):
     async def _list_level(
         self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
     ) -> Any:
-        return await self._node.read_async(
+        return await self._node.kv.read_async(
             lambda view: view.list_level(span, cut, delimiter, limit), linearizable=False
         )
 

@@ -25,13 +25,13 @@ _CLEARED_BY: Final = {
 def cluster_status(node: Node) -> dict[str, Any]:
     """Returns the members and the overall health of the cluster."""
     members = node.machine.members
-    connected = {node.member_id, *node.connected_members}
+    connected = {node.member_id, *node.cluster.connected_members}
     leader = node.leader_id
     voters = [each.id for each in members.values() if not each.is_learner]
     reached = sum(each in connected for each in voters)
     return {
-        "id": f"{node.cluster_id:x}",
-        "healthy": bool(leader) and 2 * reached > len(voters) and not node.alarms(),
+        "id": f"{node.cluster.id:x}",
+        "healthy": bool(leader) and 2 * reached > len(voters) and not node.status.alarms(),
         "leader": members[leader].name if leader in members else "",
         "member": node.config.name,
         "members": [
@@ -51,7 +51,7 @@ def alarms(node: Node) -> list[dict[str, str]]:
     """Returns the active alarms, each with the commands that clear it."""
     members = node.machine.members
     active = []
-    for member, number in node.alarms():
+    for member, number in node.status.alarms():
         unknown = f"{member:x}" if member else "unknown member"
         name = members[member].name if member in members else unknown
         kind = alarm_name(number)

@@ -192,7 +192,7 @@ class Registrar(Reconciler):
                 batch.append(items.pop())
                 size += len(batch[-1].value)
             self.wakeup.set()
-            result = await self._context.node.write_batch_async(batch)
+            result = await self._context.node.kv.write_batch_async(batch)
             if any(each.failure == BatchFailure.NO_SPACE for each in result.outcomes):
                 raise NO_SPACE
 

@@ -59,7 +59,7 @@ class FourLetterCommands:
         node = self._node
         if len(node.machine.members) == 1:
             return "standalone"
-        return "leader" if node.is_leader else "observer" if node.is_learner else "follower"
+        return "leader" if node.is_leader else "observer" if node.cluster.is_learner else "follower"
 
     def _summary(self, nodes: int, *, with_clients: bool) -> list[str]:
         listener = self._listener
@@ -105,7 +105,9 @@ class FourLetterCommands:
         if self._mode == "leader":
             # Solr compares this number with the followers that it can reach.
             members = self._node.machine.members
-            followers = sum(not members[each].is_learner for each in self._node.connected_members)
+            followers = sum(
+                not members[each].is_learner for each in self._node.cluster.connected_members
+            )
             values["followers"] = values["synced_followers"] = followers
         return values
 

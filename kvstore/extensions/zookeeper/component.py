@@ -268,7 +268,7 @@ class ZooKeeperService(GrpcService):
             )
         if revision <= node.revision:
             return pb.RaiseRevisionResponse(revision=node.revision)
-        await node.background_tasks.features.demand(RAISE_REVISION)
+        await node.maintenance.features.demand(RAISE_REVISION)
         payload = revision.to_bytes(8)
         result = await node.write_async(CommandKind.RAISE_REVISION, payload, call.principal)
         return pb.RaiseRevisionResponse(revision=result.revision)

@@ -49,7 +49,7 @@ async def import_nodes(
     if count > _NODES_MAX or len({node.path for node in request.nodes}) < count:
         raise ValidationError(f"got {count} nodes: send at most {_NODES_MAX}, each path once")
     if not tree.enabled:
-        await tree.node.background_tasks.features.demand(ZOOKEEPER)
+        await tree.node.maintenance.features.demand(ZOOKEEPER)
     for _ in range(_ATTEMPTS):
         plan = await tree.scan(
             partial(_plan, request, settings.max_request_bytes), linearizable=True

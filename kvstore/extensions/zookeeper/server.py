@@ -22,6 +22,7 @@ from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S, Reaper
 from kvstore.extensions.zookeeper.session import Session, WritePolicy
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import WatchTable
+from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine.znodes import Acl, NodeEvent, Perm, TreeView, permits
@@ -81,9 +82,9 @@ class ZooKeeperServer:
     def serving(self) -> bool:
         """Whether this member accepts sessions. It continues to during a normal election."""
         node = self._node
-        if not self._tasks or node.stopped or node.fenced or not self.tree.enabled:
+        if not self._tasks or node.stopped or node.maintenance.disk.fenced or not self.tree.enabled:
             return False
-        grace_s = _LEADERLESS_ELECTIONS * node.runtime.core.timing.election_s
+        grace_s = _LEADERLESS_ELECTIONS * node.cluster.timing.election_s
         return bool(node.leader_id) or node.clock() - self._leader_seen_at < grace_s
 
     def connection(self, client: Client) -> Session:
@@ -168,7 +169,7 @@ class ZooKeeperServer:
             chunk = due[start : start + MAX_RENEWALS_PER_CALL]
             ids = [session.id for session in chunk]
             done = partial(self._renewed, chunk, now)
-            self._node.renew_leases(ids, done, permitted=True, wait=False)
+            self._node.leases.renew(Renewal(ids, permitted=True, wait=False), done)
 
     def _check(self, session: Session, now: float) -> bool:
         """Closes a connection that has timed out. Returns whether its lease needs a renewal."""

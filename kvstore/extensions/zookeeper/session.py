@@ -174,9 +174,7 @@ class Session(Pipeline):
         """Starts the handshake."""
         if not self._host.serving:
             self.close("this member is not serving")
-        elif (
-            request.session_id and self._node.runtime.core.jobs.paused and not self._node.is_leader
-        ):
+        elif request.session_id and self._node.kv.paused and not self._node.is_leader:
             # The password cannot be checked now, so the session could expire while it waits.
             self.close("this member is replacing its store")
         else:
@@ -249,7 +247,7 @@ class Session(Pipeline):
         else:
             if request.last_zxid > node.revision:
                 await node.linearize()
-            self.id, password = node.new_lease_id(), secrets.token_bytes(_PASSWORD_BYTES)
+            self.id, password = node.leases.new_id(), secrets.token_bytes(_PASSWORD_BYTES)
             self._takeover = open_session_payload(
                 tree.prefix, self.id, timeout_ms, ttl_s, _secret(password)
             )
@@ -325,7 +323,7 @@ class Session(Pipeline):
                 self.renewed_at = max(self.renewed_at, began)
                 then()
 
-        self._node.lease_keep_alive(self.id, done, permitted=True)
+        self._node.leases.keep_alive(self.id, done, permitted=True)
 
     def _continue(self) -> None:
         self._busy = False
@@ -440,10 +438,10 @@ class Session(Pipeline):
                 self.process()
 
         self._busy = True
-        self._node.read(execute, done, linearizable=synced, short=True)
+        self._node.kv.read(execute, done, linearizable=synced, short=True)
 
     def _execute_reads(self, tree: TreeView) -> None:
-        queue, clock = self._queue, self._node.runtime.core.clock
+        queue, clock = self._queue, self._node.clock
         deadline = clock() + SLICE_S
         for position in range(MAX_STEP_REQUESTS):
             if not queue or self._writing_paused or (position and clock() > deadline):
@@ -599,7 +597,7 @@ class Session(Pipeline):
 
     def _is_full(self, cost: int) -> bool:
         try:
-            return self._node.over_quota(cost)
+            return self._node.maintenance.over_quota(cost)
         except EtcdError as error:
             errors.detach(error)
             return True

@@ -87,12 +87,12 @@ class Tree:
     def start(self, *, with_security: bool = False) -> None:
         """Starts publishing changes, and enables the features in the background."""
         self.revision = self.node.revision
-        self.node.runtime.core.applier.observers.append(self._changed)
+        self._unsubscribe = self.node.kv.subscribe(self._changed)  # All of them advance `revision`.
         self._tasks.add(asyncio.create_task(self._enable(with_security)))
 
     async def stop(self) -> None:
         """Stops the background work."""
-        self.node.runtime.core.applier.observers.remove(self._changed)
+        self._unsubscribe()
         await cancel_and_wait(*self._tasks)
 
     @property
@@ -113,7 +113,7 @@ class Tree:
         """Tries to make `security_enabled` true. Returns which member prevents that, or ""."""
         if (began := self.node.clock()) >= self._security_retry_at:
             try:
-                features = self.node.background_tasks.features
+                features = self.node.maintenance.features
                 await features.demand(ZOOKEEPER_SECURITY, _QUERY_TIMEOUT_S)
             except EtcdError as error:
                 if error.code != errors.Code.FAILED_PRECONDITION:
@@ -142,7 +142,7 @@ class Tree:
         warn_at = self.node.clock() + _STARTUP_GRACE_S
         while name not in self.node.machine.features:
             try:
-                await self.node.background_tasks.features.demand(name)
+                await self.node.maintenance.features.demand(name)
             except EtcdError as error:
                 detach(error)
                 if self.node.clock() >= warn_at:
@@ -171,7 +171,7 @@ class Tree:
             except Exception as error:
                 return error
 
-        result = await self.node.read_async(guarded, linearizable=linearizable)
+        result = await self.node.kv.read_async(guarded, linearizable=linearizable)
         if isinstance(result, Exception):
             raise result
         return result[0]
@@ -184,7 +184,7 @@ class Tree:
         node = self.node
         await self.demand_schemes(acl_of(operations))
         cost = write_cost(operations)
-        if cost and node.over_quota(cost):
+        if cost and node.maintenance.over_quota(cost):
             raise errors.NO_SPACE
         payload = write_payload(self.prefix, time_ms or node.wall_ms(), session, SUPER, operations)
         return read_outcome((await node.write_async(CommandKind.ZNODES, payload, MEMBER)).body)
@@ -257,7 +257,7 @@ class Tree:
     async def _catch_up(self) -> None:
         while self.behind and not self.node.stopped:
             try:
-                await self.node.read_async(self._replay, linearizable=False)
+                await self.node.kv.read_async(self._replay, linearizable=False)
             except EtcdError as error:
                 detach(error)
                 await asyncio.sleep(_RETRY_S)

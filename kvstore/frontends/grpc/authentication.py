@@ -96,7 +96,7 @@ class Authenticator:
     def __init__(self, node: Node, config: LoginConfig) -> None:
         self._node = node
         self.users = node.users
-        self._staleness = node.background_tasks.staleness
+        self._staleness = node.maintenance.staleness
         self.auth: AuthState = node.users.state
         """The authentication state as of the last applied entry."""
         self.subscribers: list[Callable[[], None]] = []
@@ -208,7 +208,7 @@ class Authenticator:
 
     def can_expire(self, principal: Principal | None) -> bool:
         """Returns whether a credential can become invalid although `auth` is not replaced."""
-        if self._node.is_learner or not self._node.joined:
+        if self._node.cluster.is_learner or not self._node.cluster.joined:
             return True
         if principal is not None and principal.method is AuthMethod.ACL:
             return (token := self.auth.acl.get(principal.user)) is None or token.expires_ms > 0

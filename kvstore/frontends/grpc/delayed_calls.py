@@ -98,7 +98,7 @@ def after_alarm(node: Node, handler: UnaryHandler) -> UnaryHandler:
 
 async def raise_no_space(node: Node) -> bytes:
     """Waits until the alarm is active, then raises NO_SPACE."""
-    await node.background_tasks.wait_for_alarm()
+    await node.maintenance.wait_for_alarm()
     raise NO_SPACE
 
 

@@ -55,7 +55,7 @@ LOCAL_ADMIN is for diagnostics, which must not wait for a stalled member to catc
 def is_restricted_learner(node: Node) -> bool:
     """Returns whether the member is a learner restricted to the requests that etcd's learners
     serve."""
-    return node.is_learner and not node.config.learner_serves
+    return node.cluster.is_learner and not node.config.learner_serves
 
 
 class Interceptors:
@@ -99,7 +99,7 @@ class Interceptors:
             return False
         self._last = _NO_CALL
         node = self._node
-        if not node.leader_id and not (kind == "stream" and node.recently_lost_leader):
+        if not node.leader_id and not (kind == "stream" and node.cluster.recently_lost_leader):
             raise NO_LEADER
         return True
 
@@ -227,7 +227,7 @@ class Interceptors:
                 if self._needs_identity() or rule in _ALWAYS_AUTHORIZED
                 else handler(call)
             )
-            if requires_leader or (self.authenticator.auth.enabled and node.is_learner):
+            if requires_leader or (self.authenticator.auth.enabled and node.cluster.is_learner):
                 return until_lost(messages, self.monitor, requires_leader=requires_leader)
             return messages
 
@@ -244,7 +244,9 @@ class Interceptors:
         def intercepted(writer: StreamWriter) -> Session:
             self.reject_if_learner()
             requires_leader = self.admit("stream", writer.metadata) or needs_leader
-            if (error := node.fenced_error or node.background_tasks.staleness.error) is not None:
+            if (
+                error := node.maintenance.disk.fenced_error or node.maintenance.staleness.error
+            ) is not None:
                 raise error
             session = handler(writer)
             ticket = monitor.add(writer.finish, requires_leader=requires_leader)

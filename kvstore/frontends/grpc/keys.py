@@ -127,7 +127,7 @@ class AsyncKV:
     async def range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
         """Performs a linearizable range read."""
         return await self._request(
-            lambda done: self._node.range(request, done, self._call), rpc_pb2.RangeResponse()
+            lambda done: self._node.kv.range(request, done, self._call), rpc_pb2.RangeResponse()
         )
 
     async def get(self, key: bytes) -> kv_pb2.KeyValue | None:
@@ -166,7 +166,7 @@ class AsyncKV:
             if result is None or rpc_pb2.TxnResponse.FromString(result.body).succeeded:
                 self._undo = asyncio.create_task(self._undo_unless_old_member(request))
 
-        if self._node.is_isolated:
+        if self._node.cluster.is_isolated:
             done(None, None)
         else:
             undo = rpc_pb2.RequestOp(request_txn=request)
@@ -177,13 +177,13 @@ class AsyncKV:
         """Submits the undo unless a member may run 1.0.0. Retries while the cluster is
         unavailable."""
         node = self._node
-        features = node.background_tasks.features
+        features = node.maintenance.features
         while not node.stopped:
             try:
-                if not node.is_isolated and not await features.may_have_member_before_1_1():
+                if not node.cluster.is_isolated and not await features.may_have_member_before_1_1():
                     await node.write_async(CommandKind.TXN, serialize(request), MEMBER)
                     return
-                if not node.is_isolated:  # or else the members could not respond
+                if not node.cluster.is_isolated:  # or else the members could not respond
                     return
             except EtcdError as error:
                 detach(error)
@@ -195,7 +195,7 @@ class AsyncKV:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
         if lease_id:
             return lease_id
-        request = rpc_pb2.LeaseGrantRequest(ID=self._node.new_lease_id(), TTL=SESSION_TTL_S)
+        request = rpc_pb2.LeaseGrantRequest(ID=self._node.leases.new_id(), TTL=SESSION_TTL_S)
         response = rpc_pb2.LeaseGrantResponse()
         await self._write(CommandKind.LEASE_GRANT, request, response)
         return int(response.ID)
@@ -211,7 +211,7 @@ class AsyncKV:
         users = self._node.users
         checked_state = None
         woken = asyncio.Event()
-        stream = self._node.watches.open(woken.set)
+        stream = self._node.kv.watches.open(woken.set)
         try:
             request = rpc_pb2.WatchRequest()
             request.create_request.key = key

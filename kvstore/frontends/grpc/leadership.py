@@ -49,9 +49,11 @@ class LeaderMonitor:
 
     def _check(self) -> None:
         self._timer = None
-        has_leader = self._node.leader_id and not self._node.is_isolated
+        has_leader = self._node.leader_id and not self._node.cluster.is_isolated
         self._misses = 0 if has_leader else self._misses + 1
-        unavailable = self._node.fenced_error or self._node.background_tasks.staleness.error
+        unavailable = (
+            self._node.maintenance.disk.fenced_error or self._node.maintenance.staleness.error
+        )
         if unavailable or self._misses >= limits.LEADER_CHECKS:
             self._misses = 0
             reason = unavailable or NO_LEADER

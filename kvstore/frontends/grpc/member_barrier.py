@@ -26,8 +26,8 @@ class MemberBarrier:
         """One barrier per member must be `serving`."""
         self._node = node
         if serving:
-            node.register_rpc(APPLIED_METHOD, self._handle_applied)
-            node.register_rpc(_CATCH_UP_METHOD, lambda _request: node.users.catch_up())
+            node.cluster.register_rpc(APPLIED_METHOD, self._handle_applied)
+            node.cluster.register_rpc(_CATCH_UP_METHOD, lambda _request: node.users.catch_up())
 
     async def wait_applied(self, revision: int) -> list[int]:
         """Waits until every member has applied `revision`. Returns the IDs of members that did not
@@ -41,7 +41,7 @@ class MemberBarrier:
     async def broadcast(self, method: str, request: int) -> list[int]:
         """Calls a peer RPC on the other members. Returns the IDs of those that did not return
         True in time."""
-        members = self._node.remote_members
+        members = self._node.cluster.remote_members
         responses = await asyncio.gather(
             *(
                 self._node.peer_rpc.try_call(each, method, request, RESPONSE_TIMEOUT_S)

@@ -3,7 +3,9 @@ has enabled."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.store.node.results import RaftPosition
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -13,36 +15,13 @@ _METHOD: Final = "raft_position"
 _TIMEOUT_S: Final = 1.0
 
 
-class RaftPosition(NamedTuple):
-    """A member's own report of its Raft state."""
-
-    leader: int
-    """The ID of its leader, or 0 if it has none."""
-    term: int
-    last_index: int
-    commit_index: int
-    last_contact_ms: int
-    """Time since the leader's last message, in whole heartbeat intervals."""
-    impaired: int
-    """1 if the member is fenced or its disk is failing, otherwise 0."""
-
-
 def serve_position(node: Node) -> None:
     """Registers the RPC's handler."""
 
     async def respond(_request: Any) -> list[int]:
-        raft = node.runtime.core.raft
-        position = RaftPosition(
-            node.leader_id,
-            raft.term,
-            raft.last_index,
-            raft.commit_index,
-            raft.ticks_since_leader * node.config.heartbeat_ms,
-            int(node.fenced or bool(node.disk_problem)),
-        )
-        return list(position)
+        return list(node.status.position())
 
-    node.register_rpc(_METHOD, respond)
+    node.cluster.register_rpc(_METHOD, respond)
 
 
 async def fetch_position(node: Node, member_id: int) -> RaftPosition | None:

@@ -81,7 +81,7 @@ def check_quota(node: Node, cost_bytes: int) -> None:
 
     As in etcd, this runs before the request is validated. The node raises the NOSPACE alarm.
     """
-    if cost_bytes and node.over_quota(cost_bytes):
+    if cost_bytes and node.maintenance.over_quota(cost_bytes):
         raise NO_SPACE
 
 

@@ -28,7 +28,6 @@ from kvstore.frontends.http.headers import header_list, quality_of
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.frontends.http.messages import new_application
 from kvstore.store.node.node import Node
-from kvstore.store.node.status import raft_status
 
 __all__ = ("host_check", "make_app")
 
@@ -121,12 +120,12 @@ class _Endpoints:
         return handle
 
     async def version(self, _request: web.Request) -> web.Response:
-        status = self._node.status()
+        status = self._node.status.endpoint()
         return web.Response(
             text=_json(
                 {
                     "etcdserver": status.version,
-                    "etcdcluster": self._node.cluster_version or "not_decided",
+                    "etcdcluster": self._node.machine.cluster_version or "not_decided",
                     "storage": status.storage_version or "unknown",
                     "kvstore": build_id(),
                 }
@@ -139,12 +138,12 @@ class _Endpoints:
         debug_vars = {
             "cmdline": _redacted_command_line(),
             "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-            "raft.status": raft_status(self._node),
+            "raft.status": self._node.status.raft(),
         }
         return web.json_response(debug_vars)
 
     async def metrics(self, request: web.Request) -> web.Response:
-        if self._node.key_count is None:
+        if self._node.status.keys.read() is None:
             # The first scrape starts the key count. For a small store it finishes within this
             # delay.
             await asyncio.sleep(_KEY_COUNT_WAIT_S)
@@ -248,7 +247,7 @@ def make_starting_app(
 
 def _metrics_handler(node: Node) -> Handler:
     exposition = Exposition()
-    collectors = (node.metrics.registry, NodeCollector(node), OsCollector())
+    collectors = (node.status.metrics.registry, NodeCollector(node), OsCollector())
 
     async def metrics(request: web.Request) -> web.Response:
         families = (family for collector in collectors for family in collector.collect())

@@ -39,7 +39,7 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
     (
         "etcd_server_is_learner",
         "Whether or not this member is a learner. 1 if is, 0 otherwise.",
-        lambda node, _: node.is_learner,
+        lambda node, _: node.cluster.is_learner,
     ),
     (
         "etcd_debugging_auth_revision",
@@ -59,7 +59,7 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
     (
         "etcd_server_proposals_pending",
         "The current number of pending proposals to commit.",
-        lambda node, _: node.pending_proposals,
+        lambda node, _: node.status.pending_proposals,
     ),
     (
         "etcd_server_quota_backend_bytes",
@@ -84,33 +84,33 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
     (
         "etcd_debugging_mvcc_compact_revision",
         "The revision of the last compaction in store.",
-        lambda node, _: max(node.compact_revision, 0),
+        lambda node, _: max(node.machine.compact_revision, 0),
     ),
     (
         "etcd_debugging_mvcc_watch_stream_total",
         "Total number of watch streams.",
-        lambda node, _: node.watches.streams,
+        lambda node, _: node.kv.watches.streams,
     ),
     (
         "etcd_debugging_mvcc_watcher_total",
         "Total number of watchers.",
-        lambda node, _: node.watches.watchers,
+        lambda node, _: node.kv.watches.watchers,
     ),
     (
         "etcd_debugging_mvcc_slow_watcher_total",
         "Total number of unsynced slow watchers.",
-        lambda node, _: node.watches.slow_watchers,
+        lambda node, _: node.kv.watches.slow_watchers,
     ),
     (
         "kvstore_watch_responses_pending",
         "Number of watch responses waiting to be read by clients.",
-        lambda node, _: node.watches.pending,
+        lambda node, _: node.kv.watches.pending,
     ),
     ("kvstore_raft_term", "The current Raft term.", lambda _, status: status.raft_term),
     (
         "kvstore_disk_free_bytes",
         "Free disk space in bytes on the data or WAL volume, whichever has less.",
-        lambda node, _: node.free_disk_bytes(),
+        lambda node, _: node.maintenance.disk.free_bytes,
     ),
     (
         "kvstore_stands_aside",
@@ -118,19 +118,19 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
             "1 if this member has stopped participating in the cluster because its disk is full "
             "or stalled."
         ),
-        lambda node, _: node.fenced,
+        lambda node, _: node.maintenance.disk.fenced,
     ),
     (
         "kvstore_disk_hangs",
         "1 if disk operations on this member are stalled.",
-        lambda node, _: node.disk_problem == DISK_STALLED.message,
+        lambda node, _: node.maintenance.disk.problem is DISK_STALLED,
     ),
     (
         "kvstore_member_repairing",
         "1 if this member is recovering a lost part of its log from its peers.",
-        lambda node, _: node.repairing,
+        lambda node, _: node.status.repairing,
     ),
-    ("kvstore_leases", "Current number of leases.", lambda node, _: node.lease_count),
+    ("kvstore_leases", "Current number of leases.", lambda node, _: len(node.machine.leases)),
 )
 
 
@@ -149,7 +149,7 @@ class NodeCollector(_LazyCollector):
 
     def collect(self) -> Iterator[Metric]:
         node = self._node
-        status, machine = node.status(), node.machine
+        status, machine = node.status.endpoint(), node.machine
         for name, text, read in _GAUGES:
             yield GaugeMetricFamily(name, text, value=read(node, status))
         for name, text, count in (
@@ -159,10 +159,10 @@ class NodeCollector(_LazyCollector):
             yield CounterMetricFamily(name, text, value=count)
         text = "Total number of repairs of this member's files, including those before a restart."
         repairs = CounterMetricFamily("kvstore_repairs", text, labels=["kind"])
-        for kind, count in node.repairs.totals.items():
+        for kind, count in node.status.repairs.totals.items():
             repairs.add_metric([kind], count)
         yield repairs
-        if (keys := node.key_count) is not None:
+        if (keys := node.status.keys.read()) is not None:
             yield GaugeMetricFamily(
                 "etcd_debugging_mvcc_keys_total", "Total number of keys.", value=keys
             )
@@ -171,10 +171,10 @@ class NodeCollector(_LazyCollector):
             "Latency distribution of applying committed entries, measured per batch.",
             labels=["version", "op", "success"],
         )
-        durations = node.apply_durations
+        durations = node.status.apply_durations
         applied.add_metric(["v3", "Batch", "true"], durations.buckets(), durations.sum_s)
         yield applied
-        version = node.cluster_version
+        version = node.machine.cluster_version
         member = f"{node.member_id:x}"
         for name, text, labels, rows in (
             ("etcd_server_id", "Server or member ID in hexadecimal.", ["server_id"], [[member]]),
@@ -194,19 +194,19 @@ class NodeCollector(_LazyCollector):
                 "etcd_network_known_peers",
                 "The current number of known peers.",
                 ["Local", "Remote"],
-                [[member, f"{remote:x}"] for remote in node.remote_members],
+                [[member, f"{remote:x}"] for remote in node.cluster.remote_members],
             ),
             (
                 "etcd_network_active_peers",
                 "The current number of active peer connections.",
                 ["Local", "Remote"],
-                [[member, f"{remote:x}"] for remote in node.connected_members],
+                [[member, f"{remote:x}"] for remote in node.cluster.connected_members],
             ),
             (
                 "etcd_debugging_server_alarms",
                 "Alarms for every member in cluster. 1 for the active ones.",
                 ["server_id", "alarm_type"],
-                [[f"{owner:x}", alarm_name(alarm)] for owner, alarm in node.alarms()],
+                [[f"{owner:x}", alarm_name(alarm)] for owner, alarm in node.status.alarms()],
             ),
         ):
             family = GaugeMetricFamily(name, text, labels=labels)

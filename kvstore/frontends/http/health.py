@@ -80,13 +80,13 @@ class HealthChecks:
         return health
 
     async def _health(self, exclude: Collection[str], serializable: bool) -> HealthResult:
-        for _, alarm in self._node.alarms():
+        for _, alarm in self._node.status.alarms():
             name = _ALARM_NAMES.get(alarm, "UNKNOWN")
             if name not in exclude:
                 return HealthResult(False, f"ALARM {name}")
-        problem = self._node.disk_problem
-        if problem and ("NOSPACE" not in exclude or problem == DISK_STALLED.message):
-            return HealthResult(False, problem)
+        problem = self._node.maintenance.disk.problem
+        if problem is not None and ("NOSPACE" not in exclude or problem is DISK_STALLED):
+            return HealthResult(False, problem.message)
         if not serializable and not self._node.leader_id:
             return HealthResult(False, "RAFT NO LEADER")
         failure = await self._read(serializable=serializable)
@@ -115,7 +115,7 @@ class HealthChecks:
         return results
 
     async def _data_corruption(self) -> str:
-        corrupt = any(alarm == rpc_pb2.AlarmType.CORRUPT for _, alarm in self._node.alarms())
+        corrupt = any(alarm == rpc_pb2.AlarmType.CORRUPT for _, alarm in self._node.status.alarms())
         return "alarm activated: CORRUPT" if corrupt else ""
 
     async def _non_learner(self) -> str:
@@ -129,7 +129,7 @@ class HealthChecks:
 
         try:
             async with asyncio.timeout(self._timeout_s):
-                await awaited(partial(self._node.range, request))
+                await awaited(partial(self._node.kv.range, request))
             return ""
         except EtcdError as error:
             return error.message

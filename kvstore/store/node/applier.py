@@ -139,9 +139,10 @@ class Applier:
         self.on_changes: Callable[[Sequence[Change] | None], None] = lambda _changes: None
         """Called with the changes of each batch before any client gets a response. The argument is
         None if there are too many changes to list, or if the whole state was replaced."""
-        self.observers: list[Callable[[Sequence[Change] | None], None]] = []
-        """Further callbacks like `on_changes`, which are called after it. They count as watchers,
-        so a follower that has any applies entries without delay."""
+        self.observers: list[
+            tuple[Callable[[Sequence[Change] | None], None], tuple[bytes, ...]]
+        ] = []
+        """The callbacks and prefixes of `KeyValues.subscribe`. They follow `on_changes`."""
         self.on_auth: Callable[[AuthState, Sequence[Login]], None] = lambda _auth, _logins: None
         """Called with the new authentication state and logins before any client gets a response."""
         self._auth = machine.auth
@@ -488,8 +489,11 @@ class Applier:
 
     def _notify_changes(self, changes: Sequence[Change] | None) -> None:
         self.on_changes(changes)
-        for observer in self.observers:
-            observer(changes)
+        for observer, prefixes in self.observers:
+            if changes is None or not prefixes:
+                observer(changes)
+            elif matching := [change for change in changes if change.key.startswith(prefixes)]:
+                observer(matching)
 
     def _notify_auth(self, logins: Sequence[Login]) -> None:
         self._auth = self.machine.auth

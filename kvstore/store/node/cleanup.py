@@ -50,13 +50,13 @@ def serve_clock(node: Node) -> None:
     async def wall_ms(_request: object) -> int:
         return node.wall_ms()
 
-    node.register_rpc(_CLOCK_RPC, wall_ms)
+    node.cluster.register_rpc(_CLOCK_RPC, wall_ms)
 
 
 async def _clocks_ms(node: Node) -> list[int]:
     """Returns the Unix time of each member that responds."""
     times = []
-    for member_id in node.connected_members:
+    for member_id in node.cluster.connected_members:
         with suppress(EtcdError):  # Older versions do not serve this RPC.
             response = await node.peer_rpc.call(member_id, _CLOCK_RPC, None, _CLOCK_TIMEOUT_S)
             times.append(max(0, integer_of(response)))

@@ -58,7 +58,7 @@ class CorruptionChecker:
         """The number of times that a member could not be compared."""
         self.healthy_members: frozenset[int] = frozenset()
         """If this member was found to be corrupt, the members that should take over leadership."""
-        node.register_rpc(HASH_SPAN, self._hash_span)
+        node.cluster.register_rpc(HASH_SPAN, self._hash_span)
 
     async def run(self) -> None:
         """Checks the history up to the current revision, and raises CORRUPT alarms on
@@ -74,7 +74,7 @@ class CorruptionChecker:
         """
         node = self._node
         until = node.revision
-        others: Sequence[int] = node.remote_members
+        others: Sequence[int] = node.cluster.remote_members
         differing: set[int] = set()
         start: bytes | None = b""
         while others and start is not None:
@@ -124,7 +124,7 @@ class CorruptionChecker:
             return view.hash_chunk(start, until)
             yield
 
-        return await self._node.read_async(reading, linearizable=False)
+        return await self._node.kv.read_async(reading, linearizable=False)
 
     async def differing(self) -> list[int]:
         """Runs the check at startup, and returns the members whose history differs from ours.
@@ -182,4 +182,4 @@ class CorruptionChecker:
                 raise FUTURE_REVISION
             return (yield from view.hash_span(start, stop, compact))
 
-        return await self._node.read_async(reading, linearizable=False)
+        return await self._node.kv.read_async(reading, linearizable=False)

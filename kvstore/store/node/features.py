@@ -44,7 +44,7 @@ class FeatureNegotiator:
         self._warned_at: float | None = None
         self.has_instances: Callable[[], bool] = lambda: False
         """Set by the registry, whose catalog is also readable while the store is swapped."""
-        node.register_rpc(_METHOD, self._list_supported)
+        node.cluster.register_rpc(_METHOD, self._list_supported)
 
     async def _list_supported(self, _request: Any) -> list[str]:
         return list(KNOWN)

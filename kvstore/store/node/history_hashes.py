@@ -29,7 +29,7 @@ class HistoryHashes:
     def __init__(self, node: ReadingMember) -> None:
         self._node = node
         self._requested: BoundedCache[int, bool] = BoundedCache(MAX_HASHES_REQUESTED)
-        node.register_rpc(_HASH_REQUESTED, self._on_peer_notice)
+        node.cluster.register_rpc(_HASH_REQUESTED, self._on_peer_notice)
 
     async def at(self, revision: int) -> HashResult:
         """Returns the hash of this member's history up to a revision, or the current one for 0."""
@@ -38,18 +38,22 @@ class HistoryHashes:
             result = yield from view.hash_kv(revision)
             return HashResult(view.revision, *result)
 
-        result = await self._node.read_async(reading, linearizable=False)
+        result = await self._node.kv.read_async(reading, linearizable=False)
         if not self._requested.get(result.hash_revision):
             await asyncio.gather(
                 *(
                     self._node.peer_rpc.try_call(
                         each, _HASH_REQUESTED, result.hash_revision, HASH_NOTICE_TIMEOUT_S
                     )
-                    for each in self._node.connected_members
+                    for each in self._node.cluster.connected_members
                 )
             )
             self._requested.put(result.hash_revision, True)
         return result
+
+    async def of_state(self) -> int:
+        """Returns a hash of this member's entire state."""
+        return await self._node.kv.read_async(StateView.hash, linearizable=False)
 
     def compaction(self, request: bytes) -> bytes:
         """Marks an encoded CompactionRequest to retain the hash if its revision was requested."""

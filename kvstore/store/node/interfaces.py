@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol, TypeVar
 
-from kvstore.errors import EtcdError
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient
@@ -18,25 +17,11 @@ from kvstore.store.statemachine import ApplyResult, Change, Principal, StateMach
 T = TypeVar("T")
 
 
-class ClusterMember(Protocol):
-    """A member's identity, its role in the cluster, and RPCs to its peers."""
-
-    config: NodeConfig
-    cluster_id: int
-    member_id: int
-    start_revision: int
+class ClusterView(Protocol):
+    """The part of `Node.cluster` that components use."""
 
     @property
-    def peer_rpc(self) -> PeerRpcClient: ...
-
-    @property
-    def term(self) -> int: ...
-
-    @property
-    def leader_id(self) -> int: ...
-
-    @property
-    def is_leader(self) -> bool: ...
+    def id(self) -> int: ...
 
     @property
     def is_learner(self) -> bool: ...
@@ -50,13 +35,59 @@ class ClusterMember(Protocol):
     @property
     def connected_members(self) -> list[int]: ...
 
-    def clock(self) -> float: ...
-
     def register_rpc(self, method: str, handler: Handler) -> None: ...
 
 
+class ClusterMember(Protocol):
+    """A member's identity, its role in the cluster, and RPCs to its peers."""
+
+    config: NodeConfig
+    member_id: int
+    peer_rpc: PeerRpcClient
+
+    @property
+    def cluster(self) -> ClusterView: ...
+
+    @property
+    def term(self) -> int: ...
+
+    @property
+    def leader_id(self) -> int: ...
+
+    @property
+    def is_leader(self) -> bool: ...
+
+    @property
+    def stopped(self) -> bool: ...
+
+    def clock(self) -> float: ...
+
+
 class StateReader(Protocol):
-    """Read access to the state machine."""
+    """The part of `Node.kv` that components use."""
+
+    start_revision: int
+
+    def read(
+        self,
+        start: Reading[T],
+        done: Done[T],
+        *,
+        linearizable: bool,
+        caller: Caller | None = None,
+        short: bool = False,
+    ) -> None: ...
+
+    async def read_async(
+        self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
+    ) -> T: ...
+
+
+class ReadingMember(ClusterMember, Protocol):
+    """A member of the cluster that reads its state."""
+
+    @property
+    def kv(self) -> StateReader: ...
 
     @property
     def machine(self) -> StateMachine: ...
@@ -66,13 +97,13 @@ class StateReader(Protocol):
 
     async def linearize(self) -> None: ...
 
-    async def read_async(
-        self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
-    ) -> T: ...
 
+class WritingMember(ReadingMember, Protocol):
+    """A member of the cluster that reads its state, proposes changes and responds to clients."""
 
-class Proposer(Protocol):
-    """Replication of commands through Raft."""
+    def wall_ms(self) -> int: ...
+
+    def header(self, revision: int) -> bytes: ...
 
     def write(
         self, kind: int, payload: bytes, done: Done[ApplyResult], principal: Principal | None = None
@@ -81,24 +112,6 @@ class Proposer(Protocol):
     async def write_async(
         self, kind: int, payload: bytes, principal: Principal | None = None
     ) -> ApplyResult: ...
-
-
-class ReadingMember(ClusterMember, StateReader, Protocol):
-    """A member of the cluster that reads its state."""
-
-
-class WritingMember(ReadingMember, Proposer, Protocol):
-    """A member of the cluster that reads its state and proposes changes."""
-
-
-class ServingReader(ReadingMember, Protocol):
-    """A `ReadingMember`, and whether it is serving clients."""
-
-    @property
-    def stopped(self) -> bool: ...
-
-    @property
-    def fenced_error(self) -> EtcdError | None: ...
 
 
 # ---- member hooks -------------------------------------------------------------------------------

@@ -35,7 +35,7 @@ class JoinChecker:
     def __init__(self, node: WritingMember, runtime: MemberRuntime) -> None:
         self._runtime = runtime
         self._node = node
-        node.register_rpc(_ADMIT, self._serve_admit)
+        node.cluster.register_rpc(_ADMIT, self._serve_admit)
 
     async def _serve_admit(self, request: Any) -> list[int]:
         status = await self._admit(integer_of(request))

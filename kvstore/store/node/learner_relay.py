@@ -46,7 +46,7 @@ class LearnerRelay:
         self._committed = asyncio.Event()
         """Set and replaced whenever the commit index advances."""
         self._notified_index = 0
-        node.register_rpc(_ENTRIES, self._serve_entries)
+        node.cluster.register_rpc(_ENTRIES, self._serve_entries)
 
     # ---- serving ---------------------------------------------------------------------------
 

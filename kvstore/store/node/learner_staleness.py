@@ -33,7 +33,11 @@ class LearnerStaleness:
     def error(self) -> EtcdError | None:
         """The error for requests that this member must not authorize now, or None."""
         node = self._node
-        if node.is_learner and node.clock() > self._valid_until and node.machine.auth.enabled:
+        if (
+            node.cluster.is_learner
+            and node.clock() > self._valid_until
+            and node.machine.auth.enabled
+        ):
             return EtcdError(
                 Code.UNAVAILABLE,
                 "kvstore: this learner cannot authorize requests, because it has not synchronized "
@@ -55,7 +59,9 @@ class LearnerStaleness:
         """
         node = self._node
         warned = False
-        while self._bound_s and (node.is_learner or node.member_id not in node.machine.members):
+        while self._bound_s and (
+            node.cluster.is_learner or node.member_id not in node.machine.members
+        ):
             try:
                 await self.confirm()
             except EtcdError as failure:

@@ -151,7 +151,7 @@ LEASE_HOLD_CHECK_S = 1.0
 MAX_LEASES_PER_TICK = 5_000
 """The maximum number of lease deadlines examined per tick (about 2 µs each)."""
 MAX_RENEWALS_PER_CALL = 10_000
-"""The maximum number of leases per call of `Node.renew_leases`, and per RPC that it makes."""
+"""The maximum number of leases per call of `LeaseCalls.renew`, and per RPC that it makes."""
 
 LEASE_CHECKPOINT_INTERVAL_S = 300.0
 """The maximum time until a lease that is not renewed gets its first or next checkpoint."""

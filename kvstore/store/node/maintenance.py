@@ -1,4 +1,4 @@
-"""A member's background tasks: publishing attributes, auto-compaction, and integrity checks.
+"""`Node.maintenance`: alarms, and background tasks such as auto-compaction and integrity checks.
 
 Each task is an independent loop. Tasks make changes through the log like any client, so it is
 harmless if one runs twice or on two members. Leader-only tasks are idle on other members.
@@ -11,10 +11,9 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
 
 from kvstore.base.tasks import cancel_and_wait
-from kvstore.errors import COMPACTED, EtcdError, detach
+from kvstore.errors import COMPACTED, DISK_SPACE_LOW, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.node.auto_defrag import AutoDefrag
@@ -22,10 +21,12 @@ from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.data.log_repair import how_to_salvage
 from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
 from kvstore.store.node.features import FeatureNegotiator
+from kvstore.store.node.history_hashes import HistoryHashes
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.join_check import JoinChecker
 from kvstore.store.node.learner_relay import LearnerRelay
 from kvstore.store.node.learner_staleness import LearnerStaleness
+from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.limits import (
     DEAD_SCAN_CHECK_S,
     DEAD_SCAN_DELAY_S,
@@ -43,11 +44,6 @@ from kvstore.store.statemachine.alarms import automatic
 from kvstore.store.statemachine.command import CommandKind, member_attributes_payload
 from kvstore.store.statemachine.limits import REVISION_GAPS_PREFIX
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.watch.hub import WatchHub
-
-if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import MemberRuntime
-
 
 _LOG = logging.getLogger(__name__)
 
@@ -96,27 +92,18 @@ def _revision_before(count: int, view: StateView) -> Job[int]:
     return revision
 
 
-class _Member(WritingMember, Protocol):
-    """The part of `Node` that background tasks use."""
-
-    @property
-    def watches(self) -> WatchHub: ...
-
-    @property
-    def fenced(self) -> bool: ...
-
-    def alarms(self) -> list[tuple[int, int]]: ...
-
-
-class BackgroundTasks:
-    """Runs the background tasks of a member."""
+class Maintenance:
+    """Runs the background tasks of a member, and offers the maintenance of its files."""
 
     def __init__(
-        self, node: _Member, runtime: MemberRuntime, propagation: MembershipPropagation
+        self, node: WritingMember, runtime: MemberRuntime, propagation: MembershipPropagation
     ) -> None:
         self._node = node
         self._runtime = runtime
         self._propagation = propagation
+        self.disk, self.backups = runtime.disk_monitor, runtime.backups
+        self.defragment, self.call_after_sweep = runtime.swaps.defragment, runtime.call_after_sweep
+        self.hashes = HistoryHashes(node)
         self.corruption_checker = CorruptionChecker(node, self.raise_alarm)
         self.features = FeatureNegotiator(node)
         self.join_checker = JoinChecker(node, runtime)
@@ -139,7 +126,7 @@ class BackgroundTasks:
         self._spawn(self.join_checker.warn_about_unstarted, "unstarted members")
         self._spawn(self._publish, "publish")
         self._spawn(self._decide_version, "version")
-        self._spawn(self._runtime.disk_monitor.watch, "disk")
+        self._spawn(self.disk.watch, "disk")
         self._spawn(self._runtime.scrubber.run, "scrubber")
         self._spawn(self._report_repair, "repair")
         self._spawn(self.relay.run, "learner relay")
@@ -245,7 +232,11 @@ class BackgroundTasks:
         timeout_s = PUBLISH_RETRY_S
         retrying = False
         while not self.published:
-            if not node.joined or self._runtime.repairing or (retrying and not node.leader_id):
+            if (
+                not node.cluster.joined
+                or self._runtime.repairing
+                or (retrying and not node.leader_id)
+            ):
                 await asyncio.sleep(0.05)
                 continue
             retrying = True
@@ -279,7 +270,7 @@ class BackgroundTasks:
     async def _progress(self) -> None:
         while True:
             await asyncio.sleep(self._node.config.watch_progress_interval_s)
-            self._node.watches.progress_tick()
+            self._runtime.core.hub.progress_tick()
 
     # ---- compaction ------------------------------------------------------------------------
 
@@ -299,7 +290,7 @@ class BackgroundTasks:
         while True:
             await asyncio.sleep(REVISION_COMPACTION_CHECK_S)
             if node.is_leader:
-                await self._compact(await node.read_async(oldest, linearizable=False))
+                await self._compact(await node.kv.read_async(oldest, linearizable=False))
 
     async def _index_deleted_keys(self) -> None:
         core = self._runtime.core
@@ -313,11 +304,11 @@ class BackgroundTasks:
 
     def _is_store_usable(self) -> bool:
         node = self._node
-        return bool(node.leader_id) and not (node.fenced or self._runtime.core.jobs.paused)
+        return bool(node.leader_id) and not (self.disk.fenced or self._runtime.core.jobs.paused)
 
     def _is_down(self, member_id: int) -> bool:
-        is_connected = member_id in self._node.connected_members
-        return not is_connected or self._runtime.disk_monitor.has_problem(member_id)
+        is_connected = member_id in self._node.cluster.connected_members
+        return not is_connected or self.disk.has_problem(member_id)
 
     async def _compact(self, revision: int) -> None:
         if revision <= max(self._node.machine.compact_revision, 0):
@@ -334,14 +325,29 @@ class BackgroundTasks:
 
     # ---- alarms ----------------------------------------------------------------------------
 
+    def over_quota(self, cost_bytes: int) -> bool:
+        """Returns whether a write of this cost exceeds the quota, and if so raises the NOSPACE
+        alarm.
+
+        Raises DISK_SPACE_LOW if disk space, not the quota, is exhausted.
+        """
+        if self.disk.low_on_space:
+            raise DISK_SPACE_LOW
+        if is_full := self.quota.is_full(cost_bytes):
+            self.alarm_soon(rpc_pb2.NOSPACE)
+        return is_full
+
     def check_quota(self) -> None:
         """Raises the NOSPACE alarm if writes accepted by other members have exceeded our quota."""
         node = self._node
         self.quota.update()
         revision = node.revision
-        if revision == self._quota_checked_at or node.fenced:
+        if revision == self._quota_checked_at or self.disk.fenced:
             return
-        if node.machine.over_quota(0) and (node.member_id, rpc_pb2.NOSPACE) not in node.alarms():
+        if (
+            node.machine.over_quota(0)
+            and (node.member_id, rpc_pb2.NOSPACE) not in node.machine.alarms
+        ):
             if self.quota.is_full(0):
                 self.alarm_soon(rpc_pb2.NOSPACE)
         elif not node.machine.holds:  # The store's size excludes held entries.
@@ -371,7 +377,7 @@ class BackgroundTasks:
     async def raise_alarm(self, alarm: rpc_pb2.AlarmType, member_id: int) -> None:
         """Activates an alarm through the log, unless it is already active."""
         node = self._node
-        if (member_id, alarm) in node.alarms():
+        if (member_id, alarm) in node.machine.alarms:
             return
         name = rpc_pb2.AlarmType.Name(alarm)
         _LOG.warning("raising alarm %s for member %x", name, member_id)

@@ -1,4 +1,4 @@
-"""Performs membership changes: validates and proposes them, and waits until they have propagated.
+"""`Node.cluster`: lists the members, and validates, proposes and propagates changes to them.
 
 Raft allows only one change at a time. While another is in progress, a new change is retried until
 it times out.
@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final
 
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.interfaces import WritingMember
+from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.limits import CONF_CHANGE_RETRY_S
 from kvstore.store.node.member_checks import (
     MembershipValidator,
@@ -26,14 +27,10 @@ from kvstore.store.node.member_checks import (
 )
 from kvstore.store.node.membership_propagation import MembershipPropagation
 from kvstore.store.node.peer_rpc import PROMOTE, integer_of
+from kvstore.store.node.users import Users
 from kvstore.store.statemachine import MEMBER, ApplyResult, Member, Principal
 from kvstore.store.statemachine.command import CommandKind
 from raft.types import ConfChange, ConfChangeKind, Role
-
-if TYPE_CHECKING:
-    from kvstore.store.node.lifecycle import MemberRuntime
-    from kvstore.store.node.users import Users
-
 
 _LOG = logging.getLogger(__name__)
 _STALE_VIEW_ERRORS: Final = (
@@ -48,23 +45,76 @@ _LISTS_ALARMS: Final = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET).Ser
 """A no-op entry that is accepted even while an alarm is active."""
 
 
-class _Member(WritingMember, Protocol):
-    """The part of `Node` that membership changes use."""
+class Membership:
+    """The cluster as this member sees it, and the operations of the Cluster service."""
 
-    users: Users
-
-    async def members(self, linearizable: bool) -> list[Member]: ...
-
-
-class MemberChanges:
-    """The membership operations of the Cluster service."""
-
-    def __init__(self, node: _Member, runtime: MemberRuntime) -> None:
-        self._node = node
-        self._core = runtime.core
-        self._runtime = runtime
+    def __init__(self, node: WritingMember, runtime: MemberRuntime, users: Users) -> None:
+        self._node, self._users = node, users
+        self._runtime, self._core = runtime, runtime.core
+        self.id, self.timing = runtime.cluster_id, runtime.timing
+        self.register_rpc = runtime.register_rpc
+        self.reject_leaderless_writes = runtime.core.reject_leaderless_writes
         self.propagation = MembershipPropagation(node, runtime)
-        node.register_rpc(PROMOTE, lambda request: self.promote_on_leader(integer_of(request)))
+        self.register_rpc(PROMOTE, lambda request: self.promote_on_leader(integer_of(request)))
+
+    @property
+    def is_learner(self) -> bool:
+        member = self._core.applier.machine.members.get(self._node.member_id)
+        return member is not None and member.is_learner
+
+    @property
+    def joined(self) -> bool:
+        """Whether this member's state includes its own membership.
+
+        False only for an added member that has not caught up with the entry that added it.
+        """
+        return self._node.member_id in self._core.applier.machine.members
+
+    @property
+    def remote_members(self) -> list[int]:
+        """The sorted IDs of all other members."""
+        return sorted(self._core.applier.machine.members.keys() - {self._node.member_id})
+
+    @property
+    def connected_members(self) -> list[int]:
+        """The IDs of the other members that are connected."""
+        return self._runtime.connected_members
+
+    @property
+    def recently_lost_leader(self) -> bool:
+        """Whether this member lost its leader less than an election timeout ago."""
+        lost_at = self._core.leader_lost_at
+        return (
+            lost_at is not None
+            and self._core.clock() - lost_at < self._node.config.election_ms / 1000
+        )
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether this member has had no leader, or no connection to it, for an election timeout.
+
+        A member that only receives its leader's heartbeats is isolated too: it applies no entries.
+        """
+        detector = self._core.lost_leader
+        isolated_ms = detector.isolated_ticks * self._node.config.heartbeat_ms
+        return isolated_ms >= self._node.config.election_ms and not detector.in_contact()
+
+    def caught_up_term(self) -> int:
+        """Returns the term if this member is the leader and has applied all committed entries,
+        including one of its own term. Otherwise returns 0."""
+        if not self._core.is_leader or self._runtime.disk_monitor.fenced:
+            return 0
+        raft = self._core.raft
+        commit = raft.commit_index
+        return (
+            raft.term if raft.applied_index == commit and raft.term_at(commit) == raft.term else 0
+        )
+
+    async def members(self, linearizable: bool) -> list[Member]:
+        """Returns all members, sorted by ID."""
+        if linearizable:
+            await self._node.linearize()
+        return sorted(self._node.machine.members.values())
 
     async def _validate(self, check: Callable[[MembershipValidator], None]) -> None:
         """Raises EtcdError if `check` rejects a change.
@@ -102,17 +152,17 @@ class MemberChanges:
         """
         if principal is MEMBER:
             return
-        users = self._node.users
+        users = self._users
         # A leader that has applied its whole log has the state that its next entry will follow.
         if not (self._node.is_leader and users.applied_index == users.last_index):
             await self._node.linearize()
         users.permit_admin(principal)
 
     async def add(
-        self, peer_urls: tuple[str, ...], is_learner: bool, principal: Principal | None = MEMBER
+        self, urls: Sequence[str], is_learner: bool, principal: Principal | None = MEMBER
     ) -> tuple[Member, list[Member]]:
-        """Adds a voter or learner."""
-        node = self._node
+        """Adds a voter or learner that has not started yet. Returns it and the new member list."""
+        node, peer_urls = self._node, tuple(urls)
         max_learners = node.config.max_learners
         await self._validate(
             lambda validator: validator.add(
@@ -127,29 +177,31 @@ class MemberChanges:
             conf_change(kind, member, max_learners=max_learners), member_id, principal
         )
         _LOG.info("added member %x at %s", member_id, ", ".join(peer_urls))
-        return node.machine.members.get(member_id, member), await node.members(False)
+        return node.machine.members.get(member_id, member), await self.members(False)
 
     async def remove(self, member_id: int, principal: Principal | None = MEMBER) -> list[Member]:
+        """Removes a member permanently. Its ID cannot be reused."""
         await self._validate(lambda validator: validator.remove(member_id))
         await self._change(
             conf_change(ConfChangeKind.REMOVE, Member(member_id)), member_id, principal
         )
         _LOG.info("removed member %x", member_id)
-        return await self._node.members(False)
+        return await self.members(False)
 
     async def update(
-        self, member_id: int, peer_urls: tuple[str, ...], principal: Principal | None = MEMBER
+        self, member_id: int, urls: Sequence[str], principal: Principal | None = MEMBER
     ) -> list[Member]:
         """Changes a member's peer URLs."""
+        peer_urls = tuple(urls)
         await self._validate(lambda validator: validator.update(member_id, peer_urls))
         member = Member(member_id, peer_urls=peer_urls)
         await self._change(conf_change(ConfChangeKind.UPDATE, member), member_id, principal)
-        return await self._node.members(False)
+        return await self.members(False)
 
     async def move_leader(
         self, target: int, timeout_s: float, principal: Principal | None = MEMBER
     ) -> None:
-        """Transfers leadership to another voter."""
+        """Transfers leadership to another voter. Leader only."""
         node = self._node
         if not node.is_leader:
             raise errors.NOT_LEADER
@@ -160,8 +212,8 @@ class MemberChanges:
             return
         if principal is not MEMBER:
             # A leader with a stalled disk cannot catch up, but must still be able to step down.
-            await node.users.try_catch_up()
-            node.users.permit_admin(principal)
+            await self._users.try_catch_up()
+            self._users.permit_admin(principal)
         if not await self._runtime.transfer(target, timeout_s):
             raise errors.TIMEOUT_LEADER_TRANSFER
 
@@ -170,7 +222,7 @@ class MemberChanges:
         node = self._node
         if node.is_leader:
             await self.promote_on_leader(member_id, principal)
-            return await node.members(False)
+            return await self.members(False)
         await self._validate(
             lambda validator: validator.promote(member_id, ready=lambda _learner: True)
         )
@@ -188,7 +240,7 @@ class MemberChanges:
     async def _is_voter(self, member_id: int) -> bool:
         """A new leader can reject a retry because it has not applied the first attempt yet."""
         try:
-            members = await self._node.members(True)
+            members = await self.members(True)
         except EtcdError as error:
             detach(error)
             return False
@@ -197,13 +249,13 @@ class MemberChanges:
     async def _members_with_voter(self, member_id: int) -> list[Member]:
         """Returns the members after waiting, with a timeout, for the promotion to be applied."""
         node = self._node
-        deadline = node.clock() + self._core.timing.request_s
+        deadline = node.clock() + self.timing.request_s
         while node.clock() < deadline:
             member = node.machine.members.get(member_id)
             if member is None or not member.is_learner:
                 break
             await asyncio.sleep(CONF_CHANGE_RETRY_S)
-        members = await node.members(False)
+        members = await self.members(False)
         return [m._replace(is_learner=False) if m.id == member_id else m for m in members]
 
     async def promote_on_leader(self, member_id: int, principal: Principal | None = MEMBER) -> None:
@@ -225,7 +277,7 @@ class MemberChanges:
         self, build: Callable[[int], ConfChange], member_id: int, principal: Principal | None
     ) -> None:
         """Proposes a change until it is applied, and waits until a majority has persisted it."""
-        deadline = self._node.clock() + self._core.timing.request_s
+        deadline = self._node.clock() + self.timing.request_s
         while True:
             await self._authorize(principal)
             try:

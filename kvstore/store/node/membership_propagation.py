@@ -41,7 +41,7 @@ class MembershipPropagation:
     def __init__(self, node: ReadingMember, runtime: MemberRuntime) -> None:
         self._node = node
         self._runtime = runtime
-        node.register_rpc(_COMMITTED, self._serve_committed)
+        runtime.register_rpc(_COMMITTED, self._serve_committed)
 
     async def _serve_committed(self, request: Any) -> list[int]:
         index, term = integers_of(request, count=2)
@@ -81,7 +81,7 @@ class MembershipPropagation:
                     fetching = self._runtime.network.fetch_cluster(url)
                     cluster = await asyncio.wait_for(fetching, self._runtime.timing.election_s)
                     # A member that is repairing its log lists no members.
-                    if cluster.cluster_id == self._node.cluster_id and cluster.members:
+                    if cluster.cluster_id == self._node.cluster.id and cluster.members:
                         return {each.id: each for each in cluster.members}
             return None
 
@@ -106,7 +106,7 @@ class MembershipPropagation:
             notified, removed = runtime.removal_notified.is_set(), self._removed
             runtime.removal_notified.clear()
             if removed or (
-                node.joined and (notified or leaderless_rounds >= REMOVAL_CHECK_ELECTIONS)
+                node.cluster.joined and (notified or leaderless_rounds >= REMOVAL_CHECK_ELECTIONS)
             ):
                 leaderless_rounds = 0
                 if await self._majority_excludes_self():
@@ -155,7 +155,7 @@ class MembershipPropagation:
         while True:
             await asyncio.sleep(runtime.timing.election_s)
             raft = runtime.core.raft
-            for member_id in node.remote_members:
+            for member_id in node.cluster.remote_members:
                 if node.leader_id or not raft.conf_in_doubt:
                     break
                 last = raft.last_index

@@ -78,6 +78,20 @@ class NodeStatus(NamedTuple):
     quota: int
 
 
+class RaftPosition(NamedTuple):
+    """A member's own report of its Raft state."""
+
+    leader: int
+    """The ID of its leader, or 0 if it has none."""
+    term: int
+    last_index: int
+    commit_index: int
+    last_contact_ms: int
+    """Time since the leader's last message, in whole heartbeat intervals."""
+    impaired: int
+    """1 if the member is fenced or its disk is failing, otherwise 0."""
+
+
 def encode_header(cluster_id: int, member_id: int, revision: int, term: int) -> bytes:
     """Encodes the `header` field (number 1) of a response, omitting zero values like protobuf."""
     return bytes_field(

@@ -78,7 +78,7 @@ class SpaceManager:
         self._by_size = config.auto_compaction_quota_percent > 0
         self._policy = SizeCompaction(self._quota_bytes, config.auto_compaction_quota_percent)
         self._journal_limit_bytes = records_limit_bytes(self._quota_bytes, self._by_size)
-        self._is_new_cluster = config.initial_cluster_state == "new" and node.start_revision == 1
+        self._is_new_cluster = config.initial_cluster_state == "new" and node.kv.start_revision == 1
         self._is_new_cluster &= not node.machine.cluster_version
         self._demand_at = self._warn_at = self._warn_journal_at = 0.0
         self._interval_s = SIZE_COMPACTION_CHECK_S if self._by_size else SPACE_CHECK_S
@@ -120,7 +120,7 @@ class SpaceManager:
                 self._warn_if_journal_is_unlimited()
             while self._is_usable() and (excess := self._journal_excess_bytes()):
                 cut = partial(_journal_cut, excess + limit // 8)
-                payload = await node.read_async(cut, linearizable=False)
+                payload = await node.kv.read_async(cut, linearizable=False)
                 await node.write_async(CommandKind.TRIM_JOURNAL, payload, MEMBER)
 
     def _warn_if_journal_is_unlimited(self) -> None:
@@ -156,7 +156,7 @@ class SpaceManager:
         while policy.may_be_due(used) and policy.measured_revision < revision:
             if not is_over and policy.target(used, compacted):
                 break
-            await node.read_async(policy.measure, linearizable=False)
+            await node.kv.read_async(policy.measure, linearizable=False)
             await asyncio.sleep(0)
         if node.machine.compact_revision != compacted:
             return
@@ -181,7 +181,7 @@ class SpaceManager:
         node = self._node
         if not node.machine.alarms or live_bytes >= self._quota_bytes * _RESUME_SHARE:
             return
-        for member_id in await node.read_async(StateView.automatic_alarms, linearizable=False):
+        for member_id in await node.kv.read_async(StateView.automatic_alarms, linearizable=False):
             # A member that is down or removed cannot clear its alarm. It can raise it again.
             if member_id == node.member_id or (node.is_leader and self._is_down(member_id)):
                 _LOG.warning("there is room again; clearing alarm NOSPACE of member %x", member_id)
@@ -195,7 +195,7 @@ class SpaceManager:
         node = self._node
         if SPACE_MANAGEMENT in node.machine.features or node.clock() < self._demand_at:
             return
-        if node.connected_members == node.remote_members:
+        if node.cluster.connected_members == node.cluster.remote_members:
             try:
                 await self._features.demand(SPACE_MANAGEMENT, SPACE_CHECK_S)
             except EtcdError as error:

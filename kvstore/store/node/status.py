@@ -1,19 +1,21 @@
-"""Status reports of a member: its endpoint status, its Raft status and its key count."""
+"""`Node.status`: reports of a member's endpoint status, Raft state and key count."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from functools import partial
+from typing import Any, Final
 
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.names import alarm_name
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.maintenance import CLUSTER_VERSION
-from kvstore.store.node.results import NodeStatus, ReadResult
+from kvstore.store.node.results import NodeStatus, RaftPosition, ReadResult
+from kvstore.store.node.stages import StageRecorder
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 from raft.types import Role
@@ -27,27 +29,65 @@ _ROLES: Final = {
 """etcd's names for the Raft roles."""
 
 
-class _Member(Protocol):
-    """The part of `Node` that status reports use."""
+class StatusReports:
+    """The condition of a running member, for operators, metrics and peers."""
 
-    config: NodeConfig
-    member_id: int
-    runtime: MemberRuntime
+    def __init__(
+        self,
+        node: ReadingMember,
+        runtime: MemberRuntime,
+        read_range: Callable[[rpc_pb2.RangeRequest, Done[ReadResult]], None],
+    ) -> None:
+        self._node, self._runtime = node, runtime
+        self.metrics, self.apply_durations = runtime.metrics, runtime.core.applier.durations
+        self.repairs = runtime.opened.files.repairs
+        self.endpoint, self.raft = partial(status_of, node, runtime), partial(raft_status, runtime)
+        self.keys = KeyCount(lambda: node.machine, read_range)
 
     @property
-    def is_learner(self) -> bool: ...
+    def repairing(self) -> bool:
+        """Whether this member has lost part of its log, and has not recovered it from its peers."""
+        return self._runtime.repairing
 
-    def alarms(self) -> list[tuple[int, int]]: ...
+    @property
+    def pending_proposals(self) -> int:
+        """The number of local proposals that have not been applied yet."""
+        return len(self._runtime.core.proposals)
+
+    @property
+    def is_closing_files(self) -> bool:
+        """Whether the member is stopping, and waits for its last writes and syncs."""
+        return self._runtime.is_closing_files
+
+    def alarms(self) -> list[tuple[int, int]]:
+        """Returns the active alarms as (member ID, type)."""
+        return sorted(self._node.machine.alarms)
+
+    def record_stages(self) -> None:
+        """Starts measuring the stages of traced requests (see `stages`)."""
+        self._runtime.core.recorder = StageRecorder(self._runtime.loop.is_turning)
+
+    def position(self) -> RaftPosition:
+        """Returns this member's position in Raft."""
+        core, disk = self._runtime.core, self._runtime.disk_monitor
+        return RaftPosition(
+            core.leader_id,
+            core.raft.term,
+            core.raft.last_index,
+            core.raft.commit_index,
+            core.raft.ticks_since_leader * self._node.config.heartbeat_ms,
+            int(disk.problem is not None),
+        )
 
 
-def status_of(node: _Member) -> NodeStatus:
-    """Returns the status of a running member, including any errors."""
-    core = node.runtime.core
-    sizes = node.runtime.opened.files.store_sizes()
+def status_of(node: ReadingMember, runtime: MemberRuntime) -> NodeStatus:
+    """Returns the status that `etcdctl endpoint status` shows, including any errors."""
+    core = runtime.core
+    sizes = runtime.opened.files.store_sizes()
     problems = [] if core.leader_id else [errors.NO_LEADER.message]
-    if (disk_error := node.runtime.disk_monitor.problem) is not None:
+    if (disk_error := runtime.disk_monitor.problem) is not None:
         problems = [disk_error.message]
-    for member_id, alarm in node.alarms():
+    for member_id, alarm in sorted(node.machine.alarms):
         problems.append(f"memberID:{member_id} alarm:{alarm_name(alarm)} ")
     return NodeStatus(
         version=CLUSTER_VERSION,
@@ -58,18 +98,18 @@ def status_of(node: _Member) -> NodeStatus:
         raft_term=core.term,
         applied_index=core.applier.applied_index,
         errors=problems,
-        is_learner=node.is_learner,
+        is_learner=node.cluster.is_learner,
         storage_version=CLUSTER_VERSION,
         quota=node.config.quota_bytes or DEFAULT_QUOTA_BYTES,
     )
 
 
-def raft_status(node: _Member) -> dict[str, Any]:
+def raft_status(runtime: MemberRuntime) -> dict[str, Any]:
     """Returns the Raft status with etcd's field names."""
-    core = node.runtime.core
+    core = runtime.core
     raft = core.raft
     return {
-        "id": f"{node.member_id:x}",
+        "id": f"{runtime.member_id:x}",
         "term": raft.term,
         "vote": f"{raft.vote:x}",
         "commit": raft.commit_index,

@@ -11,13 +11,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 from kvstore.errors import LEADER_CHANGED, USER_EMPTY, USER_NOT_FOUND, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.interfaces import WritingMember
-from kvstore.store.node.lifecycle import MemberRuntime
-from kvstore.store.node.read_queue import Caller, Reading
+from kvstore.store.node.member import MemberCore
 from kvstore.store.statemachine import (
     MEMBER,
     AuthMethod,
@@ -69,22 +68,6 @@ _TRY_CATCH_UP_S: Final = 2.0
 """Well below etcdctl's default timeout."""
 
 
-class _Member(WritingMember, Protocol):
-    """The part of `Node` that user management uses."""
-
-    runtime: MemberRuntime
-
-    def read(
-        self,
-        start: Reading[T],
-        done: Done[T],
-        *,
-        linearizable: bool,
-        caller: Caller | None = None,
-        short: bool = False,
-    ) -> None: ...
-
-
 def is_denied(error: EtcdError) -> bool:
     """Returns whether an error means that the caller lacks a user or a permission."""
     return error.code is Code.PERMISSION_DENIED or error in (USER_EMPTY, USER_NOT_FOUND)
@@ -113,9 +96,14 @@ def _denials(renewals: _Renewals, view: StateView) -> Job[list[EtcdError | None]
 class Users:
     """One member's view of users, roles and permissions."""
 
-    def __init__(self, node: _Member, enable_feature: Callable[[str], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        node: WritingMember,
+        core: MemberCore,
+        enable_feature: Callable[[str], Awaitable[None]],
+    ) -> None:
         self._enable_feature = enable_feature
-        self._node = node
+        self._node, self._core = node, core
         self._round: asyncio.Task[bool] | None = None
         """The latest round of catching up."""
         self._round_started = True
@@ -129,16 +117,16 @@ class Users:
     @property
     def applied_index(self) -> int:
         """The index of the last locally applied entry."""
-        return self._node.runtime.core.applier.applied_index
+        return self._core.applier.applied_index
 
     @property
     def last_index(self) -> int:
         """The index of the last entry in the local log."""
-        return self._node.runtime.core.raft.last_index
+        return self._core.raft.last_index
 
     def subscribe(self, callback: Callable[[AuthState, Sequence[Login]], None]) -> None:
         """Calls `callback` for each change and login, before any client gets a response."""
-        self._node.runtime.core.applier.on_auth = callback
+        self._core.applier.on_auth = callback
 
     async def change(self, change: AuthChange, request: bytes, principal: Principal | None) -> int:
         """Applies an authentication change, and returns the store revision, which is unaffected.
@@ -227,16 +215,16 @@ class Users:
         """Raises EtcdError unless the client may read (or write) all keys attached to the
         leases."""
         check = partial(_check_leases, principal, lease_ids, writing)
-        await self._node.read_async(check, linearizable=True)
+        await self._node.kv.read_async(check, linearizable=True)
 
     def check_renewals(self, renewals: _Renewals, done: Done[list[EtcdError | None]]) -> None:
         """Passes the reason for denying each renewal, or None, to `done`. Linearizable."""
-        self._node.read(partial(_denials, renewals), done, linearizable=True, short=True)
+        self._node.kv.read(partial(_denials, renewals), done, linearizable=True, short=True)
 
     async def renewable(self, principal: Principal | None, lease_ids: Sequence[int]) -> list[int]:
         """Returns the leases for which the client may write all attached keys. Linearizable."""
         renewals = [(principal, lease_id) for lease_id in lease_ids]
-        denials = await self._node.read_async(partial(_denials, renewals), linearizable=True)
+        denials = await self._node.kv.read_async(partial(_denials, renewals), linearizable=True)
         return [each for each, denial in zip(lease_ids, denials, strict=True) if denial is None]
 
     # ---- catching up -----------------------------------------------------------------------

@@ -220,9 +220,9 @@ class InstanceHistory:
         """Patches a new process to record the time at which it proposes each batch."""
         self._canon.resume(p)
         node: Any = p.node
-        if node is None or not hasattr(node, "write_batch_async"):
+        if node is None or not hasattr(node, "kv"):
             return
-        submit = node.write_batch_async
+        submit = node.kv.write_batch_async
 
         def submitted(items: Sequence[BatchItem], **more: Any) -> Any:
             for item in items:
@@ -230,7 +230,7 @@ class InstanceHistory:
                 self.proposed.setdefault(proposal, self.world.now_ns)
             return submit(items, **more)
 
-        node.write_batch_async = submitted
+        node.kv.write_batch_async = submitted
 
 
 def instances_of(world: World) -> InstanceHistory:

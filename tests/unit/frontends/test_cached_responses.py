@@ -39,6 +39,7 @@ from kvstore.registry.service import RegistryService
 from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import Frontends, http_frontends
+from tests.support.internals import runtime_of
 
 SERVICES = ("web", "db")
 NODES = ("n1", "10.0.0.1", "10.0.0.2")
@@ -282,7 +283,7 @@ class Changes:
 
     async def install_snapshot(self) -> None:
         """As with a snapshot, the catalog learns only that anything may have changed."""
-        applier = self._member.context.node.runtime.core.applier
+        applier = runtime_of(self._member.context.node).core.applier
         on_changes, applier.on_changes = applier.on_changes, lambda _: None
         await self.register()
         applier.on_changes = on_changes

@@ -219,9 +219,11 @@ async def serving(directory: Path) -> AsyncIterator[Protocols]:
         await eureka_server.start([listener])
         context, node = inside[0], inside[0].node
         pages = WebUiMount(context)
-        checks = HealthChecks(node, node.metrics, 1.0)
+        checks = HealthChecks(node, node.status.metrics, 1.0)
         site = HttpServer(
-            make_app(node, node.metrics, checks, hosts=context.hosts, extra_routes=pages.handlers)
+            make_app(
+                node, node.status.metrics, checks, hosts=context.hosts, extra_routes=pages.handlers
+            )
         )
         await site.prepare()
         web_listener = socket.create_server(("127.0.0.1", 0))

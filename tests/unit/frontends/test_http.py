@@ -15,7 +15,7 @@ import pytest
 from kvstore.base import listeners
 from kvstore.base.metrics import FastHistogram, Metrics
 from kvstore.base.versions import build_id
-from kvstore.errors import DISK_STALLED, TIMEOUT, EtcdError
+from kvstore.errors import DISK_SPACE_LOW, DISK_STALLED, TIMEOUT, EtcdError
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.collectors import (
     HealthCollector,
@@ -81,25 +81,27 @@ class FakeWatches:
 class FakeMachine:
     puts: int = 7
     deletes: int = 5
+    compact_revision: int = 50
+    cluster_version: str = "3.6.0"
+    leases: Sequence[int] = (1, 2, 3)
     auth: AuthState = field(default_factory=lambda: AuthState(revision=6))
 
 
 @dataclass
 class FakeNode:
+    """A node that is also each of its parts."""
+
     member_id: int = 0xA
     leader_id: int = 0xB
     is_leader: bool = False
     is_learner: bool = False
     config: Any = field(default_factory=lambda: SimpleNamespace(learner_serves=False))
     revision: int = 99
-    compact_revision: int = 50
-    cluster_version: str = "3.6.0"
     pending_proposals: int = 4
     remote_members: Sequence[int] = (0xB, 0xC)
     connected_members: Sequence[int] = (0xB,)
-    lease_count: int = 3
     machine: FakeMachine = field(default_factory=FakeMachine)
-    key_count: int | None = 2
+    keys = SimpleNamespace(read=lambda: 2)
     apply_durations: FastHistogram = field(default_factory=lambda: FastHistogram((0.1, 1.0)))
     active_alarms: list[tuple[int, int]] = field(default_factory=list)
     linear_error: EtcdError | None = None
@@ -108,9 +110,13 @@ class FakeNode:
     fenced: bool = False
     repairing: bool = False
     repairs = SimpleNamespace(totals={"store": 0})
-    disk_problem: str = ""
+    problem: EtcdError | None = None
+    free_bytes: int = 5 << 30
     requests: list[Any] = field(default_factory=list)
     watches: FakeWatches = field(default_factory=FakeWatches)
+
+    def __post_init__(self) -> None:
+        self.kv = self.cluster = self.maintenance = self.disk = self.status = self
 
     def range(self, request: Any, done: Callable[[Any, EtcdError | None], None]) -> None:
         self.requests.append(request)
@@ -118,13 +124,10 @@ class FakeNode:
         if not self.silent:
             done(None if error else b"", error)
 
-    def free_disk_bytes(self) -> int:
-        return 5 << 30
-
     def alarms(self) -> list[tuple[int, int]]:
         return self.active_alarms
 
-    def status(self) -> FakeStatus:
+    def endpoint(self) -> FakeStatus:
         return FakeStatus(leader=self.leader_id)
 
 
@@ -190,10 +193,10 @@ def get(node: FakeNode, path: str, **request: Any) -> tuple[int, str, Any]:
             200,
             "",
         ),
-        (FakeNode(leader_id=0, disk_problem="no room"), "/health", 503, "no room"),
-        (FakeNode(disk_problem="no room"), "/health?exclude=NOSPACE", 200, ""),
+        (FakeNode(leader_id=0, problem=DISK_SPACE_LOW), "/health", 503, DISK_SPACE_LOW.message),
+        (FakeNode(problem=DISK_SPACE_LOW), "/health?exclude=NOSPACE", 200, ""),
         (
-            FakeNode(disk_problem=DISK_STALLED.message),
+            FakeNode(problem=DISK_STALLED),
             "/health?exclude=NOSPACE",
             503,
             DISK_STALLED.message,
@@ -286,7 +289,10 @@ def test_version_with_and_without_a_cluster_version() -> None:
     assert get(FakeNode(), "/version")[1] == (
         f'{{"etcdserver":"3.6.0","etcdcluster":"3.6.0","storage":"3.6.0","kvstore":"{build_id()}"}}'
     )
-    assert '"etcdcluster":"not_decided"' in get(FakeNode(cluster_version=""), "/version")[1]
+    assert (
+        '"etcdcluster":"not_decided"'
+        in get(FakeNode(machine=FakeMachine(cluster_version="")), "/version")[1]
+    )
 
 
 def test_metrics_listener_has_no_version_endpoint() -> None:

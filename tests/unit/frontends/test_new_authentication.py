@@ -20,6 +20,7 @@ from kvstore.store.node.users import AuthChange, AuthMethod, Principal
 from tests.support.apis import build_api
 from tests.support.event_loops import on_loop
 from tests.support.frontends import http_frontends
+from tests.support.internals import runtime_of
 from tests.unit.extensions.mesh.services.test_identity import write_keys
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
@@ -91,7 +92,7 @@ async def test_zookeeper_sessions(tmp_path: Path) -> None:
         await change(leader, AuthChange.USER_ADD, name="root")
         await change(leader, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         await follower.linearize()
-        applier = follower.runtime.core.applier
+        applier = runtime_of(follower).core.applier
         applier.pause()
         await leader.users.change(AuthChange.ENABLE, b"", None)
         asyncio.get_running_loop().call_later(LAG_S, applier.replace, applier.machine)
@@ -124,7 +125,7 @@ async def test_stalled_member_without_users_is_maintained_within_etcdctls_timeou
 ) -> None:
     async with unsecured(tmp_path) as cluster:
         await cluster.nodes["b"].linearize()
-        cluster.nodes["b"].runtime.core.applier.pause()
+        runtime_of(cluster.nodes["b"]).core.applier.pause()
         await cluster.frontends.put("/v1/kv/k", data="value")
         path = "/etcdserverpb.Maintenance/HashKV"
         assert await cluster.calls.call_raw(path, b"", CallerInfo({}, "", 5.0))
@@ -135,7 +136,7 @@ async def test_stalled_leader_without_users_steps_down(tmp_path: Path) -> None:
     async with unsecured(tmp_path, "abc") as cluster:
         leader, other = cluster.nodes["a"], cluster.nodes["c"]
         await leader.linearize()
-        leader.runtime.core.applier.pause()
+        runtime_of(leader).core.applier.pause()
         await cluster.frontends.put("/v1/kv/k", member="c", data="value")
         await InProcessCalls(cluster.frontends.apis["a"].table).call_raw(
             "/etcdserverpb.Maintenance/MoveLeader",

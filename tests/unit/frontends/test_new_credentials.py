@@ -30,6 +30,7 @@ from tests.support import zookeeper_frames as zk
 from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import Frontends, http_frontends
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.extensions.eureka.eureka import record
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
@@ -56,7 +57,7 @@ class Cluster:
     async def lagging(self) -> AsyncIterator[None]:
         """Stops `b` from applying entries until a moment after the block."""
         await self.nodes["b"].linearize()
-        applier = self.nodes["b"].runtime.core.applier
+        applier = runtime_of(self.nodes["b"]).core.applier
         applier.pause()
         yield
         asyncio.get_running_loop().call_later(LAG_S, applier.replace, applier.machine)
@@ -295,7 +296,7 @@ async def test_zookeeper(tmp_path: Path) -> None:
         assert (await client.call(zk.create("/node"))).error == NO_AUTH
 
         follower.users.subscribe(lambda _auth, _logins: setattr(client, "may_write", True))
-        applier = follower.runtime.core.applier
+        applier = runtime_of(follower).core.applier
         applier.pause()
         await change(leader, AuthChange.ROLE_ADD, MEMBER, name="new")
         asyncio.get_running_loop().call_later(LAG_S, applier.replace, applier.machine)
@@ -319,7 +320,7 @@ async def test_a_grant_waits_for_members_whose_lookups_would_omit_results(tmp_pa
         assert '"web"' in response.text
 
         # A member that does not respond delays a change only briefly.
-        cluster.nodes["b"].runtime.core.applier.pause()
+        runtime_of(cluster.nodes["b"]).core.applier.pause()
         async with asyncio.timeout(1.5):
             await cluster.users("UserRevokeRole", name="al", role="all")
 

@@ -24,6 +24,7 @@ from tests.support import zookeeper_frames as zk
 from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.support.frontends import http_frontends
+from tests.support.internals import runtime_of
 from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import json_of
@@ -96,13 +97,13 @@ async def repeat(renew):
 
 async def stall(stalled, leader, renewals, seconds, afterward_s=TTL_S + 1):
     tasks = [asyncio.create_task(repeat(renew)) for renew in renewals]
-    core = stalled.runtime.core
+    core = runtime_of(stalled).core
     core.pause()
     put = rpc_pb2.PutRequest(key=b"unapplied").SerializeToString()
     leader.write(CommandKind.PUT, put, lambda *_: None, MEMBER)
     await asyncio.sleep(seconds)
     core.resume(core.machine)
-    stalled.runtime.loop.wake()
+    runtime_of(stalled).loop.wake()
     await asyncio.sleep(afterward_s)
     for task in tasks:
         assert task.cancel(), task.exception()
@@ -251,7 +252,7 @@ every_api = pytest.mark.parametrize(
 
 def long_stall_s(node, longest_ttl_s):
     """Returns a duration that exceeds every TTL, and the request timeout plus the usual TTL."""
-    return max(longest_ttl_s, node.request_timeout_s + TTL_S) + 2
+    return max(longest_ttl_s, node.cluster.timing.request_s + TTL_S) + 2
 
 
 def unexpired(registry):
@@ -350,7 +351,7 @@ async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, lon
                 await asyncio.wait_for(renew(owner), 1)
             await asyncio.Future()
 
-        last_s = (stalled.request_timeout_s if sender == "dead" else 0) + longest_ttl_s + 2
+        last_s = (stalled.cluster.timing.request_s if sender == "dead" else 0) + longest_ttl_s + 2
         senders = [partial(send, each) for each in renewals]
         stalling = asyncio.create_task(stall(stalled, leader.node, senders, last_s + 0.1, 0.5))
         await asyncio.sleep(last_s)
@@ -427,7 +428,7 @@ async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
         leader, behind = first.tree.node, second.tree.node
         client = await FakeClient(first).connect(4000)
         await behind.linearize()
-        applier = behind.runtime.core.applier
+        applier = runtime_of(behind).core.applier
         applier.pause()
         await FakeClient(first).connect(40_000)
         client.session.connection_lost()

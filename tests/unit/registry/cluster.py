@@ -16,8 +16,10 @@ from kvstore.registry.catalog import Delta
 from kvstore.registry.lifecycle import deregistered
 from kvstore.registry.registry import Registry
 from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
+from tests.support.internals import runtime_of
 from tests.unit.store.node.nodes import Nodes, running
 
 __all__ = ("PAYMENT", "Observer", "RegistryCluster", "registry_cluster")
@@ -111,7 +113,7 @@ async def register(node: Node, *requested: Instance) -> list[int]:
     """Registers new instances and returns their leases."""
     items, leases = [], []
     for instance in requested:
-        lease = node.new_lease_id()
+        lease = node.leases.new_id()
         leased = instance.changed(Reason("registered"), 0, lease=lease)
         new = after_register(leased, None, node.wall_ms())
         items.append(
@@ -126,7 +128,7 @@ async def register(node: Node, *requested: Instance) -> list[int]:
             )
         )
         leases.append(lease)
-    response = await node.write_batch_async(items)
+    response = await node.kv.write_batch_async(items)
     assert all(outcome.failure is BatchFailure.NONE for outcome in response.outcomes)
     return leases
 
@@ -135,13 +137,13 @@ async def deregister(node: Node, name: InstanceName, text: str = "") -> None:
     item = BatchItem(
         instance_key(name), ANY_REVISION, BatchAction.DELETE, reason=deregistered(text).line
     )
-    response = await node.write_batch_async([item])
+    response = await node.kv.write_batch_async([item])
     assert response.outcomes[0].failure is BatchFailure.NONE
 
 
 async def beat(node: Node, leases: Sequence[int]) -> list[int]:
     """Sends one heartbeat for all leases and returns their TTLs."""
-    return await awaited(lambda done: node.renew_leases(leases, done))
+    return await awaited(lambda done: node.leases.renew(Renewal(leases, False), done))
 
 
 @asynccontextmanager
@@ -165,7 +167,7 @@ async def beating(node: Node, leases: Sequence[int], every_s: float = 0.2) -> As
 async def lagging(registry: Registry) -> AsyncIterator[None]:
     """Stops a member from applying entries, until a moment after the block."""
     await registry.catalog.catch_up()
-    applier = registry.node.runtime.core.applier
+    applier = runtime_of(registry.node).core.applier
     applier.pause()
     yield
     asyncio.get_running_loop().call_later(0.2, applier.replace, applier.machine)

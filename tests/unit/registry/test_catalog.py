@@ -153,7 +153,7 @@ async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
         assert settings_key(PAYMENT) in catalog.invalid_keys
         await put(registry.node, settings_key(PAYMENT), b'{"guard":{"percent":50}}')
         assert catalog.settings(PAYMENT).percent == 50
-        await registry.node.write_batch_async(
+        await registry.node.kv.write_batch_async(
             [
                 BatchItem(key, ANY_REVISION, BatchAction.DELETE)
                 for key in (stray, settings_key(PAYMENT))
@@ -170,7 +170,7 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
         key = address_key(PAYMENT)
         await put(registry.node, key, b"127.83.12.1")
         assert registry.catalog.table(ADDRESSES_PREFIX).by_name == {PAYMENT: (key, b"127.83.12.1")}
-        await registry.node.write_batch_async([BatchItem(key, ANY_REVISION, BatchAction.DELETE)])
+        await registry.node.kv.write_batch_async([BatchItem(key, ANY_REVISION, BatchAction.DELETE)])
         assert not registry.catalog.table(ADDRESSES_PREFIX).by_name
 
 
@@ -200,7 +200,7 @@ async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
         assert catalog.table(GATEWAY_PREFIX).version != version
 
         catalog.unsubscribe_table(GATEWAY_PREFIX, changed)
-        await node.write_batch_async([BatchItem(plan, ANY_REVISION, BatchAction.DELETE)])
+        await node.kv.write_batch_async([BatchItem(plan, ANY_REVISION, BatchAction.DELETE)])
         assert len(seen) == 1
         assert not catalog.table(GATEWAY_PREFIX).by_key
 
@@ -339,7 +339,7 @@ async def test_new_member_is_not_ready_until_caught_up(
         first = made.nodes.by_name["a"]
         await register(first, payment(1, ttl_s=60))
         cluster = made.nodes.urls("a", "b")
-        await first.member_add(list(cluster["b"]), True)
+        await first.cluster.add(list(cluster["b"]), True)
         # Drop all incoming messages, so the member has joined but has no data.
         with patch.object(MemberCore, "receive", lambda *_: None):
             joined = await made.nodes.start("b", cluster, initial_cluster_state="existing")
@@ -347,10 +347,10 @@ async def test_new_member_is_not_ready_until_caught_up(
             made.registries["b"] = registry
             registry.start()
             await registry.catalog.wait_in_sync()
-            assert not joined.joined
+            assert not joined.cluster.joined
             assert not registry.catalog.ready
         await registry.catalog.wait_ready()
-        assert joined.joined
+        assert joined.cluster.joined
         assert registry.catalog.instances == 1
 
 

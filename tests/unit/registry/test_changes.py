@@ -57,6 +57,7 @@ class ManualNode:
     """A fake node whose proposals complete on demand."""
 
     def __init__(self) -> None:
+        self.kv = self
         self.entries: list[tuple[list[bytes], Done[BatchResult]]] = []
 
     def write_batch(

@@ -129,7 +129,7 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
         registry = cluster.registries["a"]
         node, seen = registry.node, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
-        submit, proposed, go_on = node.write_batch_async, asyncio.Event(), asyncio.Event()
+        submit, proposed, go_on = node.kv.write_batch_async, asyncio.Event(), asyncio.Event()
 
         async def late(items: Any, **options: Any) -> Any:
             if items:
@@ -137,7 +137,7 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
                 await go_on.wait()
             return await submit(items, **options)
 
-        with patch.object(node, "write_batch_async", late):
+        with patch.object(node.kv, "write_batch_async", late):
             await proposed.wait()
             assert await beat(node, [lease]) == [21]
             go_on.set()
@@ -186,7 +186,7 @@ async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
         heir = await cluster.follower()
         seen = Observer(heir)
         requested = loop.time()
-        await old.node.move_leader(heir.node.member_id, 5.0)
+        await old.node.cluster.move_leader(heir.node.member_id, 5.0)
         await put(heir.node, b"committed")
         led = loop.time()
         await until_async(lambda: seen.when("expired", "payment-1"))
@@ -205,7 +205,7 @@ async def test_new_leader_first_applies_previous_decisions(
         await register(old.node, payment(1, ttl_s=1, grace_s=3))
         await until_async(lambda: seen.when("registered", "payment-1"))
         network = cluster.nodes.network
-        submit = old.node.write_batch_async
+        submit = old.node.kv.write_batch_async
 
         async def submit_and_isolate(items: Any, **more: Any) -> Any:
             if items:  # The followers store the entry but do not learn that it is committed.
@@ -213,7 +213,7 @@ async def test_new_leader_first_applies_previous_decisions(
                 old.catalog.subscribe(lambda _: network.isolate(old.node.member_id))
             return await submit(items, **more)
 
-        monkeypatch.setattr(old.node, "write_batch_async", submit_and_isolate)
+        monkeypatch.setattr(old.node.kv, "write_batch_async", submit_and_isolate)
         await until_async(lambda: network.cuts)
         network.without_commit_updates.clear()
         assert seen.events() == ["registered"]
@@ -286,7 +286,7 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
                     BatchAction.PUT_KEEP,
                     data.encode(),
                 )
-                await follower.node.write_batch_async([confirm])
+                await follower.node.kv.write_batch_async([confirm])
                 await until_async(lambda: PAYMENT not in follower.catalog.self_preservation)
                 await until_async(lambda: len(statuses(follower.catalog)) == 6)
                 assert seen.events("payment-1") == ["unhealthy", "expired"]
@@ -305,7 +305,7 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
         data = json.dumps(
             {**registry.catalog.self_preservation[PAYMENT].fields, "state": "confirmed"}
         )
-        await registry.node.write_batch_async(
+        await registry.node.kv.write_batch_async(
             [
                 BatchItem(
                     self_preservation_key(PAYMENT),
@@ -350,7 +350,7 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
         await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
         await asyncio.sleep(1.2)
         lifted = asyncio.get_running_loop().time()
-        await registry.node.write_batch_async(
+        await registry.node.kv.write_batch_async(
             [BatchItem(self_preservation_key(PAYMENT), ANY_REVISION, BatchAction.DELETE)]
         )
         await until_async(lambda: seen.when("unhealthy", "payment-2"))
@@ -367,7 +367,7 @@ async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
         since = heir.catalog.self_preservation[PAYMENT].fields["since"]
         ahead_ms = heir.node.wall_ms() + 3_600_000
         with patch.object(heir.node, "wall_ms", lambda: ahead_ms):
-            await old.node.move_leader(heir.node.member_id, 5.0)
+            await old.node.cluster.move_leader(heir.node.member_id, 5.0)
             await asyncio.sleep(2.5)
         assert _all_stale(heir.catalog, 3)
         note = heir.catalog.self_preservation[PAYMENT].fields
@@ -405,7 +405,7 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
                 async def rejected(*_: Any, **__: Any) -> Any:
                     raise TIMEOUT
 
-                meanwhile.enter_context(patch.object(node, "write_batch_async", rejected))
+                meanwhile.enter_context(patch.object(node.kv, "write_batch_async", rejected))
                 async with beating(node, leases[2:3]):
                     await until_async(lambda: not self_preservation.engaged)
                     await asyncio.sleep(1.5)  # The other two instances' grace period elapses.
@@ -432,7 +432,7 @@ async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
         item = BatchItem(
             instance_key(entry.name), entry.revision, BatchAction.PUT_KEEP, encode(again)
         )
-        await registry.node.write_batch_async([item])
+        await registry.node.kv.write_batch_async([item])
         back = seen.when("recovered", "payment-1")
         assert back
         await until_async(lambda: seen.when("unhealthy", "payment-1") > back)
@@ -467,7 +467,7 @@ async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> No
         await put(registry.node, instance_key(payment(1).name), b"no instance", lease)
         await asyncio.sleep(10)
         assert registry.catalog.service(PAYMENT) is None
-        assert registry.node.lease_list() == []
+        assert registry.node.leases.ids() == []
 
 
 @on_loop

@@ -291,7 +291,9 @@ async def test_checks_run_only_on_members_that_support_them(
         await until_async(lambda: leader.catalog.checkers == leader.catalog.tls_checkers == both)
         # older versions do not write this key
         unknown = checker_key(old.node.member_id, prefix)
-        await leader.node.write_batch_async([BatchItem(unknown, ANY_REVISION, BatchAction.DELETE)])
+        await leader.node.kv.write_batch_async(
+            [BatchItem(unknown, ANY_REVISION, BatchAction.DELETE)]
+        )
         for number in range(1, 9):
             await leader.service.register(checked(server.port, number, checks=(tls,)))
         await until_async(lambda: len(health_checker(new)._assignments) == 8)

@@ -279,9 +279,9 @@ async def test_an_indexed_query_skips_the_records_of_other_services(tmp_path):
         node, visited = (await cluster.leader()).node, []
 
         def read_async(reading, **options):
-            return node.read_async(lambda view: reading(CountingView(view, visited)), **options)
+            return node.kv.read_async(lambda view: reading(CountingView(view, visited)), **options)
 
-        history = History(SimpleNamespace(read_async=read_async))
+        history = History(SimpleNamespace(kv=SimpleNamespace(read_async=read_async)))
         await put_instances(node, PAYMENT, 1)
         for added in (200, 0, 30):
             await put_instances(node, busy, added)

@@ -12,6 +12,7 @@ from kvstore import errors
 from kvstore.model.instances import Status
 from kvstore.registry import expiry
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.sizes import nightly
 from tests.unit.extensions.consul.api import serving
 from tests.unit.registry.cluster import Observer, lagging, payment, registry_cluster
@@ -88,7 +89,7 @@ async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_lead
     async with registry_cluster(tmp_path, "a", "b") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         if older_leader:
-            handlers = leader.node.runtime._rpc_handlers
+            handlers = runtime_of(leader.node)._rpc_handlers
             for method in [each for each in handlers if "extend" in each]:
                 del handlers[method]
         service = follower.service
@@ -106,7 +107,7 @@ async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_lead
             await asyncio.sleep(pause_s)
             assert (await send()).lease == lease
         async with lagging(follower):
-            await leader.node.write_batch_async([])
+            await leader.node.kv.write_batch_async([])
             pending = asyncio.create_task(send())
             await asyncio.sleep(4)
         await pending
@@ -119,7 +120,7 @@ async def test_simultaneous_reports_share_a_peer_request(tmp_path):
         leader, service = await cluster.leader(), (await cluster.follower()).service
         instances = [payment(number, ttl_s=60) for number in range(50)]
         await asyncio.gather(*map(service.register, instances))
-        handlers, method = leader.node.runtime._rpc_handlers, "lease_renew_extend_no_wait"
+        handlers, method = runtime_of(leader.node)._rpc_handlers, "lease_renew_extend_no_wait"
         handler = handlers[method] = Mock(wraps=handlers[method])
         await asyncio.gather(*(service.report(each.name, Status.DOWN) for each in instances))
         handler.assert_called_once()
@@ -144,7 +145,7 @@ async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monke
         changes = Observer(leader)
         monkeypatch.setattr(expiry, "submit_health", slowly)
         async with lagging(follower):
-            await leader.node.write_batch_async([])
+            await leader.node.kv.write_batch_async([])
             await writing.wait()
             pending = asyncio.create_task(api.put("agent/check/warn/service:payment"))
             await asyncio.sleep(3)

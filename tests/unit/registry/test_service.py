@@ -72,7 +72,7 @@ async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path
         )
         next_port = slow()._replace(address="10.0.9.9", ports={"http": 8081})
         assert (await service.register(next_port)).entry.lease != other.lease
-        assert len(service.node.lease_list()) == 1
+        assert len(service.node.leases.ids()) == 1
 
 
 @on_loop
@@ -120,7 +120,7 @@ async def test_persistent_instance_needs_no_heartbeats(tmp_path: Path) -> None:
             0,
             False,
         )
-        assert service.node.lease_list() == [], "its former lease must be revoked"
+        assert service.node.leases.ids() == [], "its former lease must be revoked"
         assert observer.wakes == 1, "no subscriber may see it missing"
         again = await service.register(slow(), persistent=True)
         assert (again.created, again.entry.revision) == (False, persistent.revision)
@@ -176,7 +176,7 @@ async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> N
         with pytest.raises(ValidationError, match="limit 512"):
             await service.deregister(ONE, "x" * 513)
         assert service.node.revision == before
-        assert service.node.lease_list() == []
+        assert service.node.leases.ids() == []
 
 
 @on_loop
@@ -295,7 +295,7 @@ async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
         assert removed.last is not None
         assert (removed.last.value, removed.acknowledged) == (entry.value, None)
         assert (await service.deregister(ONE)).last is None
-        assert service.node.lease_list() == []
+        assert service.node.leases.ids() == []
         (*_, last) = await service.history.since(ONE)
         assert (last.event, last.reason) == ("deregistered", ("deregistered", "moved"))
 

@@ -94,7 +94,7 @@ async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_pa
             await client(c, "other", ServiceName("default", "search"), acks=False),
         ]
         c.service.subscribers.non_acking["dns"] = lambda service: int(service == PAYMENT)
-        stream = b.node.watches.open(lambda: None)
+        stream = b.node.kv.watches.open(lambda: None)
         create = rpc_pb2.WatchCreateRequest(
             key=b"/kvstore/services/", range_end=b"/kvstore/services0"
         )

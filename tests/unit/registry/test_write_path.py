@@ -57,7 +57,7 @@ async def test_requests_for_a_key_run_in_order_and_survive_cancellations(tmp_pat
 async def test_waiting_is_bounded_unless_the_queue_makes_progress(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
-        timeout_s, clock = service.node.request_timeout_s, asyncio.get_running_loop().time
+        timeout_s, clock = service.node.cluster.timing.request_s, asyncio.get_running_loop().time
         attempts: list[Exception | None] = []
 
         async def attempt(seconds: float, error: Exception | None) -> None:

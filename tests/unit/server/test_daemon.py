@@ -26,11 +26,13 @@ from kvstore.server.shutdown import startup_code
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.errors import StopKind, StopReason
+from kvstore.store.node.member_changes import Membership
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.errors import DiskError
 from tests.support import preloaded
 from tests.support.builds import environment
+from tests.support.internals import runtime_of
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.grpc.serving import has_uvloop
@@ -304,7 +306,7 @@ def test_member_failure_aborts_the_startup(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def read_while_the_disk_fails(identities: Authenticator) -> None:
-        identities._node.runtime.loop.fail(DiskError("write", tmp_path, "it is gone"))
+        runtime_of(identities._node).loop.fail(DiskError("write", tmp_path, "it is gone"))
         await identities._node.linearize()
 
     monkeypatch.setattr(Authenticator, "start", read_while_the_disk_fails)
@@ -382,12 +384,13 @@ def test_waiting_initial_member_serves_probes_and_stops_promptly(log: Log, tmp_p
     assert not (tmp_path / "member" / "wal").exists()
 
 
-def test_learner_is_ready_after_catching_up(log: Log, tmp_path: Path) -> None:
+def test_learner_is_ready_after_catching_up(
+    log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Membership, "is_learner", True)
     attempts: list[int] = []
 
     class Learner(Node):
-        is_learner = True
-
         async def linearize(self) -> None:
             attempts.append(self.leader_id)
             if len(attempts) < 5:

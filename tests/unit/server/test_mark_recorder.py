@@ -13,6 +13,7 @@ from kvstore.extensions.backups.mark_recorder import MarkRecorder, recording_mar
 from kvstore.store.backup.time_marks import TimeMark, unpack_marks
 from kvstore.store.node.node import Node
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import put, running
 
@@ -21,7 +22,7 @@ def test_marks_are_merged_limited_and_never_from_the_future(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(mark_recorder, "_MAX_MARKS", 3)
-    node: Any = SimpleNamespace(compact_revision=-1)
+    node: Any = SimpleNamespace(machine=SimpleNamespace(compact_revision=-1))
     recorder = MarkRecorder(node)
 
     def record(revision: int, now_ms: int) -> list[TimeMark]:
@@ -35,12 +36,12 @@ def test_marks_are_merged_limited_and_never_from_the_future(
     record(4, 4_000)
     assert [mark.revision for mark in record(5, 5_000)] == [3, 4, 5]
     assert record(6, 3_500) == [(3, 3_001, 2_995), (6, 3_501, 3_495)]
-    node.compact_revision = 6
+    node.machine.compact_revision = 6
     assert [mark.revision for mark in record(7, 6_000)] == [6, 7]
 
 
 def test_no_mark_covers_the_time_that_a_clock_jump_skips() -> None:
-    node: Any = SimpleNamespace(compact_revision=-1, revision=5)
+    node: Any = SimpleNamespace(machine=SimpleNamespace(compact_revision=-1), revision=5)
     recorder = MarkRecorder(node)
     for clock_s, now_ms in ((0, 1_000), (1, 3_600_000), (60, 3_659_000)):
         node.wall_ms, node.clock = lambda at=now_ms: at, lambda at=clock_s: at
@@ -49,7 +50,7 @@ def test_no_mark_covers_the_time_that_a_clock_jump_skips() -> None:
 
 
 def marked_revisions(node: Node) -> set[int]:
-    recorder = node.runtime.backups.time_marks
+    recorder = runtime_of(node).backups.time_marks
     assert recorder is not None
     return {mark.revision for mark in unpack_marks(recorder.packed())}
 
@@ -66,7 +67,7 @@ async def test_member_copies_missed_marks_from_a_peer(
             for _ in range(4):
                 await put(first, b"k")
                 await until_async(lambda: first.revision in marked_revisions(first))
-            await until_async(lambda: len(late.connected_members) == 2)
+            await until_async(lambda: len(late.cluster.connected_members) == 2)
             async with recording_marks(late):
                 await until_async(lambda: marked_revisions(late) >= {2, 3, 4, 5})
         assert first.revision == 5

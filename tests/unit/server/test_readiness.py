@@ -38,10 +38,13 @@ def test_has_data(
         for each in members
     }
     node = SimpleNamespace(
-        member_id=1, revision=revision, machine=SimpleNamespace(members=by_id), repairing=False
+        member_id=1,
+        revision=revision,
+        machine=SimpleNamespace(members=by_id),
+        status=SimpleNamespace(repairing=False),
     )
     assert has_data(cast("Node", node)) is expected
-    node.repairing = True
+    node.status.repairing = True
     assert has_data(cast("Node", node)) is False
 
 
@@ -68,7 +71,7 @@ def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(
     listed: list[Any] = []
 
     async def visit(_log: Log) -> None:
-        listed.extend(tuple(each.client_urls) for each in await nodes[-1].members(False))
+        listed.extend(tuple(each.client_urls) for each in await nodes[-1].cluster.members(False))
 
     log = Log()
     caplog.set_level(logging.INFO, "kvstore")
@@ -89,7 +92,7 @@ def test_a_small_request_limit_does_not_keep_a_member_from_becoming_ready(
         return nodes[-1]
 
     async def visit(_log: Log) -> None:
-        assert nodes[0].background_tasks.published
+        assert nodes[0].maintenance.published
 
     log = Log()
     caplog.set_level(logging.INFO, "kvstore")

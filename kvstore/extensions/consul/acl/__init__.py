@@ -89,7 +89,7 @@ class Authorizer:
         principal = PRINCIPAL.get()
         if principal is None or principal.method is not AuthMethod.ACL:
             return None
-        if not (auth := self._node.runtime.core.applier.machine.auth).enabled:
+        if not (auth := self._node.machine.auth).enabled:
             return None
         if (permissions := auth.token_permissions(principal)) is None:
             raise INVALID_AUTH_TOKEN

@@ -122,7 +122,7 @@ class GrantServer:
                 if term != node.term or not node.is_leader:
                     raise NOT_PRIMARY_LESSOR
                 self._ledger, self._term = Ledger(1, self._stored), term
-            self._ledger.members = 1 + len(node.remote_members)
+            self._ledger.members = 1 + len(node.cluster.remote_members)
         return self._ledger
 
     def _stored(self, name: str) -> bytes:
@@ -175,7 +175,7 @@ class GrantServer:
         """Writes the quota keys. A full database does not block requests, but a new leader may then
         grant some quota twice."""
         try:
-            result = await self._node.write_batch_async(items, if_term=self._term)
+            result = await self._node.kv.write_batch_async(items, if_term=self._term)
         except EtcdError as error:
             if error not in (NO_SPACE, DISK_SPACE_LOW):
                 raise

@@ -49,7 +49,7 @@ class QuotaService:
         self._preload_task: asyncio.Task[QuotaComponents] | None = None
         self.collector = QuotaCollector()
         self._authenticator = api.authenticator
-        self._node.register_rpc(_GRANTS, self._grant)
+        self._node.cluster.register_rpc(_GRANTS, self._grant)
         gateway = api.parts.get(GatewayService)
         assert gateway is not None
         gateway.write_usage = self._write_usage

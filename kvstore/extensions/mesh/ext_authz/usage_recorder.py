@@ -107,7 +107,7 @@ class UsageRecorder:
         day, hour = day_of(now_ms), now_ms % DAY_MS // HOUR_MS
         for _ in range(USAGE_ATTEMPTS):
             keys = [usage_key(day, each.account.client) for each in pending]
-            stored = await self._node.read_async(partial(_read, keys), linearizable=True)
+            stored = await self._node.kv.read_async(partial(_read, keys), linearizable=True)
             items = [
                 BatchItem(
                     key,
@@ -118,7 +118,7 @@ class UsageRecorder:
                 for key, before, each in zip(keys, stored, pending, strict=True)
             ]
             try:
-                result = await self._node.write_batch_async(items)
+                result = await self._node.kv.write_batch_async(items)
             except EtcdError as error:
                 if not error.outcome_known:
                     # Undercounting is better than counting twice.

@@ -91,7 +91,7 @@ class GatewayService(GrpcService):
         self._members = members
         self.write_usage: Callable[[], Awaitable[None]] | None = None
         """Flushes this member's usage counters to the store. Set by the quota service."""
-        node.register_rpc(_FLUSH_METHOD, self._flush_usage)
+        node.cluster.register_rpc(_FLUSH_METHOD, self._flush_usage)
 
     async def _flush_usage(self, _request: object = None) -> bool:
         if self.write_usage is not None:

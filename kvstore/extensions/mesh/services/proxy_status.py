@@ -52,12 +52,12 @@ class ProxyCollector:
         self.local: LocalProxies = lambda _service: ()
         """Returns the proxies connected to this member. Set by the xDS server."""
         self.gateway_acks: Final = AckCollector(node)
-        node.register_rpc(_METHOD, self._respond)
+        node.cluster.register_rpc(_METHOD, self._respond)
 
     async def collect(self, service: ServiceName | None = None) -> ProxyList:
         """Returns the proxies that call `service`, with the state of its resources. If it is None,
         returns all proxies with their NACKs."""
-        members = [self._node.member_id, *self._node.remote_members]
+        members = [self._node.member_id, *self._node.cluster.remote_members]
         responses = await asyncio.gather(*(self._query(member, service) for member in members))
         unresponsive = [
             member for member, each in zip(members, responses, strict=True) if each is None
@@ -95,14 +95,14 @@ class AckCollector:
         self.local: Callable[[], Sequence[GatewayAck]] = tuple
         """Returns the ACKs of gateways connected to this member. Set by the xDS server when it
         starts."""
-        node.register_rpc(_ACKS_METHOD, self._respond)
+        node.cluster.register_rpc(_ACKS_METHOD, self._respond)
 
     async def collect(self) -> GatewayAcks:
         """Returns the acknowledgments of all connected gateways."""
         replies = await asyncio.gather(
             *(
                 _query_peer(self._node, member, _ACKS_METHOD, [], GatewayAck.parse)
-                for member in self._node.remote_members
+                for member in self._node.cluster.remote_members
             )
         )
         acks = [*self.local(), *(ack for reply in replies for ack in reply or ())]

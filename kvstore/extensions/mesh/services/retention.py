@@ -42,12 +42,12 @@ async def delete_old_records(node: Node) -> None:
                 for kv in page
                 if str(json_object(kv.value).get("until", oldest)) < oldest
             ]:
-                await node.write_batch_async(deletions)
+                await node.kv.write_batch_async(deletions)
 
 
 async def _pages(node: Node, prefix: bytes) -> AsyncIterator[Sequence[Any]]:
     request = RangeRequest(key=prefix, range_end=prefix + b"\xff", serializable=True)
-    async for _, body, _ in node.range_chunks(request, _PAGE_BYTES):
+    async for _, body, _ in node.kv.range_chunks(request, _PAGE_BYTES):
         yield RangeResponse.FromString(body).kvs
 
 

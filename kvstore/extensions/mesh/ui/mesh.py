@@ -173,7 +173,9 @@ class _Traffic:
                 self._read_at = now
                 await self._register_viewer()
                 request = RangeRequest(key=REPORTS_PREFIX, range_end=_STATS_END, serializable=True)
-                response: ReadResult = await awaited(lambda done: self._node.range(request, done))
+                response: ReadResult = await awaited(
+                    lambda done: self._node.kv.range(request, done)
+                )
                 self._reports.update(RangeResponse.FromString(response.body).kvs, now)
             return [edge_json(each) for each in self._reports.edges]
 
@@ -184,10 +186,10 @@ class _Traffic:
         try:
             async with asyncio.timeout(limits.VIEWER_WRITE_TIMEOUT_S):
                 if self._lease and await awaited(
-                    lambda done: node.lease_keep_alive(self._lease, done, permitted=True)
+                    lambda done: node.leases.keep_alive(self._lease, done, permitted=True)
                 ):
                     return
-                lease = node.new_lease_id()
+                lease = node.leases.new_id()
                 grant = LeaseGrantRequest(ID=lease, TTL=limits.VIEWER_LEASE_S)
                 await node.write_async(CommandKind.LEASE_GRANT, grant.SerializeToString(), MEMBER)
                 put = PutRequest(key=WATCHERS_PREFIX + f"{lease:x}".encode(), lease=lease)

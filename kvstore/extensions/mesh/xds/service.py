@@ -121,7 +121,7 @@ class DiscoveryService(Collector):
         authenticator.users.permissions(principal)  # raises if the credential is no longer valid
         stream = discovery.connect(principal, writer, sotw=sotw)
         node = self._registry.node
-        if node.is_isolated and not sotw:
+        if node.cluster.is_isolated and not sotw:
             stream.may_be_stale = True
             # The stream is incomplete, so it must be replaced even if a leader is elected.
             lifetime_s = LEADER_CHECKS * node.config.election_ms / 1000

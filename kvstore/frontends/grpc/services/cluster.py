@@ -39,25 +39,25 @@ class ClusterService(GrpcService):
         urls = validation.check_peer_urls(request.peerURLs)
         call.principal = self._interceptors.principal_of(call)
         await self._interceptors.require_admin(call.principal)
-        member, members = await self._node.member_add(urls, request.isLearner, call.principal)
+        member, members = await self._node.cluster.add(urls, request.isLearner, call.principal)
         return pb.MemberAddResponse(member=_message(member), members=_messages(members))
 
     @rpc("MemberRemove")
     async def remove(self, request: pb.MemberRemoveRequest, call: Call) -> pb.MemberRemoveResponse:
         """Removes a member. Its ID is never reused."""
-        members = await self._node.member_remove(request.ID, call.principal)
+        members = await self._node.cluster.remove(request.ID, call.principal)
         return pb.MemberRemoveResponse(members=_messages(members))
 
     @rpc("MemberUpdate")
     async def update(self, request: pb.MemberUpdateRequest, call: Call) -> pb.MemberUpdateResponse:
         """Replaces a member's peer URLs. As in etcd, they are not validated."""
-        members = await self._node.member_update(request.ID, list(request.peerURLs), call.principal)
+        members = await self._node.cluster.update(request.ID, request.peerURLs, call.principal)
         return pb.MemberUpdateResponse(members=_messages(members))
 
     @rpc("MemberList")
     async def list(self, request: pb.MemberListRequest, call: Call) -> pb.MemberListResponse:
         """Returns the members, from this member's local view unless the request is linearizable."""
-        members = await self._node.members(request.linearizable)
+        members = await self._node.cluster.members(request.linearizable)
         self._interceptors.require_user(call.principal)
         return pb.MemberListResponse(members=_messages(members))
 
@@ -66,5 +66,5 @@ class ClusterService(GrpcService):
         self, request: pb.MemberPromoteRequest, call: Call
     ) -> pb.MemberPromoteResponse:
         """Promotes a learner that has caught up to a voting member."""
-        members = await self._node.member_promote(request.ID, call.principal)
+        members = await self._node.cluster.promote(request.ID, call.principal)
         return pb.MemberPromoteResponse(members=_messages(members))

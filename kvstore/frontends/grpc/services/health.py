@@ -37,7 +37,7 @@ class HealthService(GrpcService):
         The service `leader` also requires a leader, except during an ordinary election.
         """
         if request.service == "leader":
-            return self._response(self._serving and not self._node.is_isolated)
+            return self._response(self._serving and not self._node.cluster.is_isolated)
         if request.service:
             raise EtcdError(Code.NOT_FOUND, "unknown service")
         return self._response(self._serving)

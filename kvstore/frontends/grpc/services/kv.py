@@ -53,7 +53,7 @@ class KVService:
             else:
                 call.fail(error or TOO_MANY_REQUESTS)
 
-        self._node.range_response(request, done, call)
+        self._node.kv.range_response(request, done, call)
 
     def put(self, call: Call) -> None:
         """Writes a key. The encoded request becomes the log entry unchanged."""
@@ -101,7 +101,7 @@ class KVService:
 
     def _run_txn(self, call: Call, request: rpc_pb2.TxnRequest, done: Done[Response]) -> None:
         if validation.is_read_only(request):
-            self._node.read_txn(request, validation.is_serializable(request), done, call)
+            self._node.kv.read_txn(request, validation.is_serializable(request), done, call)
         else:
             validation.check_size(call.payload, self._max_request_bytes)
             self._node.write(CommandKind.TXN, call.payload, done, call.principal)
@@ -119,7 +119,7 @@ class KVService:
 
         def done(result: Response | None, error: EtcdError | None) -> None:
             if result is not None:
-                self._node.call_after_sweep(lambda: reply(result, None))
+                self._node.maintenance.call_after_sweep(lambda: reply(result, None))
             else:
                 reply(result, error)
 

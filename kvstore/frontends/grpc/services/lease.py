@@ -46,7 +46,7 @@ class LeaseService:
         validation.check_quota(self._node, validation.LEASE_COST_BYTES)
         payload = call.payload
         if not request.ID:
-            request.ID = self._node.new_lease_id()
+            request.ID = self._node.leases.new_id()
             payload = serialize(request)
         done = reply_callback(call, self._node.header)
         self._node.write(CommandKind.LEASE_GRANT, payload, done, call.principal)
@@ -65,7 +65,7 @@ class LeaseService:
         # The leader's response may be newer than the first user that this member knows of.
         await self._node.users.permit_leases(call.principal, (), writing=False)
         try:
-            times = await self._node.lease_time_to_live(request.ID, request.keys)
+            times = await self._node.leases.times(request.ID, request.keys)
             await self._node.users.permit_keys(call.principal, times.keys)
         except EtcdError as error:
             if error != LEASE_NOT_FOUND:
@@ -81,7 +81,7 @@ class LeaseService:
         """Lists the leases known to this member. The leader sorts them by expiry, soonest first."""
         validation.parse(rpc_pb2.LeaseLeasesRequest, call.payload)
         response = rpc_pb2.LeaseLeasesResponse()
-        lease_ids = self._node.lease_list()
+        lease_ids = self._node.leases.ids()
         # If any users exist, authentication may have been enabled without this member knowing yet.
         if self._interceptors.authenticator.auth.revision > 1:
             await self._node.users.permit_leases(call.principal, lease_ids, writing=False)
@@ -183,7 +183,7 @@ class _KeepAliveSession(OrderedSession):
             except LoginNotAppliedError:
                 self._start_task(self._renew_after_login(self._enqueue(header)))
                 return
-        ttl_s = node.try_renew(request.lease_id)
+        ttl_s = node.leases.try_renew(request.lease_id)
         if not ttl_s:
             self._renew(self._enqueue(header), principal)
             return
@@ -205,7 +205,7 @@ class _KeepAliveSession(OrderedSession):
             renewal.principal = principal
             self._node.renewals.renew_if_permitted(lease_id, renewal, renewal.done)
         else:
-            self._node.lease_keep_alive(lease_id, renewal.done)
+            self._node.leases.keep_alive(lease_id, renewal.done)
 
     async def _renew_after_login(self, renewal: _Renewal) -> None:
         try:

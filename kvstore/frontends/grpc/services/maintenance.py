@@ -36,7 +36,7 @@ class MaintenanceService(GrpcService):
         await self._node.linearize()
         self._interceptors.require_user(call.principal)
         response = pb.AlarmResponse()
-        for member_id, alarm in self._node.alarms():
+        for member_id, alarm in self._node.status.alarms():
             if request.alarm in (pb.NONE, alarm):
                 response.alarms.add(memberID=member_id, alarm=alarm)
         return response
@@ -44,7 +44,7 @@ class MaintenanceService(GrpcService):
     @rpc("Status", learner=True)
     async def status(self, _request: pb.StatusRequest, _call: Call) -> pb.StatusResponse:
         """Returns this member's view of the cluster. Works without a leader and on learners."""
-        status = self._node.status()
+        status = self._node.status.endpoint()
         return pb.StatusResponse(
             version=status.version,
             dbSize=status.db_size,
@@ -63,18 +63,18 @@ class MaintenanceService(GrpcService):
     @rpc("Defragment")
     async def defragment(self, _request: pb.DefragmentRequest, _call: Call) -> bytes:
         """Defragments this member's store. The response is empty and has no header."""
-        await self._node.defragment()
+        await self._node.maintenance.defragment()
         return b""
 
     @rpc("Hash")
     async def hash(self, _request: pb.HashRequest, _call: Call) -> pb.HashResponse:
         """Returns a hash of the entire store. Intended for testing."""
-        return pb.HashResponse(hash=await self._node.hash())
+        return pb.HashResponse(hash=await self._node.maintenance.hashes.of_state())
 
     @rpc("HashKV")
     async def hash_kv(self, request: pb.HashKVRequest, _call: Call) -> pb.HashKVResponse:
         """Returns a hash of the key history up to a revision, which is the same on every member."""
-        result = await self._node.hash_kv(request.revision)
+        result = await self._node.maintenance.hashes.at(request.revision)
         return pb.HashKVResponse(
             hash=result.hash,
             compact_revision=result.compact_revision,
@@ -88,7 +88,7 @@ class MaintenanceService(GrpcService):
         The last message includes a warning if the snapshot may be stale.
         """
         warnings: list[str] = []
-        version = self._node.status().storage_version
+        version = self._node.status.endpoint().storage_version
         digest = hashlib.sha256()
         version_field = serialize(pb.SnapshotResponse(version=version))
         chunk = limits.SNAPSHOT_CHUNK_BYTES
@@ -105,7 +105,7 @@ class MaintenanceService(GrpcService):
             return messages
 
         is_first = True
-        async for message in self._node.backup(chunk, pack, warnings.append):
+        async for message in self._node.maintenance.backups.messages(chunk, pack, warnings.append):
             if is_first:  # the backup has caught up, perhaps with the cluster's first user
                 self._node.users.permit_admin(call.principal)
                 is_first = False
@@ -120,7 +120,7 @@ class MaintenanceService(GrpcService):
         timeout_s = _MOVE_LEADER_BASE_S + 2 * self._node.config.election_ms / 1000
         if call.deadline is not None:
             timeout_s = min(timeout_s, call.deadline)
-        await self._node.move_leader(request.targetID, timeout_s, call.principal)
+        await self._node.cluster.move_leader(request.targetID, timeout_s, call.principal)
         return b""
 
     @rpc("Downgrade")

@@ -118,7 +118,7 @@ def build_api(
     ):
         service.register(table)
     table.authenticate = interceptors.authenticator.authenticate
-    node.enable_early_responses(table.flush_responses)
+    node.kv.enable_early_responses(table.flush_responses)
     return GrpcApi(
         table,
         health,

@@ -24,6 +24,6 @@ async def range_stream(node: Node, call: Call, max_bytes: int) -> AsyncIterator[
         # With any other sort order, the first result is unknown until all keys have been read.
         yield length_delimited(1, serialize(await AsyncKV(node, call).range(request)))
         return
-    async for revision, body, last in node.range_chunks(request, max_bytes, call):
+    async for revision, body, last in node.kv.range_chunks(request, max_bytes, call):
         header = node.header(revision) if last else b""
         yield length_delimited(1, header + body)

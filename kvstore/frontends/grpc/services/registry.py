@@ -110,7 +110,7 @@ class RegistryApi(GrpcService):
         """Returns a response header. Revision 0 means the current revision."""
         registry = self._registry
         return pb.Header(
-            cluster_id=registry.node.cluster_id,
+            cluster_id=registry.node.cluster.id,
             member_id=registry.node.member_id,
             revision=revision or registry.catalog.revision,
             no_leader=not registry.has_leader,

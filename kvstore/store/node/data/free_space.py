@@ -98,6 +98,11 @@ class DiskMonitor:
         return errors.DISK_SPACE_LOW if self.low_on_space else None
 
     @property
+    def fenced_error(self) -> EtcdError | None:
+        """The error for clients while this member is fenced, or None."""
+        return self.problem if self.fenced else None
+
+    @property
     def _reported(self) -> frozenset[str]:
         """The problems to report. Like a stalled member, one under repair cannot replace a peer."""
         return self._problems | {DISK_HANGS} if self._runtime.repairing else self._problems

@@ -16,11 +16,13 @@ from functools import partial
 from itertools import product
 from typing import Any, NamedTuple, TypeAlias
 
+from mypy_extensions import mypyc_attr
+
 from kvstore import errors
 from kvstore.errors import Code, EtcdError
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.data.free_space import DiskMonitor
-from kvstore.store.node.interfaces import ServingReader
+from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.leases.deadlines import DEFERRED
 from kvstore.store.node.limits import MAX_LEASE_BATCH, MAX_RENEWALS_PER_CALL, MAX_WAITING_READS
 from kvstore.store.node.loop import MemberLoop
@@ -69,12 +71,13 @@ def _method_of(renewal: Renewal) -> str:
     )
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class LeaseCalls:
-    """Serves lease requests locally or through the leader."""
+    """`Node.leases`: serves lease requests locally or through the leader."""
 
     def __init__(
         self,
-        node: ServingReader,
+        node: ReadingMember,
         core: MemberCore,
         loop: MemberLoop,
         disk_monitor: DiskMonitor,
@@ -89,10 +92,10 @@ class LeaseCalls:
         """The keep-alives to renew in the next loop iteration, by `permitted` and `revives`."""
         self._reconfirm_s = core.timing.confirmed_s * _RECONFIRM_FRACTION
         self._reconfirming = False
-        node.register_rpc(TIMES, self._serve_times)
+        node.cluster.register_rpc(TIMES, self._serve_times)
         for permitted, revives, wait in product((False, True), repeat=3):
             options = Renewal((), permitted, revives, wait)
-            node.register_rpc(_method_of(options), partial(self._serve_forwarded, options))
+            node.cluster.register_rpc(_method_of(options), partial(self._serve_forwarded, options))
 
     def new_id(self) -> int:
         """Returns a positive 63-bit lease ID that is unique across members."""
@@ -109,12 +112,20 @@ class LeaseCalls:
         now = self._core.clock()
         return sorted(leases, key=lambda lease_id: lessor.remaining_s(lease_id, now) or 0.0)
 
+    def mark_expiring(self, lease_ids: Sequence[int]) -> None:
+        """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
+        self._core.lessor.mark_expiring(lease_ids, self._core.clock())
+
+    def longest_stall_s(self, since: float, now: float) -> float:
+        """Returns this leader's longest stall between two `Node.clock` times (see `stalls`)."""
+        return self._core.stalls.longest_since(since, now)
+
     @property
     def _rejection(self) -> EtcdError | None:
         """The error with which this member rejects all renewals, or None."""
         if self._node.stopped:
             return errors.STOPPED
-        return self._node.fenced_error if self._disk_monitor.fenced else None
+        return self._disk_monitor.problem if self._disk_monitor.fenced else None
 
     # ---- single keep-alives ----------------------------------------------------------------
 
@@ -305,7 +316,8 @@ class LeaseCalls:
     # ---- TTL queries -----------------------------------------------------------------------
 
     async def times(self, lease_id: int, keys: bool) -> LeaseTimes:
-        """Returns a lease's remaining and granted TTL according to the leader."""
+        """Returns a lease's remaining and granted TTL according to the leader. `ttl` is -1 if it
+        does not exist."""
         if self._core.is_leader:
             return await self._own_times(lease_id, keys)
         response = await self._node.peer_rpc.call_leader(TIMES, [lease_id, keys])
@@ -322,7 +334,7 @@ class LeaseCalls:
                 return []
             return (yield from view.lease_keys(lease_id))
 
-        attached = await self._node.read_async(reading, linearizable=True)
+        attached = await self._node.kv.read_async(reading, linearizable=True)
         core = self._core
         if not core.lessor.primary:
             raise errors.LEADER_CHANGED

@@ -91,8 +91,8 @@ class PendingRenewals:
         self._pending: dict[_Pending, None] = {}
         self._task: asyncio.Task[None] | None = None
         self.extending = leases.extending
-        node.register_rpc(_METHOD, partial(self._serve, revives=True))
-        node.register_rpc(_EXTEND, partial(self._serve, revives=False))
+        node.cluster.register_rpc(_METHOD, partial(self._serve, revives=True))
+        node.cluster.register_rpc(_EXTEND, partial(self._serve, revives=False))
 
     @contextmanager
     def keeping_alive(

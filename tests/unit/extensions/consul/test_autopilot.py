@@ -17,7 +17,9 @@ async def test_health_reflects_each_members_state(tmp_path: Path) -> None:
         world = api.opened.world
         leader, follower = (await world.leader()).node, (await world.follower()).node
         nodes = [each.node for each in world.registries.values()]
-        await until_async(lambda: all(len(n.connected_members) == 2 and n.leader_id for n in nodes))
+        await until_async(
+            lambda: all(len(n.cluster.connected_members) == 2 and n.leader_id for n in nodes)
+        )
         api = api(leader.config.name)
         health = await api.get("operator/autopilot/health")
         assert (health["Healthy"], health["FailureTolerance"]) == (True, 1)
@@ -34,7 +36,7 @@ async def test_health_reflects_each_members_state(tmp_path: Path) -> None:
                     raise report
                 return report
 
-            follower.register_rpc("raft_position", respond)
+            follower.cluster.register_rpc("raft_position", respond)
             response = await api.request("GET", "operator/autopilot/health")
             found = json_of(response)
             names = [each["Name"] for each in found["Servers"] if not each["Healthy"]]

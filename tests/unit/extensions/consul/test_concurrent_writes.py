@@ -44,7 +44,7 @@ async def overtake(
     """Holds the leader's first write of a `held` key that `slow` causes, until `api` has had the
     request `fast` acknowledged."""
     node = (await api.opened.world.leader()).node
-    batch = node.write_batch
+    batch = node.kv.write_batch
     proposal: asyncio.Future[Callable[[], None]] = asyncio.Future()
 
     def hold(items: Any, *args: Any, **options: Any) -> None:
@@ -54,7 +54,7 @@ async def overtake(
             proposal.set_result(lambda: batch(items, *args, **options))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node, "write_batch", hold)
+        patch.setattr(node.kv, "write_batch", hold)
         task = asyncio.ensure_future(slow())
         propose = await proposal
         await api.put(*fast)

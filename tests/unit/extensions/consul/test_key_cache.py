@@ -37,7 +37,7 @@ class Member:
     """A fake node that rejects the first read and compacts its history once."""
 
     def __init__(self) -> None:
-        self.watches = self
+        self.kv = self.watches = self
         self.reads = 0
         changed = WatchResponse(events=[Event(kv=KeyValue(key=b"/b"))])
         self.streams = [Stream([changed, WatchResponse(canceled=True)]), Stream([changed])]

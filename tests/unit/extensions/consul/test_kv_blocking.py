@@ -151,7 +151,7 @@ async def test_old_index(tmp_path: Path) -> None:
         await put(node, b"/consul/kv/old", b"x")
         existing = (await get(node, b"/consul/kv/old")).header.revision
         await put(node, b"elsewhere", b"x")
-        streams = node.watches.streams
+        streams = node.kv.watches.streams
         first = BlockingQuery(frontends, "old", existing)
         folder = BlockingQuery(frontends, "?recurse", existing)
         await first.stays()
@@ -162,7 +162,7 @@ async def test_old_index(tmp_path: Path) -> None:
         await frontends.get(f"/v1/kv/old?index={existing}&wait=60s")
         # Stay idle until the key's scope is closed.
         await asyncio.sleep(limits.SCOPE_IDLE_S + 1)
-        assert node.watches.streams == streams
+        assert node.kv.watches.streams == streams
         again = BlockingQuery(frontends, "old", changed)
         await again.stays()
         await BlockingQuery(frontends, "old", existing).wakes()

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 
@@ -75,7 +76,7 @@ async def test_a_deposed_leader_does_not_miss_a_lock_delay(tmp_path: Path) -> No
         stale, current = api(old.config.name), api(heir.config.name)
         body = {"Behavior": "delete", "LockDelay": "30s"}
         one, two = [json_of(await stale.request("PUT", "session/create", body))["ID"] for _ in "12"]
-        timer = old.runtime.loop._timers["tick"]
+        timer = runtime_of(old).loop._timers["tick"]
         timer.cancel()  # as in a paused process
         world.nodes.network.isolate(old.member_id)
         await until_async(lambda: heir.leader_id not in (0, old.member_id))
@@ -86,6 +87,6 @@ async def test_a_deposed_leader_does_not_miss_a_lock_delay(tmp_path: Path) -> No
             *(put_key(stale, f"kv/{key}?acquire={two}") for key in ("delayed", "free"))
         )
         await asyncio.sleep(1)
-        assert len(old.runtime.core.proposals) >= 2
+        assert len(runtime_of(old).core.proposals) >= 2
         world.nodes.network.cuts.clear()
         assert await locks == [False, True]

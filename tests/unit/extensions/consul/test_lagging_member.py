@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul import registration
 from kvstore.model.instances import Status
 from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
@@ -160,10 +159,10 @@ async def test_a_deposed_leader_moves_all_services_of_a_node(
         behind, ahead = api(deposed.node.config.name), api(heir.node.config.name)
         await behind.put(REGISTER, NODE)
         term = deposed.node.term
-        await deposed.node.move_leader(heir.node.member_id, 10)
+        await deposed.node.cluster.move_leader(heir.node.member_id, 10)
         async with lagging(deposed):
             await ahead.put(REGISTER, DB)
-        monkeypatch.setattr(registration, "caught_up_term", lambda _node: term)
+        monkeypatch.setattr(deposed.node.cluster, "caught_up_term", lambda: term)
         await behind.put(REGISTER, {**WEB, "Address": "10.0.0.2"})
         await deposed.catalog.catch_up()
         (db,) = deposed.catalog.entries(ServiceName("default", "db"))

@@ -108,7 +108,7 @@ async def test_a_deposed_leader_does_not_register_from_its_stale_state(
         late = asyncio.ensure_future(api(name).put("catalog/register", body("n")))
         await prepared.wait()
         heir = await world.follower()
-        await old.node.move_leader(heir.node.member_id, 10)
+        await old.node.cluster.move_leader(heir.node.member_id, 10)
         other = next(each for each in "abc" if each != name)
         renamed = {"Service": {"ID": "web", "Service": "former"}, "Check": None}
         await api(other).put("catalog/register", body("n", **renamed, NodeMeta={"former": "yes"}))
@@ -125,7 +125,7 @@ async def test_node_records_after_a_catalog_reload(tmp_path: Path) -> None:
             await api.put("catalog/register", {"Node": name, "Address": "10.0.0.1", "ID": name})
         registry = await api.opened.world.leader()
         registry.catalog.load()  # changes are buffered until it completes
-        await registry.node.write_batch_async(
+        await registry.node.kv.write_batch_async(
             [
                 BatchItem(node_key("gone"), ANY_REVISION, BatchAction.DELETE),
                 BatchItem(node_key("new"), ANY_REVISION, BatchAction.PUT_KEEP, b'{"id":"kept"}'),

@@ -13,7 +13,8 @@ from kvstore.store.statemachine import Member
 def test_alarm_names_its_member_if_known() -> None:
     raised = [(0, rpc_pb2.CORRUPT), (7, rpc_pb2.NOSPACE), (10, rpc_pb2.NOSPACE)]
     node: Any = SimpleNamespace(
-        machine=SimpleNamespace(members={7: Member(7, "n1")}), alarms=lambda: raised
+        machine=SimpleNamespace(members={7: Member(7, "n1")}),
+        status=SimpleNamespace(alarms=lambda: raised),
     )
     assert [(each["member"], each["alarm"]) for each in alarms(node)] == [
         ("unknown member", "CORRUPT"),

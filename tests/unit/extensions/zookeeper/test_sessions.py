@@ -244,7 +244,7 @@ async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
         monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
         monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
         paths = ["/a", "/b", "/c"]
-        unwritten, read = paths[1:], tree.node.read_async
+        unwritten, read = paths[1:], tree.node.kv.read_async
 
         async def read_then_commit(start: Any, **options: Any) -> Any:
             result = await read(start, **options)
@@ -252,7 +252,7 @@ async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
                 await tree.write([Create(unwritten.pop(0))])
             return result
 
-        with patch.object(tree.node, "read_async", read_then_commit):
+        with patch.object(tree.node.kv, "read_async", read_then_commit):
             await tree.write([Create(paths[0])])
             assert [event_of(each)[1] for each in await client.receive(3)] == paths
             assert (await client.call(zk.get_data(paths[-1]))).error == 0

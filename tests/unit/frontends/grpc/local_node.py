@@ -21,6 +21,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Pack
+from kvstore.store.node.leases.calls import LeaseCalls
 from kvstore.store.node.results import LeaseTimes, NodeStatus, ReadResult
 from kvstore.store.node.users import Users
 from kvstore.store.statemachine import AuthState, Job, Principal, StateView
@@ -57,7 +58,7 @@ class LocalUsers(Users):
     """User management for a single member, which always supports the auth feature."""
 
     def __init__(self, node: LocalNode) -> None:
-        super().__init__(node, self._allow)  # type: ignore[arg-type]
+        super().__init__(node, None, self._allow)  # type: ignore[arg-type]
         self.callback: Callable[[AuthState, Any], None] = lambda _auth, _logins: None
 
     @property
@@ -74,19 +75,62 @@ class LocalUsers(Users):
         await self._node.write_async(CommandKind.FEATURES, features)
 
 
+class LocalLeases(LeaseCalls):
+    """Leases with their deadlines. A subclass, because compiled callers check the type."""
+
+    def __init__(self, machine: StateMachine, generator: random.Random) -> None:
+        self._machine = machine
+        self._random = generator
+        self.deadlines: dict[int, float] = {}
+
+    def keep_alive(
+        self, lease_id: int, done: Done, *, permitted: bool = False, revives: bool = True
+    ) -> None:
+        done(self._renew(lease_id), None)
+
+    def try_renew(self, lease_id: int) -> int:
+        return 0 if self._machine.auth.enabled else self._renew(lease_id)
+
+    def _renew(self, lease_id: int) -> int:
+        lease = self._machine.leases.get(lease_id)
+        if lease is None:
+            return 0
+        self.deadlines[lease_id] = time.monotonic() + lease.ttl_s
+        return lease.ttl_s
+
+    async def times(self, lease_id: int, keys: bool) -> LeaseTimes:
+        lease = self._machine.leases.get(lease_id)
+        if lease is None:
+            return LeaseTimes(-1, 0, [])
+        with self._machine.view() as view:
+            attached = run(view.lease_keys(lease_id)) if keys else []
+        left = self.deadlines[lease_id] - time.monotonic()
+        return LeaseTimes(int(left), lease.ttl_s, attached)
+
+    def ids(self) -> list[int]:
+        return sorted(self.deadlines, key=self.deadlines.__getitem__)
+
+    def new_id(self) -> int:
+        return self._random.randrange(1, 2**63)
+
+
 class LocalNode:
-    """The part of `Node` that the API services use, with attributes that tests can set."""
+    """The part of `Node` that the API services use, with attributes that tests can set. It is also
+    its own `kv`, `cluster`, `maintenance` and `status`."""
 
     def __init__(self, **changes: Any) -> None:
         self.config = config(**changes)
-        self.cluster_id = CLUSTER_ID
+        self.kv = self.cluster = self.maintenance = self.status = self
+        self.id = CLUSTER_ID
         self.member_id = MEMBER_ID
         self.leader_id = MEMBER_ID
         self.recently_lost_leader = False
         self.is_isolated = False
         self.is_learner = False
         self.connected_members: list[int] = []
-        self.fenced_error = None
+        self.disk = SimpleNamespace(fenced_error=None)
+        self.hashes = SimpleNamespace(at=self._hash_kv, of_state=self._hash)
+        self.backups = SimpleNamespace(messages=self._backup)
         self.staleness = SimpleNamespace(error=None)
         self.stopped = False
         self.full = False
@@ -121,7 +165,7 @@ class LocalNode:
             renew_if_permitted=self._renew_if_permitted,
         )
         self._pumping = False
-        self._deadlines: dict[int, float] = {}
+        self.leases = LocalLeases(self.machine, self._random)
         self._ticker: asyncio.TimerHandle | None = None
 
     @property
@@ -145,10 +189,6 @@ class LocalNode:
     @property
     def revision(self) -> int:
         return self.machine.revision
-
-    @property
-    def cluster_version(self) -> str:
-        return self.machine.cluster_version
 
     def header(self, revision: int) -> bytes:
         header = rpc_pb2.ResponseHeader(
@@ -273,20 +313,17 @@ class LocalNode:
     def _sync_leases(self) -> None:
         now = time.monotonic()
         for lease_id, lease in self.machine.leases.items():
-            self._deadlines.setdefault(lease_id, now + lease.ttl_s)
-        for lease_id in self._deadlines.keys() - self.machine.leases.keys():
-            del self._deadlines[lease_id]
+            self.leases.deadlines.setdefault(lease_id, now + lease.ttl_s)
+        for lease_id in self.leases.deadlines.keys() - self.machine.leases.keys():
+            del self.leases.deadlines[lease_id]
 
     def _tick(self) -> None:
         now = time.monotonic()
-        due = [lease_id for lease_id, deadline in self._deadlines.items() if deadline <= now]
+        due = [lease_id for lease_id, deadline in self.leases.deadlines.items() if deadline <= now]
         if due:
             payload = expiry_payload(1, due, 0)
             self._write(CommandKind.LEASE_EXPIRE, payload, lambda _result, _error: None)
         self.start()
-
-    def lease_keep_alive(self, lease_id: int, done: Done, permitted: bool = False) -> None:
-        done(self._renew(lease_id), None)
 
     def _renew_if_permitted(self, lease_id: int, caller: Call, done: Done) -> None:
         try:
@@ -295,54 +332,29 @@ class LocalNode:
         except EtcdError as error:
             done(None, error)
         else:
-            self.lease_keep_alive(lease_id, done, True)
-
-    def try_renew(self, lease_id: int) -> int:
-        return 0 if self.machine.auth.enabled else self._renew(lease_id)
-
-    def _renew(self, lease_id: int) -> int:
-        lease = self.machine.leases.get(lease_id)
-        if lease is None:
-            return 0
-        self._deadlines[lease_id] = time.monotonic() + lease.ttl_s
-        return lease.ttl_s
-
-    async def lease_time_to_live(self, lease_id: int, keys: bool) -> LeaseTimes:
-        lease = self.machine.leases.get(lease_id)
-        if lease is None:
-            return LeaseTimes(-1, 0, [])
-        with self.machine.view() as view:
-            attached = run(view.lease_keys(lease_id)) if keys else []
-        left = self._deadlines[lease_id] - time.monotonic()
-        return LeaseTimes(int(left), lease.ttl_s, attached)
-
-    def lease_list(self) -> list[int]:
-        return sorted(self._deadlines, key=self._deadlines.__getitem__)
-
-    def new_lease_id(self) -> int:
-        return self._random.randrange(1, 2**63)
+            self.leases.keep_alive(lease_id, done, permitted=True)
 
     # Members and maintenance
 
-    async def member_add(
+    async def add(
         self, peer_urls: list[str], is_learner: bool, _principal: object
     ) -> tuple[Member, list[Member]]:
         member = Member(77, "", tuple(peer_urls), (), is_learner)
         return member, [member, *self.machine.members.values()]
 
-    async def member_remove(self, member_id: int, _principal: object) -> list[Member]:
+    async def remove(self, member_id: int, _principal: object) -> list[Member]:
         if member_id not in self.machine.members:
             raise errors.MEMBER_NOT_FOUND
         return []
 
-    async def member_update(
+    async def update(
         self, member_id: int, peer_urls: list[str], _principal: object
     ) -> list[Member]:
         if member_id not in self.machine.members:
             raise errors.MEMBER_NOT_FOUND
         return [self.machine.members[member_id]._replace(peer_urls=tuple(peer_urls))]
 
-    async def member_promote(self, member_id: int, _principal: object) -> list[Member]:
+    async def promote(self, member_id: int, _principal: object) -> list[Member]:
         raise errors.MEMBER_NOT_LEARNER
 
     async def members(self, linearizable: bool) -> list[Member]:
@@ -351,11 +363,11 @@ class LocalNode:
     def alarms(self) -> list[tuple[int, int]]:
         return sorted(self.machine.alarms)
 
-    async def hash_kv(self, revision: int) -> Any:
+    async def _hash_kv(self, revision: int) -> Any:
         with self.machine.view() as view:
             return run(view.hash_kv(revision))
 
-    async def hash(self) -> int:
+    async def _hash(self) -> int:
         with self.machine.view() as view:
             return int(run(view.hash()))
 
@@ -367,7 +379,7 @@ class LocalNode:
             pass
         done()
 
-    async def backup(self, chunk: int, pack: Pack[Any], _warn: object) -> AsyncIterator[Any]:
+    async def _backup(self, chunk: int, pack: Pack[Any], _warn: object) -> AsyncIterator[Any]:
         content = memoryview(bytes(range(256)) * 401 + b"tail" + bytes(252))
         for start in range(0, len(content), 2 * chunk):
             piece = content[start : start + 2 * chunk]
@@ -379,7 +391,7 @@ class LocalNode:
             raise errors.BAD_LEADER_TRANSFEREE
         self.moved_to = target
 
-    def status(self) -> NodeStatus:
+    def endpoint(self) -> NodeStatus:
         index = self.machine.applied_index
         return NodeStatus(
             "3.6.0", 4096, 2048, self.leader_id, index, 2, index, [], self.is_learner, "3.6.0", 1
@@ -387,10 +399,6 @@ class LocalNode:
 
     def over_quota(self, cost_bytes: int) -> bool:
         return self.full
-
-    @property
-    def background_tasks(self) -> LocalNode:
-        return self
 
     async def wait_for_alarm(self) -> None:
         self.waits_for_alarm += 1

@@ -27,6 +27,7 @@ from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
 from tests.support.apis import build_api
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, change
 from tests.unit.store.node.nodes import Nodes, grant, running
@@ -116,7 +117,7 @@ async def collect(client: GoClient, count: int) -> list[int | str]:
 
 
 async def grant_as_member(node: Node, ttl_s: int) -> int:
-    request = rpc_pb2.LeaseGrantRequest(ID=node.new_lease_id(), TTL=ttl_s)
+    request = rpc_pb2.LeaseGrantRequest(ID=node.leases.new_id(), TTL=ttl_s)
     await node.write_async(CommandKind.LEASE_GRANT, request.SerializeToString(), MEMBER)
     return int(request.ID)
 
@@ -242,9 +243,9 @@ async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path
     async with running(tmp_path, "a", "b") as nodes:
         (leader, follower), token = await enable_auth(nodes)
         expiring, lease = [await grant_as_member(leader.node, 600) for _ in range(2)]
-        leader.node.mark_expiring([expiring])  # Its renewal waits for the revocation.
+        leader.node.leases.mark_expiring([expiring])  # Its renewal waits for the revocation.
         leader.send(expiring, {"token": token})
-        await until_async(lambda: leader.node.runtime.core.lessor._waiting)
+        await until_async(lambda: runtime_of(leader.node).core.lessor._waiting)
         assert await leader.keep_alive_once(lease, token) == 600
         await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
         assert await leader.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
@@ -256,13 +257,13 @@ async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) ->
         (leader, follower), token = await enable_auth(nodes)
         lease = await grant_as_member(leader.node, 600)
         assert await leader.keep_alive_once(lease, token) == 600
-        applier = leader.node.runtime.core.applier
+        applier = runtime_of(leader.node).core.applier
         applier._paused = True
         await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
         leader.send(lease, {"token": token})
         assert not leader.receive()
         applier._paused = False
-        leader.node.runtime.loop.wake()
+        runtime_of(leader.node).loop.wake()
         assert await until_async(leader.receive) == [INVALID_AUTH_TOKEN.message]
 
 
@@ -274,7 +275,7 @@ async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
         (leader, follower), token = await enable_auth(nodes)
         lease = await grant_as_member(leader.node, 2)
         assert await follower.keep_alive_once(lease, token) == 2
-        jobs = follower.node.runtime.core.jobs
+        jobs = runtime_of(follower.node).core.jobs
         jobs.paused = True
         follower.send(lease, {"token": token})
         await asyncio.sleep(4)
@@ -283,7 +284,7 @@ async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
         follower.cancel()
         await until_async(lambda: lease not in leader.node.machine.leases)
         jobs.paused = False
-        follower.node.runtime.loop.wake()
+        runtime_of(follower.node).loop.wake()
         await until_async(lambda: not follower.node.renewals._pending)
 
 
@@ -292,12 +293,12 @@ async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Pa
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader_of_all()
         lease = await grant(leader, 600)
-        lifetime_s = leader.runtime.timing.confirmed_s
+        lifetime_s = runtime_of(leader).timing.confirmed_s
         await leader.linearize()
         # Real time passes too, so a busy host may let single confirmations expire.
         longest = streak = 0
         for _ in range(200):
-            streak = streak + 1 if leader.try_renew(lease) else 0
+            streak = streak + 1 if leader.leases.try_renew(lease) else 0
             longest = max(longest, streak)
             if not streak:
                 await leader.linearize()
@@ -308,9 +309,9 @@ async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Pa
             if node is not leader:
                 await node.stop()
         for _ in range(21):
-            leader.try_renew(lease)
+            leader.leases.try_renew(lease)
             await asyncio.sleep(lifetime_s / 20)
-        assert leader.try_renew(lease) == 0
+        assert leader.leases.try_renew(lease) == 0
 
 
 @pytest.mark.patches
@@ -321,10 +322,11 @@ async def test_deposed_leader_does_not_authorize_even_if_its_clocks_stopped(tmp_
         lease = await grant_as_member(old.node, 600)
         assert await old.keep_alive_once(lease, token) == 600
         # A paused virtual machine receives nothing, and may see no time pass.
-        core = old.node.runtime.core
+        core = runtime_of(old.node).core
         paused_at, paused_wall = core.rounds.confirmed_at, core.rounds._confirmed_wall
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(core, "clock", lambda: paused_at)
+            patch.setattr(old.node, "clock", lambda: paused_at)
             patch.setattr(core.rounds, "_wall_s", lambda: paused_wall)
             patch.setattr(core, "tick", lambda: None)
             patch.setattr(core, "receive", lambda _messages: None)

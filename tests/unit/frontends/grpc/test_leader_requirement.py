@@ -51,7 +51,7 @@ async def test_an_election_closes_no_stream(tmp_path: Path) -> None:
         await asyncio.sleep(1)
         await crash(nodes.by_name.pop(leader.config.name))
         assert await results == [1, 1]
-        assert [node.is_isolated for node in followers] == [False, False]
+        assert [node.cluster.is_isolated for node in followers] == [False, False]
 
 
 @on_loop

@@ -61,7 +61,7 @@ async def test_delayed_undo(tmp_path, monkeypatch, path, other, is_first, keys_l
         leader = await nodes.leader()
         member, third = (node for node in nodes.by_name.values() if node is not leader)
         if other == "old":
-            third.register_rpc("features", features_of_1_0)
+            third.cluster.register_rpc("features", features_of_1_0)
         elif other == "unresponsive":
             await third.stop()
         waiter = await start_waiter(member, path)

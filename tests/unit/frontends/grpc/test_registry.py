@@ -274,7 +274,7 @@ async def test_invalid_requests_are_rejected_and_store_nothing(tmp_path: Path) -
         with pytest.raises(grpc.aio.AioRpcError, match="129 characters"):
             await watch.next()
         assert registry.node.revision == before
-        assert registry.node.lease_list() == []
+        assert registry.node.leases.ids() == []
 
 
 @in_real_time("uses grpcio")

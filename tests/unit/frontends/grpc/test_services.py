@@ -30,7 +30,7 @@ from tests.unit.frontends.grpc.test_semantics import raises
 
 def test_a_learner_serves_status_local_reads_and_snapshots_only(local: Local, wire: Client) -> None:
     wire.put(b"a", b"1")
-    local.node.is_learner = True
+    local.node.cluster.is_learner = True
     assert wire.maintenance("Status").version
     assert wire.range(b"a", serializable=True).count == 1
     assert len(list(wire.snapshot())) > 1
@@ -108,7 +108,7 @@ def test_unavailable_member_closes_all_sessions(impatient: Local) -> None:
     assert watch.receive().created
     keep_alive.send(rpc_pb2.LeaseKeepAliveRequest(ID=1))
     keep_alive.receive()
-    impatient.node.fenced_error = errors.MEMBER_FENCED
+    impatient.node.maintenance.disk.fenced_error = errors.MEMBER_FENCED
     for stream in (watch, keep_alive, client.watch_stream()):
         with raises(errors.MEMBER_FENCED):
             stream.receive()
@@ -290,7 +290,7 @@ def test_snapshot_is_sector_aligned_and_ends_with_a_hash(wire: Client) -> None:
 
 
 def test_keep_alive_stream_fails_with_the_lessors_error(local: Local, wire: Client) -> None:
-    local.node.lease_keep_alive = (  # type: ignore[method-assign]
+    local.node.leases.keep_alive = (  # type: ignore[method-assign]
         lambda lease_id, done: done(None, errors.TIMEOUT)
     )
     stream = wire.keep_alive_stream()
@@ -301,7 +301,7 @@ def test_keep_alive_stream_fails_with_the_lessors_error(local: Local, wire: Clie
 
 def test_keep_alives_completed_out_of_order_are_sent_in_order(local: Local, wire: Client) -> None:
     pending: list[Any] = []
-    local.node.lease_keep_alive = (  # type: ignore[method-assign]
+    local.node.leases.keep_alive = (  # type: ignore[method-assign]
         lambda lease_id, done: pending.append((lease_id, done))
     )
     stream = wire.keep_alive_stream()
@@ -319,7 +319,7 @@ def test_keep_alives_completed_out_of_order_are_sent_in_order(local: Local, wire
 def test_fast_keep_alive_does_not_overtake_pending_ones(local: Local, wire: Client) -> None:
     quick = wire.grant(60).ID
     pending: list[Any] = []
-    local.node.lease_keep_alive = lambda lease_id, done: pending.append(done)
+    local.node.leases.keep_alive = lambda lease_id, done: pending.append(done)
     stream = wire.keep_alive_stream()
     for lease_id in (quick, 404, quick, 405):
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))

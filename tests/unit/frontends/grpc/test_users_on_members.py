@@ -27,11 +27,13 @@ from kvstore.pb import diagnostics_pb2, rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.data.restore import restore
+from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthChange, Principal
 from kvstore.store.statemachine import CommandKind
 from tests.support.apis import build_api
 from tests.support.event_loops import in_real_time, on_loop
+from tests.support.internals import runtime_of
 from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
@@ -128,14 +130,14 @@ async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path
         async def old_version_features(_request: Any) -> list[str]:
             return []
 
-        old.register_rpc("features", old_version_features)
+        old.cluster.register_rpc("features", old_version_features)
         await leader.users.change(AuthChange.DISABLE, b"", None)
         with pytest.raises(EtcdError) as refused:
             await change(leader, AuthChange.USER_ADD, name="root")
         assert refused.value.code is Code.FAILED_PRECONDITION
         assert f"member {old.config.name} does not report it" in refused.value.message
         assert not leader.machine.features
-        old.register_rpc("features", old.background_tasks.features._list_supported)
+        old.cluster.register_rpc("features", old.maintenance.features._list_supported)
         await change(old, AuthChange.USER_ADD, name="root")
         await put(leader, b"a")
         assert "auth" in leader.machine.features
@@ -149,14 +151,14 @@ async def test_lagging_member_catches_up_before_changing_the_first_user(
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
-        late.runtime.core.applier._paused = True
+        runtime_of(late).core.applier._paused = True
         await change(leader, AuthChange.USER_ADD, name="root")
         granting = asyncio.create_task(
             change(late, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         )
         await asyncio.sleep(0.02)
-        late.runtime.core.applier._paused = False
-        late.runtime.loop.wake()
+        runtime_of(late).core.applier._paused = False
+        runtime_of(late).loop.wake()
         await granting
         assert leader.users.state.is_admin("root")
 
@@ -166,7 +168,7 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         members = list(nodes.by_name.values())
         for node in members:
-            node.enable_early_responses(lambda: None)
+            node.kv.enable_early_responses(lambda: None)
         frontend = Frontend(members[0])
         await add(frontend.node, frontend, "root", "root")
         written: list[bytes] = []
@@ -195,7 +197,7 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
         root = await frontend.authenticator.wait(Call(await frontend.log_in("root")))
         await put(members[1], b"last", root)
         request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
-        answer = await awaited(lambda done: members[2].range(request, done))
+        answer = await awaited(lambda done: members[2].kv.range(request, done))
         found = {kv.key for kv in rpc_pb2.RangeResponse.FromString(answer.body).kvs}
         assert found == {*written, b"last"}
 
@@ -212,7 +214,7 @@ async def test_lagging_member_does_not_admit_a_deleted_user(tmp_path: Path) -> N
         token = await frontend.log_in("al")
         root = await frontend.authenticator.wait(Call(await frontend.log_in("root")))
         await behind.put(token)
-        applier = late.runtime.core.applier
+        applier = runtime_of(late).core.applier
         applier._paused = True
         await change(leader, AuthChange.USER_DELETE, root, name="al")
         writing = asyncio.create_task(behind.put(token))
@@ -220,11 +222,11 @@ async def test_lagging_member_does_not_admit_a_deleted_user(tmp_path: Path) -> N
 
         caller = Call(token)
         caller.principal = await behind.authenticator.wait(caller)
-        reading = asyncio.create_task(awaited(lambda done: late.range(request, done, caller)))
+        reading = asyncio.create_task(awaited(lambda done: late.kv.range(request, done, caller)))
         await asyncio.sleep(0.05)
         assert "al" in late.users.state.users
         applier._paused = False
-        late.runtime.loop.wake()
+        runtime_of(late).loop.wake()
         for task in (writing, reading):
             with pytest.raises(EtcdError) as refused:
                 await task
@@ -242,32 +244,36 @@ async def test_no_member_renews_anonymous_leases_after_auth_is_enabled(tmp_path:
         await asyncio.gather(late.linearize(), other.linearize())
         for node in nodes.by_name.values():
             assert await keep_alive(node, lease) == 600
-            assert await awaited(lambda done, node=node: node.renew_leases([lease], done)) == [600]
-        appliers = [node.runtime.core.applier for node in (leader, late)]
+            assert await awaited(
+                lambda done, node=node: node.leases.renew(Renewal([lease], False), done)
+            ) == [600]
+        appliers = [runtime_of(node).core.applier for node in (leader, late)]
         for applier in appliers:
             applier._paused = True
         await other.users.change(AuthChange.ENABLE, b"", None)
         pending = [asyncio.create_task(keep_alive(node, lease)) for node in (leader, late)]
         await asyncio.sleep(0.05)
         assert not leader.users.state.enabled
-        assert leader.try_renew(lease) == 0
+        assert leader.leases.try_renew(lease) == 0
         assert not any(task.done() for task in pending), "the leader has not applied the change yet"
         appliers[0]._paused = False
-        leader.runtime.loop.wake()
+        runtime_of(leader).loop.wake()
         for refused in await asyncio.gather(*pending, return_exceptions=True):
             assert refused == USER_EMPTY
         assert not late.users.state.enabled
         for node in nodes.by_name.values():
             with pytest.raises(EtcdError) as raised:
-                await awaited(lambda done, node=node: node.renew_leases([lease], done))
+                await awaited(
+                    lambda done, node=node: node.leases.renew(Renewal([lease], False), done)
+                )
             assert raised.value == USER_EMPTY
             found = await awaited(
-                lambda done, node=node: node.lease_keep_alive(lease, done, permitted=True)
+                lambda done, node=node: node.leases.keep_alive(lease, done, permitted=True)
             )
             assert found == 600, "already authorized by the receiving member"
-            assert node.try_renew(lease) == 0
+            assert node.leases.try_renew(lease) == 0
         appliers[1]._paused = False
-        late.runtime.loop.wake()
+        runtime_of(late).loop.wake()
 
 
 @on_loop
@@ -281,7 +287,7 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         await leader.write_async(CommandKind.PUT, request)
         await late.linearize()
         calls = InProcessCalls(build_api(late, None, CONFIG).table)
-        applier = late.runtime.core.applier
+        applier = runtime_of(late).core.applier
         applier._paused = True
         await leader.users.change(AuthChange.ENABLE, b"", None)
         times = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=True).SerializeToString()
@@ -294,7 +300,7 @@ async def test_lagging_member_does_not_reveal_leases_to_anonymous_callers(tmp_pa
         await asyncio.sleep(0.05)
         assert not late.users.state.enabled
         applier._paused = False
-        late.runtime.loop.wake()
+        runtime_of(late).loop.wake()
         assert await asyncio.gather(*pending, return_exceptions=True) == [USER_EMPTY, USER_EMPTY]
 
 
@@ -327,7 +333,7 @@ async def test_member_that_knows_no_user_yet_serves_only_authorized_callers(
         follower = next(node for node in nodes.by_name.values() if node is not leader)
         late, other = (leader, follower) if leads else (follower, leader)
         await late.linearize()
-        applier = late.runtime.core.applier
+        applier = runtime_of(late).core.applier
         async with (
             serving(late) as address,
             grpc.aio.insecure_channel(address, options=UNLIMITED) as channel,
@@ -377,10 +383,10 @@ async def test_stalled_member_that_knows_no_user_changes_nothing(tmp_path: Path)
         leader = await nodes.leader()
         late, other = (node for node in nodes.by_name.values() if node is not leader)
         await late.linearize()
-        late.runtime.core.rounds._timeout_s = 0.2
+        runtime_of(late).core.rounds._timeout_s = 0.2
         async with serving(late) as address, grpc.aio.insecure_channel(address) as channel:
             await channel.channel_ready()
-            late.runtime.core.applier.pause()
+            runtime_of(late).core.applier.pause()
             await add(leader, Frontend(leader), "root", "root")
             await leader.users.change(AuthChange.ENABLE, b"", None)
             before = dict(leader.machine.members), leader.revision
@@ -407,7 +413,7 @@ async def test_stalled_member_reports_diagnostics_until_it_learns_of_authenticat
         leader = await nodes.leader()
         late = next(node for node in nodes.by_name.values() if node is not leader)
         await late.linearize()
-        applier = late.runtime.core.applier
+        applier = runtime_of(late).core.applier
         async with serving(late) as address, grpc.aio.insecure_channel(address) as channel:
             await channel.channel_ready()
             applier.pause()
@@ -446,14 +452,14 @@ async def test_without_quorum_tokens_work_but_login_fails(tmp_path: Path) -> Non
         await frontend.put(token)
         await asyncio.gather(*(node.stop() for node in others))
         await until_async(lambda: not left.leader_id)
-        left.runtime.core.rounds._timeout_s = 0.5
+        runtime_of(left).core.rounds._timeout_s = 0.5
         logging_in = asyncio.create_task(frontend.log_in("al"))
         caller = Call(token)
         caller.principal = await frontend.authenticator.wait(caller)
 
         async def read(key: bytes) -> list[bytes]:
             request = rpc_pb2.RangeRequest(key=key, serializable=True)
-            answer = await awaited(lambda done: left.range(request, done, caller))
+            answer = await awaited(lambda done: left.kv.range(request, done, caller))
             return [kv.key for kv in rpc_pb2.RangeResponse.FromString(answer.body).kvs]
 
         assert await read(b"k") == [b"k"]

@@ -82,6 +82,7 @@ class FakeNode:
 
     def __init__(self, room_bytes: int = 10**9) -> None:
         self.room_bytes = room_bytes
+        self.maintenance = self
 
     def over_quota(self, cost_bytes: int) -> bool:
         return cost_bytes > self.room_bytes

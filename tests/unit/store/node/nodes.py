@@ -20,6 +20,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from raft.types import Role
 from tests.support.event_loops import SimulatedHost, SimulatedLoop
+from tests.support.internals import runtime_of
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async
 from tests.unit.store.node.loopback import LoopbackNetwork
@@ -75,7 +76,7 @@ class Nodes:
         cluster = self.urls(*names)
         nodes = await asyncio.gather(*(self.start(name, cluster, **more) for name in names))
         if all(_waits_for_election_timeout(node) for node in nodes):
-            first = nodes[0].runtime
+            first = runtime_of(nodes[0])
             first.core.raft.campaign()
             first.loop.wake()
         await self.leader_of_all()
@@ -105,7 +106,7 @@ class Nodes:
         """Transfers leadership, retrying if an attempt times out on a busy host."""
         while (leader := await self.leader()) is not heir:
             with contextlib.suppress(EtcdError):
-                await leader.move_leader(heir.member_id, 5.0)
+                await leader.cluster.move_leader(heir.member_id, 5.0)
 
     async def stop_all(self) -> None:
         await asyncio.gather(*(node.stop() for node in self.by_name.values()))
@@ -117,8 +118,10 @@ def _waits_for_election_timeout(node: Node) -> bool:
     While one member is slow to start, the others hold an election. A second campaign would unseat
     its winner, because the late member grants any pre-vote.
     """
-    raft = node.runtime.core.raft
-    return raft.role is Role.FOLLOWER and not raft.leader_id and not node.runtime._campaigns_first
+    raft = runtime_of(node).core.raft
+    return (
+        raft.role is Role.FOLLOWER and not raft.leader_id and not runtime_of(node)._campaigns_first
+    )
 
 
 @asynccontextmanager
@@ -136,8 +139,8 @@ async def running(
 
 async def crash(node: Node) -> None:
     """Stops a member without a leadership transfer, and leaves its store marked as in use."""
-    await node.background_tasks.stop()
-    await node.runtime.stop(clean=False)
+    await node.maintenance.stop()
+    await runtime_of(node).stop(clean=False)
 
 
 def stall(worker: Any) -> Callable[[], None]:
@@ -167,8 +170,8 @@ async def forget_logs(leader: Node, *followers: Node) -> None:
 
     A write can return before the leader has applied it.
     """
-    committed = leader.runtime.core.raft.commit_index
-    for raft in (node.runtime.core.raft for node in (leader, *followers)):
+    committed = runtime_of(leader).core.raft.commit_index
+    for raft in (runtime_of(node).core.raft for node in (leader, *followers)):
         await until_async(lambda raft=raft: raft.applied_index >= committed)
         raft.compact_log(raft.applied_index)
     # A member restarts in no time, and would still receive the leader's deferred messages.
@@ -177,16 +180,16 @@ async def forget_logs(leader: Node, *followers: Node) -> None:
 
 async def get(node: Node, key: bytes, **fields: Any) -> Any:
     request = rpc_pb2.RangeRequest(key=key, **fields)
-    answer = await awaited(lambda done: node.range(request, done))
+    answer = await awaited(lambda done: node.kv.range(request, done))
     return rpc_pb2.RangeResponse.FromString(node.header(answer.revision) + answer.body)
 
 
 async def grant(node: Node, ttl: int) -> int:
-    lease_id = node.new_lease_id()
+    lease_id = node.leases.new_id()
     request = rpc_pb2.LeaseGrantRequest(ID=lease_id, TTL=ttl)
     await node.write_async(CommandKind.LEASE_GRANT, request.SerializeToString())
     return lease_id
 
 
 async def keep_alive(node: Node, lease_id: int) -> int:
-    return await awaited(lambda done: node.lease_keep_alive(lease_id, done))
+    return await awaited(lambda done: node.leases.keep_alive(lease_id, done))

@@ -13,6 +13,7 @@ import pytest
 from kvstore.store.node.data.store_replacement import StoreSwaps
 from kvstore.store.node.node import Node
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import crash, get, put, running
 from tests.unit.store.node.test_space import MANUAL, QUOTA, SIZE, compact, delete_all, hashes_agree
@@ -26,7 +27,7 @@ async def fragment(node: Node) -> None:
 
 
 def is_compact(node: Node) -> bool:
-    return node.status().db_size < QUOTA // 4
+    return node.status.endpoint().db_size < QUOTA // 4
 
 
 @pytest.mark.integration
@@ -62,7 +63,7 @@ async def test_only_member(tmp_path: Path, obstacle: str) -> None:
     async with running(tmp_path, "a", auto_defrag=obstacle != "disabled", **MANUAL) as nodes:
         node = nodes.by_name["a"]
         if obstacle == "disk":
-            node.runtime.free_disk_bytes = lambda: 320 * 1024**2
+            runtime_of(node).free_disk_bytes = lambda: 320 * 1024**2
         await fragment(node)
         await asyncio.sleep(12)
         assert is_compact(node) == (not obstacle)
@@ -76,7 +77,7 @@ async def test_gaps_that_cannot_be_closed_cause_no_defragmentation(
     caplog.set_level(logging.INFO)
     async with running(tmp_path, "a", **{**MANUAL, "quota_bytes": QUOTA // 2}) as nodes:
         node, numbers = nodes.by_name["a"], count()
-        while node.status().db_in_use < QUOTA // 2 * 0.92:
+        while node.status.endpoint().db_in_use < QUOTA // 2 * 0.92:
             await asyncio.gather(*(put(node, b"%d" % next(numbers), bytes(n)) for n in sizes * 5))
             await asyncio.sleep(0.1)
         await asyncio.sleep(20)
@@ -109,7 +110,7 @@ async def test_writes_during_the_copy_reach_the_new_store(
     async with running(tmp_path, "a", "b", auto_defrag=False, **MANUAL) as nodes:
         node = nodes.by_name["a"]
         await fragment(node)
-        copies = node.runtime.copies
+        copies = runtime_of(node).copies
         run = copies.run
 
         async def slow(job: Any) -> Any:
@@ -119,7 +120,7 @@ async def test_writes_during_the_copy_reach_the_new_store(
             return result
 
         copies.run = slow
-        defragmenting = asyncio.create_task(node.defragment())
+        defragmenting = asyncio.create_task(node.maintenance.defragment())
         waited = 0
         for number in range(20):
             await asyncio.sleep(0.1)

@@ -18,6 +18,7 @@ from kvstore.store.node.data.backups import in_chunks
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running
 
@@ -25,7 +26,7 @@ from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running
 async def save(node: Node, directory: Path) -> tuple[set[bytes], list[str]]:
     """Returns the keys in a backup, and its warnings."""
     warnings: list[str] = []
-    chunks = node.backup(4096, in_chunks(4096), warnings.append)
+    chunks = node.maintenance.backups.messages(4096, in_chunks(4096), warnings.append)
     content = b"".join([blob async for blob, _ in chunks])
     (directory / "backup").write_bytes(content)
     with BoltFile(directory / "backup", len(content)) as file:
@@ -63,12 +64,12 @@ async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path
     async with running(tmp_path, "a", "b") as nodes:
         leader, follower = await follower_of(nodes)
         await follower.linearize()
-        follower.runtime.core.pause()
+        runtime_of(follower).core.pause()
         await put(leader, b"acknowledged")
         saving = asyncio.create_task(save(follower, tmp_path))
         await asyncio.sleep(15)  # Longer than the quorum wait and the read timeout.
-        follower.runtime.core.resume(follower.machine)
-        follower.runtime.loop.wake()
+        runtime_of(follower).core.resume(follower.machine)
+        runtime_of(follower).loop.wake()
         assert await saving == ({b"acknowledged"}, [])
 
 
@@ -76,7 +77,7 @@ async def test_a_slow_member_waits_for_writes_that_another_acknowledged(tmp_path
 async def test_a_member_that_stays_behind_rejects_the_backup(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", heartbeat_ms=400, election_ms=2000) as nodes:
         leader, follower = await follower_of(nodes)
-        follower.runtime.core.pause()
+        runtime_of(follower).core.pause()
         await put(leader, b"acknowledged")
         with pytest.raises(EtcdError, match="did not catch up"):
             await save(follower, tmp_path)
@@ -110,12 +111,12 @@ async def test_under_a_corrupt_alarm_the_backup_has_a_warning(tmp_path: Path) ->
 async def test_a_joining_member_does_not_save_its_empty_store(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         await put(nodes.by_name["a"], b"k")
-        await nodes.by_name["a"].member_add(["http://b:2380"], True)
+        await nodes.by_name["a"].cluster.add(["http://b:2380"], True)
         joining = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
-        assert not joining.joined
+        assert not joining.cluster.joined
         with pytest.raises(EtcdError, match="has not received the cluster's data"):
             await save(joining, tmp_path)
-        await until_async(lambda: joining.joined)
+        await until_async(lambda: joining.cluster.joined)
         assert await save(joining, tmp_path) == ({b"k"}, [])
 
 
@@ -124,10 +125,10 @@ async def test_a_swap_waits_for_a_backup_that_is_opening_the_store(tmp_path: Pat
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        async with blocked(node.runtime.opened.files, "stream_backup") as reached:
+        async with blocked(runtime_of(node).opened.files, "stream_backup") as reached:
             saving = asyncio.create_task(save(node, tmp_path))
             await until_async(reached)
-            defragmenting = asyncio.create_task(node.defragment())
+            defragmenting = asyncio.create_task(node.maintenance.defragment())
             done, _ = await asyncio.wait([defragmenting], timeout=0.3)
             assert not done
         await defragmenting
@@ -138,7 +139,7 @@ async def test_a_swap_waits_for_a_backup_that_is_opening_the_store(tmp_path: Pat
 async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
-        files, closed = node.runtime.opened.files, threading.Event()
+        files, closed = runtime_of(node).opened.files, threading.Event()
         files._clear_stale_readers = closed.set  # type: ignore[method-assign]
         async with blocked(files, "stream_backup") as reached:
             saving = asyncio.create_task(save(node, tmp_path))
@@ -146,7 +147,7 @@ async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path
             saving.cancel()
         await asyncio.wait([saving])
         assert closed.is_set()
-        assert not node.runtime.backups._streams
+        assert not runtime_of(node).backups._streams
 
 
 @pytest.mark.integration
@@ -157,12 +158,12 @@ async def test_no_request_sees_the_swap(tmp_path: Path, cause: str) -> None:
         node = leader = nodes.by_name["a"]
         await put(leader, b"k")
         if cause == "snapshot":
-            await leader.member_add(["http://b:2380"], True)
+            await leader.cluster.add(["http://b:2380"], True)
             await forget_logs(leader)
             node = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
-        async with blocked(node.runtime.opened.files, "open_store") as reached:
+        async with blocked(runtime_of(node).opened.files, "open_store") as reached:
             if cause != "snapshot":
-                defragmenting = asyncio.create_task(node.defragment())
+                defragmenting = asyncio.create_task(node.maintenance.defragment())
             await until_async(reached)
             if cause == "cancelled defragmentation":
                 defragmenting.cancel()
@@ -170,9 +171,9 @@ async def test_no_request_sees_the_swap(tmp_path: Path, cause: str) -> None:
             saving = asyncio.create_task(save(leader, tmp_path))
             writing = asyncio.create_task(put(leader, b"k"))
             await asyncio.sleep(0.05)
-            status = node.status()
+            status = node.status.endpoint()
             assert status.db_size >= status.db_in_use > 0
-            assert not node.over_quota(1)
+            assert not node.maintenance.over_quota(1)
         assert (await reading).count == 1
         assert await saving == ({b"k"}, [])
         assert await writing == 3

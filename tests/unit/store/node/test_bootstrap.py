@@ -28,6 +28,7 @@ from kvstore.store.storage.errors import DirectoryLockedError, WalMissingError
 from kvstore.store.storage.wal import Wal
 from raft.types import HardState
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.power_loss import simulate_reboot
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put, running
@@ -79,7 +80,7 @@ async def test_joining_requires_a_reachable_cluster_that_added_the_member(
     async with running(tmp_path, "a") as nodes:
         with pytest.raises(NotAMemberError, match="member add"):
             await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
-        await nodes.by_name["a"].member_add(["http://b:2380"], True)
+        await nodes.by_name["a"].cluster.add(["http://b:2380"], True)
         with pytest.raises(ConfigurationError, match="has 2 members, but --initial-cluster has 3"):
             await nodes.start("b", nodes.urls("a", "b", "c"), initial_cluster_state="existing")
 
@@ -139,7 +140,7 @@ async def test_bootstrap_flags_are_ignored_after_the_first_start(
     await nodes.stop_all()
     nodes.settings.update(flags)
     again = await nodes.start("a", nodes.urls("a"))
-    assert (again.cluster_id, again.member_id) == (node.cluster_id, node.member_id)
+    assert (again.cluster.id, again.member_id) == (node.cluster.id, node.member_id)
     await nodes.stop_all()
 
 
@@ -148,7 +149,7 @@ async def test_empty_initial_cluster_bootstraps_a_single_member(tmp_path: Path) 
     async with running(tmp_path) as nodes:
         cluster = nodes.urls("a")
         node = await nodes.start("a", cluster, initial_cluster={})
-        assert node.cluster_id == cluster_id_of(initial_members(cluster, "etcd-cluster"))
+        assert node.cluster.id == cluster_id_of(initial_members(cluster, "etcd-cluster"))
         await nodes.leader()
 
 
@@ -157,7 +158,7 @@ async def test_removed_member_does_not_restart(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", strict_reconfig_check=False) as nodes:
         leader = await nodes.leader()
         gone = next(node for node in nodes.by_name.values() if node is not leader)
-        await leader.member_remove(gone.member_id)
+        await leader.cluster.remove(gone.member_id)
         await asyncio.wait_for(gone.wait_stopped(), 5)
         await gone.stop()
         name, urls = gone.config.name, nodes.urls("a", "b", "c")
@@ -199,7 +200,7 @@ async def test_unsafe_no_fsync_disables_all_syncs(
         async with running(tmp_path, "a", unsafe_no_fsync=unsafe) as nodes:
             node = nodes.by_name["a"]
             await put(node, b"k")
-            await node.runtime.snapshots.make()
+            await runtime_of(node).snapshots.make()
     assert set(waits) == (set() if unsafe else {"file", "directory"})
 
 
@@ -232,7 +233,7 @@ async def test_interrupted_join_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     async with running(tmp_path, "a") as nodes:
-        await nodes.by_name["a"].member_add(["http://b:2380"], True)
+        await nodes.by_name["a"].cluster.add(["http://b:2380"], True)
         with monkeypatch.context() as patch:
             kill_at(patch, step)
             with pytest.raises(Killed):
@@ -298,7 +299,7 @@ async def test_learner_without_entries_is_rejected_if_its_wal_is_missing(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, "a") as nodes:
-        await nodes.by_name["a"].member_add(["http://b:2380"], True)
+        await nodes.by_name["a"].cluster.add(["http://b:2380"], True)
         node = await nodes.start("b", nodes.urls("a", "b"), initial_cluster_state="existing")
         await node.stop()
         shutil.rmtree(tmp_path / "b" / "member" / "wal")
@@ -311,10 +312,10 @@ async def test_directory_with_only_snapshot_and_wal_starts(tmp_path: Path) -> No
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        files = node.runtime.opened.files
-        node.runtime.core.applier.flush()
-        taken = await asyncio.to_thread(files.write_snapshot, node.cluster_id)
-        identity = node.runtime.opened.wal.identity
+        files = runtime_of(node).opened.files
+        runtime_of(node).core.applier.flush()
+        taken = await asyncio.to_thread(files.write_snapshot, node.cluster.id)
+        identity = runtime_of(node).opened.wal.identity
     member = tmp_path / "a" / "member"
     shutil.rmtree(member / "db")
     shutil.rmtree(member / "wal")
@@ -393,7 +394,7 @@ async def test_member_with_an_uncommitted_removal_can_force_a_new_cluster(
     other = next(node for node in nodes.by_name.values() if node is not leader)
     await put(leader, b"k")
     nodes.network.without_commit_updates.add(other.member_id)
-    await leader.member_remove(other.member_id)
+    await leader.cluster.remove(other.member_id)
     for node in nodes.by_name.values():
         await crash(node)
     simulate_reboot(tmp_path / other.config.name)
@@ -508,7 +509,7 @@ async def test_periodic_snapshots_truncate_the_wal_and_allow_a_rebuild(
     settings = {"snapshot_count": 50, "snapshot_catchup_entries": 5}
     async with running(tmp_path, "a", snapshot_min_wal_bytes=100_000, **settings) as nodes:
         node = nodes.by_name["a"]
-        snapshots: Snapshots = node.runtime.snapshots
+        snapshots: Snapshots = runtime_of(node).snapshots
         first = snapshots.latest
         for number in range(200):
             await put(node, b"k%d" % number, bytes(10_000))
@@ -545,7 +546,7 @@ async def test_crash_during_snapshot_install_loses_nothing(
         def crash(*_: object) -> None:
             raise OSError(5, "the process is killed here")
 
-        back.runtime.opened.files.take_next_store = crash  # type: ignore[method-assign,assignment]
+        runtime_of(back).opened.files.take_next_store = crash  # type: ignore[method-assign,assignment]
         nodes.network.cuts.clear()
         assert (await asyncio.wait_for(back.wait_stopped(), 5)).fatal
         await back.stop()
@@ -560,7 +561,7 @@ async def test_member_removed_while_down_stops_after_restart(tmp_path: Path) -> 
         leader = await nodes.leader()
         away = next(node for node in nodes.by_name.values() if node is not leader)
         await away.stop()
-        await leader.member_remove(away.member_id)
+        await leader.cluster.remove(away.member_id)
         await until_async(
             lambda: all(
                 len(n.machine.members) == 2 for n in nodes.by_name.values() if n is not away

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, EtcdError
 from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.node import ElectionRetry
+from kvstore.store.node.kv import ElectionRetry
 from tests.support.event_loops import on_loop
 
 

@@ -20,6 +20,7 @@ from kvstore.store.node.transport import LEADER_QUERY, Cluster, JoinState, JoinS
 from kvstore.store.statemachine import Member
 from raft.types import HardState, Role
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async, within_s
 from tests.unit.store.node.nodes import Nodes, get, put, running
 
@@ -109,7 +110,7 @@ async def test_leader_admits_a_late_initial_member(tmp_path: Path) -> None:
         await put(leader, b"k")
         term = leader.term
         late = await within(5, nodes.start("c", nodes.urls(*"abc")))
-        hard_state = late.runtime.opened.start.hard_state
+        hard_state = runtime_of(late).opened.start.hard_state
         assert hard_state.term >= term
         assert hard_state.vote == late.member_id, "it may already have voted in that term"
         assert (await get(late, b"k")).count == 1
@@ -122,12 +123,12 @@ async def test_member_without_log_entries_is_treated_as_empty(tmp_path: Path) ->
     nodes = Nodes(tmp_path)
     async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
         await within(5, asyncio.gather(a.start, b.start))
-        b.node.runtime.core.raft.suppress_campaigns(True)
-        a.node.runtime.core.raft.suppress_campaigns(True)
+        runtime_of(b.node).core.raft.suppress_campaigns(True)
+        runtime_of(a.node).core.raft.suppress_campaigns(True)
         await b.node.stop()
         lose_disk(nodes, "b")
-        assert a.node.runtime.core.raft.last_index == 1
-        a.node.runtime.core.raft.suppress_campaigns(False)
+        assert runtime_of(a.node).core.raft.last_index == 1
+        runtime_of(a.node).core.raft.suppress_campaigns(False)
         await within(5, nodes.start("c", nodes.urls(*"abc")))
         await put(await nodes.leader(), b"k")
         await nodes.stop_all()
@@ -243,7 +244,7 @@ async def test_member_with_unpublished_client_urls_may_still_have_started(tmp_pa
             await until_async(lambda: "a leader to confirm" in back.node.waits_for)
             again = await nodes.start(leader.config.name, nodes.urls(*"abc"))
             await within(10, back.start)
-            hard_state = back.node.runtime.opened.start.hard_state
+            hard_state = runtime_of(back.node).opened.start.hard_state
             assert hard_state.vote == back.node.member_id
             assert hard_state.term >= min(again.term, lagging.term)
             await until_async(lambda: back.node.revision == again.revision)
@@ -277,10 +278,10 @@ async def test_lagging_members_also_reject_a_joined_member_that_lost_its_disk(
     async with running(tmp_path, "a", "b", strict_reconfig_check=False) as nodes:
         leader = await nodes.leader()
         (lagging,) = (node for node in nodes.by_name.values() if node is not leader)
-        await leader.member_add(["http://c:2380"], False)
+        await leader.cluster.add(["http://c:2380"], False)
         existing = {"initial_cluster_state": "existing"}
         joined = await within(10, nodes.start("c", nodes.urls(*"abc"), **existing))
-        await until_async(lambda: lagging.joined and len(lagging.machine.members) == 3)
+        await until_async(lambda: lagging.cluster.joined and len(lagging.machine.members) == 3)
         nodes.network.isolate(lagging.member_id)
         # The partitioned member receives nothing more from the new member.
         await until_async(lambda: leader.machine.members[joined.member_id].client_urls)
@@ -298,7 +299,7 @@ async def test_initial_member_removed_before_its_first_start_is_rejected(tmp_pat
         await within(5, asyncio.gather(a.start, b.start))
         leader = await nodes.leader()
         (never,) = leader.machine.members.keys() - {a.node.member_id, b.node.member_id}
-        await leader.member_remove(never)
+        await leader.cluster.remove(never)
         with pytest.raises(NotAMemberError, match="was removed from its cluster"):
             await within(5, nodes.start("c", nodes.urls(*"abc")))
         await nodes.stop_all()
@@ -454,7 +455,7 @@ async def test_force_new_cluster_takes_effect_again_only_after_a_start_without_i
     alone = await nodes.start("a", nodes.urls(*"abc"), force_new_cluster=True)
     await nodes.leader()
     assert len(alone.machine.members) == 1
-    await alone.member_add(["http://new:2380"], True)
+    await alone.cluster.add(["http://new:2380"], True)
     await alone.stop()
     for force, members in ((True, 2), (False, 2), (True, 1)):
         alone = await nodes.start("a", nodes.urls(*"abc"), force_new_cluster=force)
@@ -479,9 +480,9 @@ async def test_only_the_lowest_id_starts_the_first_election(tmp_path: Path) -> N
     try:
         lowest, *others = sorted(members, key=lambda node: node.member_id)
         for node in (*others, lowest):
-            node.runtime._campaigns_first = True
-            node.runtime._advance_election()
-        assert [node.runtime.core.raft.role for node in others] == [Role.FOLLOWER] * 2
+            runtime_of(node)._campaigns_first = True
+            runtime_of(node)._advance_election()
+        assert [runtime_of(node).core.raft.role for node in others] == [Role.FOLLOWER] * 2
         assert await nodes.leader_of_all() is lowest
     finally:
         await nodes.stop_all()

@@ -9,11 +9,12 @@ import pytest
 
 from kvstore.store.node.node import Node
 from tests.support.event_loops import SimulatedLoop, on_loop
+from tests.support.internals import runtime_of
 from tests.unit.store.node.nodes import running
 
 
 def long_turns(node: Node) -> float:
-    value = node.metrics.registry.get_sample_value("kvstore_long_loop_turns_total")
+    value = node.status.metrics.registry.get_sample_value("kvstore_long_loop_turns_total")
     assert value is not None
     return value
 
@@ -28,7 +29,7 @@ async def test_each_event_loop_stall_is_counted_once(tmp_path: Path, works: bool
         before = long_turns(node)
         for _ in range(10):
             if works:
-                node.runtime.loop.wake()
+                runtime_of(node).loop.wake()
             loop.skip(0.3)
             await asyncio.sleep(1)
         # On a busy host, real stalls may add to the count.

@@ -13,6 +13,7 @@ from kvstore.store.node.errors import StopKind
 from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import DiskError, StoreCorruptError
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.power_loss import simulate_reboot, store_path
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put, running
@@ -41,7 +42,7 @@ async def test_failure_after_store_swap_stops_the_member(tmp_path: Path) -> None
         await put(node, b"k", b"1")
         arm("swap.reopened=eio:1")
         with pytest.raises(EtcdError, match="Input/output error"):
-            await node.defragment()
+            await node.maintenance.defragment()
         reason = await node.wait_stopped()
         assert reason.kind is StopKind.DISK
         # The member stopped because of this failure, not because of a later write to the closed
@@ -58,9 +59,9 @@ async def test_defragmentation_failure_before_swap_only_fails_the_request(tmp_pa
         node = nodes.by_name["a"]
         arm("store.after_copy=enospc:1")
         with pytest.raises(EtcdError, match="No space left"):
-            await node.defragment()
+            await node.maintenance.defragment()
         await put(node, b"k", b"1")
-        await node.defragment()
+        await node.maintenance.defragment()
         assert (await get(node, b"k")).kvs[0].value == b"1"
 
 
@@ -97,11 +98,13 @@ async def test_corrupt_store_stops_the_member_even_if_it_cannot_be_moved(
         await put(node, b"k", b"1")
         if fault:
             arm(fault)
-        node.runtime.loop.fail(StoreCorruptError(store_path(tmp_path / "a"), "a record", "damaged"))
+        runtime_of(node).loop.fail(
+            StoreCorruptError(store_path(tmp_path / "a"), "a record", "damaged")
+        )
         reason = await node.wait_stopped()
         assert reason.kind is StopKind.STORE
         assert said in reason.message
-        assert not node.runtime.snapshots.due(), "a snapshot would copy the corruption"
+        assert not runtime_of(node).snapshots.due(), "a snapshot would copy the corruption"
         await node.stop()
         faults.install(None)
         node = await start_again(nodes)
@@ -117,7 +120,7 @@ async def test_corruption_is_not_copied_into_a_snapshot(
         node = nodes.by_name["a"]
         for number in range(100):
             await put(node, b"k%d" % number, b"value %d " % number * 20)
-        intact = await node.runtime.snapshots.make()
+        intact = await runtime_of(node).snapshots.make()
         await put(node, b"later", b"1")
         await put(node, b"last", b"1")
         with store_path(tmp_path / "a").open("r+b") as store:
@@ -126,7 +129,7 @@ async def test_corruption_is_not_copied_into_a_snapshot(
             store.write(corrupt)
 
         with pytest.raises(StoreCorruptError):
-            await node.runtime.snapshots.make()
+            await runtime_of(node).snapshots.make()
         assert max(intact.path.parent.iterdir()) == intact.path
         await node.stop()
 

@@ -36,7 +36,7 @@ async def test_feature_is_enabled_only_when_all_members_support_it(
                 raise EtcdError(Code.UNIMPLEMENTED, "unknown peer method 'features'")
             return [] if len(requests) < 6 else ["another", "new"]
 
-        old.register_rpc("features", old_version_handler)
+        old.cluster.register_rpc("features", old_version_handler)
         monkeypatch.setitem(KNOWN, "new", "7.1")
         await until_async(lambda: len(requests) >= 5)
         assert not any("new" in node.machine.features for node in nodes.by_name.values())

@@ -13,6 +13,7 @@ from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.peers.wire import MessageFrames, Purpose
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.power_loss import simulate_reboot
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, grant, keep_alive, put
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 async def add(nodes: Nodes, name: str, *, learner: bool = False) -> Node:
     leader = await nodes.leader()
-    _, members = await leader.member_add(list(nodes.urls(name)[name]), learner)
+    _, members = await leader.cluster.add(list(nodes.urls(name)[name]), learner)
     cluster = {member.name or name: member.peer_urls for member in members}
     node = await nodes.start(name, cluster, initial_cluster_state="existing")
     await until_async(lambda: has_published(node))
@@ -35,22 +36,22 @@ async def replace(nodes: Nodes, name: str, replaced: str) -> None:
     quorum until it has joined."""
     node = await add(nodes, name, learner=True)
     await node.linearize()
-    await (await nodes.leader()).member_promote(node.member_id)
-    await until_async(lambda: not node.is_learner)
+    await (await nodes.leader()).cluster.promote(node.member_id)
+    await until_async(lambda: not node.cluster.is_learner)
     await nodes.have_lead(node)
-    await node.member_remove(nodes.by_name[replaced].member_id)
+    await node.cluster.remove(nodes.by_name[replaced].member_id)
     await nodes.by_name.pop(replaced).stop()
 
 
 async def assert_rejected(sender: Node, target: Node) -> None:
     """Dials every kind of connection, before and after the target has checked the sender."""
     urls = sender.config.advertise_peer_urls
-    dialer = Dialer(sender.cluster_id, sender.member_id, urls, None, lambda: None, MessageFrames())
+    dialer = Dialer(sender.cluster.id, sender.member_id, urls, None, lambda: None, MessageFrames())
     url = target.config.advertise_peer_urls[0]
     for purpose in (*Purpose, *Purpose):
         with pytest.raises(PeerRejectedError, match="history is not verified"):
             await dialer.dial(url, target.member_id, purpose, OutboundConnection())
-        await asyncio.gather(*target.runtime._peer_history._checks.values())
+        await asyncio.gather(*runtime_of(target)._peer_history._checks.values())
 
 
 @pytest.mark.parametrize("origin", ["first member", "initial members"])
@@ -81,8 +82,8 @@ async def test_members_of_the_old_history_are_rejected(tmp_path: Path, origin: s
         await crash(survivor)
         simulate_reboot(tmp_path / "a")
         survivor = await new.start("a", old.urls(*"abc"))
-        assert len(survivor.runtime.opened.machine.removed_members) == 2
-        assert not {member.name for member in survivor.runtime.opened.seeds} & {"b", "c"}
+        assert len(runtime_of(survivor).opened.machine.removed_members) == 2
+        assert not {member.name for member in runtime_of(survivor).opened.seeds} & {"b", "c"}
         await assert_rejected(old.by_name["d"], survivor)
         await new.leader_of_all()
         for node in new.by_name.values():
@@ -97,7 +98,7 @@ async def test_a_lagging_member_follows_a_leader_that_it_does_not_know(tmp_path:
     try:
         await nodes.start_all("a", "b", "c", "d")
         await nodes.have_lead(nodes.by_name["b"])
-        await nodes.by_name["b"].member_remove(nodes.by_name["d"].member_id)
+        await nodes.by_name["b"].cluster.remove(nodes.by_name["d"].member_id)
         await until_async(lambda: nodes.by_name["a"].machine.removed_members)
         for name in "da":
             await nodes.by_name.pop(name).stop()

@@ -143,6 +143,6 @@ def test_short_reads_match_a_model_even_if_their_callbacks_commit(tmp_path: Path
 async def test_last_held_write_raises_the_quota_alarm(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=150_000) as nodes:
         node = nodes.by_name["a"]
-        await until_async(lambda: node.cluster_version)
+        await until_async(lambda: node.machine.cluster_version)
         await put(node, b"k", bytes(200_000))
-        await until_async(lambda: node.alarms() == [(node.member_id, NOSPACE)])
+        await until_async(lambda: node.status.alarms() == [(node.member_id, NOSPACE)])

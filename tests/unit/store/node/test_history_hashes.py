@@ -41,18 +41,20 @@ async def test_requested_hash_is_the_same_on_all_members_after_compaction(
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         members, revision = await three_versions(nodes)
-        before = (await members[0].hash_kv(revision))[1:]
+        before = (await members[0].maintenance.hashes.at(revision))[1:]
         await compact(members[1], revision)
         await put(members[2], b"later")
         for node in members:
             await node.linearize()
-            assert (await node.hash_kv(revision))[1:] == before
+            assert (await node.maintenance.hashes.at(revision))[1:] == before
         await swept(members)
-        assert [(await node.hash_kv(revision))[1:] for node in members] == [before] * 3
+        assert [(await node.maintenance.hashes.at(revision))[1:] for node in members] == [
+            before
+        ] * 3
         await nodes.by_name["c"].stop()
         again = await nodes.start("c", nodes.urls("a", "b", "c"))
         await again.linearize()
-        assert (await again.hash_kv(revision))[1:] == before
+        assert (await again.maintenance.hashes.at(revision))[1:] == before
 
 
 @on_loop
@@ -61,7 +63,7 @@ async def test_members_agree_on_a_hash_first_requested_after_compaction(tmp_path
         members, revision = await three_versions(nodes)
         await compact(members[1], revision)
         await swept(members)
-        hashes = [(await node.hash_kv(revision))[1:] for node in members]
+        hashes = [(await node.maintenance.hashes.at(revision))[1:] for node in members]
         assert hashes == hashes[:1] * 3
 
 
@@ -77,14 +79,14 @@ async def test_older_member_without_the_hash_method_raises_no_corruption_alarm(
         async def unknown(_request: Any) -> Any:
             raise EtcdError(Code.UNIMPLEMENTED, "unknown peer method 'hash_asked'")
 
-        old.register_rpc("hash_asked", unknown)
-        before = await leader.hash_kv(revision)
+        old.cluster.register_rpc("hash_asked", unknown)
+        before = await leader.maintenance.hashes.at(revision)
         await compact(leader, revision)
         await swept(members)
-        assert await leader.hash_kv(revision) == before
-        await leader.background_tasks.corruption_checker.run()
-        assert leader.background_tasks.corruption_checker.equal == 2
-        assert leader.alarms() == []
+        assert await leader.maintenance.hashes.at(revision) == before
+        await leader.maintenance.corruption_checker.run()
+        assert leader.maintenance.corruption_checker.equal == 2
+        assert leader.status.alarms() == []
 
 
 @on_loop
@@ -93,13 +95,13 @@ async def test_hash_of_the_entire_state_is_stable_across_restarts(tmp_path: Path
         node = await nodes.leader()
         await put(node, b"x", lease=await grant(node, 600))
         await until_async(
-            lambda: node.cluster_version and node.machine.members[node.member_id].name
+            lambda: node.machine.cluster_version and node.machine.members[node.member_id].name
         )
-        before, index = await node.hash(), node.machine.applied_index
+        before, index = await node.maintenance.hashes.of_state(), node.machine.applied_index
         await node.stop()
         again = await nodes.start("a", nodes.urls("a"))
         await again.linearize()
         await until_async(lambda: again.machine.applied_index > index)
-        assert await again.hash() == before
+        assert await again.maintenance.hashes.of_state() == before
         await put(again, b"x")
-        assert await again.hash() != before
+        assert await again.maintenance.hashes.of_state() != before

@@ -14,6 +14,7 @@ from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.power_loss import scramble_store, simulate_reboot
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, crash, forget_logs, get, put, running
@@ -98,7 +99,7 @@ async def test_member_survives_one_corrupt_snapshot_and_power_loss_after_install
         await until_async(lambda: back.revision == leader.revision)
         await put(leader, b"later")
         await until_async(
-            lambda: back.revision == leader.revision and not back.runtime.snapshots.due()
+            lambda: back.revision == leader.revision and not runtime_of(back).snapshots.due()
         )
         await crash(back)
         simulate_reboot(tmp_path / name)
@@ -116,7 +117,7 @@ async def test_new_single_member_cluster_survives_one_corrupt_snapshot_and_power
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        await until_async(lambda: not node.runtime.snapshots.due())
+        await until_async(lambda: not runtime_of(node).snapshots.due())
         await put(node, b"later")
         await crash(node)
         simulate_reboot(tmp_path / "a")

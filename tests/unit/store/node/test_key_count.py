@@ -25,7 +25,7 @@ async def test_keys_are_scanned_once_and_then_tracked_incrementally(tmp_path: Pa
         lease = await grant(node, 60)
         for number in range(6):
             await put(node, b"%d" % number, lease=lease if number > 3 else 0)
-        count = KeyCount(lambda: node.machine, node.range)
+        count = KeyCount(lambda: node.machine, node.kv.range)
         assert count.read() is None
         await put(node, b"while it is counted")
         await until_async(lambda: count.read() is not None)

@@ -14,6 +14,7 @@ from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.unit.store.node.nodes import get, put, running
 
 KEYS = 400
@@ -34,7 +35,7 @@ async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Pat
         node = nodes.by_name["a"]
         await load(node)
         woken = asyncio.Event()
-        stream = node.watches.open(woken.set)
+        stream = node.kv.watches.open(woken.set)
         create = rpc_pb2.WatchCreateRequest(key=b"k", range_end=b"l")
         stream.request(rpc_pb2.WatchRequest(create_request=create))
         with small[0], small[1], small[2]:
@@ -47,7 +48,7 @@ async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Pat
         assert first == result.revision + 1
         assert rpc_pb2.DeleteRangeResponse.FromString(result.body).deleted == KEYS
         assert (await get(node, b"k", range_end=b"l")).count == 0
-        assert node.runtime.store._long_thread is not None  # type: ignore[attr-defined]
+        assert runtime_of(node).store._long_thread is not None  # type: ignore[attr-defined]
         events: list[Any] = []
         while len(events) < KEYS:
             await asyncio.wait_for(woken.wait(), 5)
@@ -66,8 +67,8 @@ async def test_large_response_built_in_a_thread_is_identical(tmp_path: Path) -> 
         request = rpc_pb2.RangeRequest(key=b"k", range_end=b"l")
         answers = []
         for limit in (1 << 20, 1_000):
-            with patch("kvstore.store.node.node.LARGE_RESPONSE_BYTES", limit):
-                answers.append(await awaited(lambda to: node.range_response(request, to)))
+            with patch("kvstore.store.node.kv.LARGE_RESPONSE_BYTES", limit):
+                answers.append(await awaited(lambda to: node.kv.range_response(request, to)))
         assert answers[0] == answers[1]
         parsed = rpc_pb2.RangeResponse.FromString(answers[0])
         assert (parsed.count, len(parsed.kvs), parsed.header.revision) == (KEYS, KEYS, KEYS + 1)
@@ -80,7 +81,7 @@ async def test_loop_iterations_do_not_accumulate_under_load(tmp_path: Path) -> N
     scheduled."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
-        loop = node.runtime.loop
+        loop = runtime_of(node).loop
         turns = 0
         real = loop._work
 

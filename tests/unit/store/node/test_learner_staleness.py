@@ -12,7 +12,7 @@ def confirmed_at_100(*, bound_s=60.0, learner=True, auth=True, read_takes_s=0.0)
     node = SimpleNamespace(
         config=SimpleNamespace(learner_max_staleness_s=bound_s),
         machine=SimpleNamespace(auth=SimpleNamespace(enabled=auth)),
-        is_learner=learner,
+        cluster=SimpleNamespace(is_learner=learner),
         now=100.0,
         clock=lambda: node.now,
     )

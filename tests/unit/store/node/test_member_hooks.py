@@ -12,6 +12,7 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import (
@@ -52,7 +53,7 @@ class RecordingOverlay:
 
 
 async def renew(node: Node, lease_ids: list[int]) -> list[int]:
-    return await awaited(lambda done: node.renew_leases(lease_ids, done))
+    return await awaited(lambda done: node.leases.renew(Renewal(lease_ids, False), done))
 
 
 def item(key: bytes, action: BatchAction = BatchAction.PUT_KEEP, **more: Any) -> BatchItem:
@@ -64,7 +65,7 @@ async def test_batch_through_any_member_returns_a_result_per_item(tmp_path: Path
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
         follower = next(node for node in nodes.by_name.values() if node is not leader)
-        result = await follower.write_batch_async(
+        result = await follower.kv.write_batch_async(
             [
                 item(b"a", BatchAction.PUT_NEW_LEASE, value=b"1", lease=7, ttl_s=60),
                 item(b"b", expected=3),
@@ -78,8 +79,8 @@ async def test_batch_through_any_member_returns_a_result_per_item(tmp_path: Path
             BatchFailure.NONE,
         ]
         assert (await get(leader, b"a")).kvs[0].lease == 7
-        assert 7 in leader.lease_list()
-        void = await follower.write_batch_async([item(b"c")], if_term=leader.term + 1)
+        assert 7 in leader.leases.ids()
+        void = await follower.kv.write_batch_async([item(b"c")], if_term=leader.term + 1)
         assert void.outcomes == [(BatchFailure.VOID, 2)]
         assert void.revision == 2
         assert leader.machine.clock_ms > 1_600_000_000_000
@@ -90,14 +91,14 @@ async def test_batch_over_a_limit_is_rejected_entirely(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=1, max_request_bytes=2_000) as nodes:
         node = nodes.by_name["a"]
         with pytest.raises(EtcdError) as error:
-            await node.write_batch_async([item(b"a")])
+            await node.kv.write_batch_async([item(b"a")])
         assert error.value == errors.NO_SPACE
-        await until_async(lambda: (node.member_id, rpc_pb2.NOSPACE) in node.alarms())
-        result = await node.write_batch_async([item(b"a", BatchAction.DELETE)])
+        await until_async(lambda: (node.member_id, rpc_pb2.NOSPACE) in node.status.alarms())
+        result = await node.kv.write_batch_async([item(b"a", BatchAction.DELETE)])
         assert result.outcomes == [(BatchFailure.CONFLICT, 0)]
         large = [item(b"a" * 2_001, BatchAction.DELETE)]
         with pytest.raises(EtcdError) as error:
-            await node.write_batch_async(large, principal=None)
+            await node.kv.write_batch_async(large, principal=None)
         assert error.value == errors.REQUEST_TOO_LARGE
 
 
@@ -107,7 +108,7 @@ async def test_request_size_limit_does_not_apply_to_internal_batches(tmp_path: P
         node = nodes.by_name["a"]
         many = [item(b"%d" % number, value=bytes(1_500)) for number in range(9)]
         for items, principal in ((many, None), ([item(b"large", value=bytes(9_000))], MEMBER)):
-            result = await node.write_batch_async(items, principal=principal)
+            result = await node.kv.write_batch_async(items, principal=principal)
             assert {outcome.failure for outcome in result.outcomes} == {BatchFailure.NONE}
 
 
@@ -139,6 +140,21 @@ async def test_overlay_is_notified_of_changes_leadership_and_renewals(tmp_path: 
 
 
 @on_loop
+async def test_subscriber_receives_the_changes_under_its_prefixes(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        some, everything = RecordingOverlay(), RecordingOverlay()
+        unsubscribe = node.kv.subscribe(some.changed, b"a/", b"c/")
+        node.kv.subscribe(everything.changed)
+        await node.kv.write_batch_async([item(b"a/1"), item(b"b/1"), item(b"c/1")])
+        await put(node, b"b/2")
+        unsubscribe()
+        await put(node, b"a/2")
+        assert some.events == [[b"a/1", b"c/1"]]
+        assert everything.events == [[b"a/1", b"b/1", b"c/1"], [b"b/2"], [b"a/2"]]
+
+
+@on_loop
 async def test_overlay_is_notified_of_lost_leadership(tmp_path: Path) -> None:
     # The successor must persist its vote within one election timeout, and the disk may be busy.
     async with running(tmp_path, "a", "b", "c", election_ms=5000) as nodes:
@@ -147,8 +163,8 @@ async def test_overlay_is_notified_of_lost_leadership(tmp_path: Path) -> None:
         for node, each in overlay.items():
             node.attach_overlay(each)
         successor = next(node for node in overlay if node is not leader)
-        await until_async(lambda: successor.member_id in leader.connected_members)
-        await leader.move_leader(successor.member_id, 5.0)
+        await until_async(lambda: successor.member_id in leader.cluster.connected_members)
+        await leader.cluster.move_leader(successor.member_id, 5.0)
         await until_async(
             lambda: True in overlay[successor].events and False in overlay[leader].events
         )
@@ -181,5 +197,5 @@ async def test_members_serve_peer_methods_registered_by_a_higher_layer(tmp_path:
         async def double(request: Any) -> Any:
             return request * 2
 
-        callee.register_rpc("double", double)
+        callee.cluster.register_rpc("double", double)
         assert await caller.peer_rpc.call(callee.member_id, "double", 21) == 42

@@ -47,14 +47,13 @@ def make_propagator(
     machine = SimpleNamespace(members=known, removed_members={OWN} if removed else set())
     node: Any = SimpleNamespace(
         member_id=OWN,
-        cluster_id=CLUSTER,
+        cluster=SimpleNamespace(id=CLUSTER, joined=OWN in known),
         machine=machine,
         leader_id=0,
-        joined=OWN in known,
-        register_rpc=lambda _method, _handler: None,
     )
     running: Any = SimpleNamespace(
         network=others,
+        register_rpc=lambda _method, _handler: None,
         timing=SimpleNamespace(election_s=1.0),
         removal_notified=asyncio.Event(),
         retire=lambda **options: stops.extend(options.values()),

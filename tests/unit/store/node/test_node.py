@@ -25,6 +25,7 @@ from raft.messages import AppendReply, InstallSnapshot
 from raft.node import RaftNode
 from tests.support import time_limits
 from tests.support.event_loops import SimulatedLoop, in_real_time, on_loop
+from tests.support.internals import runtime_of
 from tests.support.sizes import nightly
 from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import until_async, within_s
@@ -48,14 +49,14 @@ async def test_single_node_writes_reads_and_persists(tmp_path: Path) -> None:
         assert answer.kvs[0].value == b"one"
         assert answer.header.revision == 2
         assert (answer.header.cluster_id, answer.header.member_id) == (
-            node.cluster_id,
+            node.cluster.id,
             node.member_id,
         )
-        ids = (node.cluster_id, node.member_id)
+        ids = (node.cluster.id, node.member_id)
     nodes = Nodes(tmp_path)
     node = (await nodes.start_all("a"))[0]
     try:
-        assert (node.cluster_id, node.member_id) == ids
+        assert (node.cluster.id, node.member_id) == ids
         assert (await get(node, b"k")).kvs[0].value == b"one"
         assert await put(node, b"k", b"two") == 3
     finally:
@@ -70,7 +71,7 @@ async def test_commit_metric_counts_only_store_commits(tmp_path: Path) -> None:
         name = "etcd_disk_backend_commit_duration_seconds"
 
         def measured() -> tuple[float, float]:
-            sample = node.metrics.registry.get_sample_value
+            sample = node.status.metrics.registry.get_sample_value
             return sample(f"{name}_count") or 0.0, sample(f"{name}_sum") or 0.0
 
         def committed() -> int:
@@ -133,10 +134,10 @@ async def _idle_cluster(nodes: Nodes) -> tuple[Node, Node]:
     for node in members:
         await put(node, b"0")  # Ordered after any in-flight proposal of this member.
     await put(leader, b"1")
-    ours, theirs = follower.runtime.core.applier, leader.runtime.core.applier
+    ours, theirs = runtime_of(follower).core.applier, runtime_of(leader).core.applier
     await until_async(lambda: ours.applied_index == theirs.applied_index)
     # A pending apply or commit of this entry would also process the next one.
-    await until_async(lambda: ours.idle and "apply" not in follower.runtime.loop._timers)
+    await until_async(lambda: ours.idle and "apply" not in runtime_of(follower).loop._timers)
     return leader, follower
 
 
@@ -147,11 +148,11 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _idle_cluster(nodes)
-        applier, raft = follower.runtime.core.applier, follower.runtime.core.raft
+        applier, raft = runtime_of(follower).core.applier, runtime_of(follower).core.raft
         before = applier.applied_index
 
         nodes.network.without_commit_updates.add(follower.member_id)
-        disk = follower.runtime.loop.disk = _StuckDisk(follower.runtime.loop.disk)
+        disk = runtime_of(follower).loop.disk = _StuckDisk(runtime_of(follower).loop.disk)
         await put(leader, b"2")
         await until_async(lambda: raft.last_index == before + 1)
         await disk.run(lambda: None)  # Wait for earlier disk writes.
@@ -183,15 +184,15 @@ async def test_follower_batches_commits_unless_a_client_needs_them(
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _idle_cluster(nodes)
-        core = follower.runtime.core
+        core = runtime_of(follower).core
         before = core.applier.applied_index
 
         with patch("kvstore.store.node.loop.APPLY_DELAY_S", 1.5 if client_kind == "none" else 60.0):
             if client_kind == "watcher":
-                follower.watches.open(lambda: None)
+                follower.kv.watches.open(lambda: None)
             elif client_kind == "ZooKeeper":
-                core.applier.observers.append(lambda _changes: None)
-            follower.enable_early_responses(lambda: None)
+                follower.kv.subscribe(lambda _changes: None)
+            follower.kv.enable_early_responses(lambda: None)
             await put(follower if client_kind == "writer" else leader, b"2")
             await until_async(lambda: core.raft.commit_index > before)
             if client_kind == "none":
@@ -210,7 +211,7 @@ async def test_follower_acknowledges_persisted_entries_before_other_work(
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _idle_cluster(nodes)
-        core, peers = follower.runtime.core, follower.runtime.peers
+        core, peers = runtime_of(follower).core, runtime_of(follower).peers
         calls = Mock()
         with (
             patch.object(core, "persisted", wraps=core.persisted) as persisted,
@@ -233,7 +234,7 @@ async def test_single_write_is_proposed_immediately_and_later_writes_are_batched
 ) -> None:
     async with running(tmp_path, "a", heartbeat_ms=100, election_ms=1500) as nodes:
         node = nodes.by_name["a"]
-        queue = node.runtime.core.proposals
+        queue = runtime_of(node).core.proposals
         request = rpc_pb2.PutRequest(key=b"k").SerializeToString()
 
         def write() -> int:
@@ -272,7 +273,7 @@ async def test_leadership_transfers_to_the_next_voter_when_the_first_is_unreacha
 ) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=50, election_ms=1_500) as nodes:
         leader = await nodes.leader()
-        transfer = leader.runtime.transfer
+        transfer = runtime_of(leader).transfer
         targets: list[int] = []
 
         async def cut_off(target: int, timeout_s: float) -> bool:
@@ -281,7 +282,7 @@ async def test_leadership_transfers_to_the_next_voter_when_the_first_is_unreacha
             targets.append(target)
             return await transfer(target, timeout_s)
 
-        monkeypatch.setattr(leader.runtime, "transfer", cut_off)
+        monkeypatch.setattr(runtime_of(leader), "transfer", cut_off)
         before_s = waited_s()
         await leader.stop()
         assert waited_s() - before_s < 1.2, "a member waited for an election"
@@ -322,7 +323,7 @@ async def test_node_catches_up_from_the_log_on_disk_without_a_snapshot(
         await behind.stop()
         for number in range(count):
             await put(leader, b"k%d" % number, bytes(20_000))
-        assert leader.runtime.core.raft.first_index > count // 2
+        assert runtime_of(leader).core.raft.first_index > count // 2
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
         assert (await get(back, b"k%d" % (count - 1))).count == 1
@@ -336,7 +337,7 @@ async def test_snapshot_requested_while_reporting_the_previous_one_is_sent(tmp_p
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         peer = next(each.member_id for each in nodes.by_name.values() if each is not leader)
-        snapshots, reports = leader.runtime.snapshots, list[int | None]()
+        snapshots, reports = runtime_of(leader).snapshots, list[int | None]()
 
         def report(_raft: RaftNode, peer_id: int, index: int | None) -> None:
             reports.append(index)
@@ -363,13 +364,13 @@ async def test_duplicate_snapshot_does_not_delete_the_installed_one(
         await forget_logs(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
-        snapshots = back.runtime.snapshots
+        snapshots = runtime_of(back).snapshots
         file = snapshots.latest
         assert file is not None
-        meta = back.runtime.opened.files.snapshot_meta(file)
+        meta = runtime_of(back).opened.files.snapshot_meta(file)
         message = InstallSnapshot(leader.member_id, back.member_id, leader.term, meta)
         snapshots.received(message, file.path)
-        await back.runtime.copies.run(lambda: None)  # Wait for any pending removals.
+        await runtime_of(back).copies.run(lambda: None)  # Wait for any pending removals.
         assert file.path.exists()
 
 
@@ -379,15 +380,15 @@ async def test_historical_watch_waits_while_the_store_is_replaced(tmp_path: Path
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         await put(node, b"k")
-        files = node.runtime.opened.files
+        files = runtime_of(node).opened.files
         loop = asyncio.get_running_loop()
         take_next_store = files.take_next_store
-        stream = node.watches.open(lambda: None)
+        stream = node.kv.watches.open(lambda: None)
 
         async def watch() -> None:
             create = rpc_pb2.WatchCreateRequest(key=b"k", start_revision=1)
             stream.request(rpc_pb2.WatchRequest(create_request=create))
-            node.runtime.loop.turn_now()
+            runtime_of(node).loop.turn_now()
 
         def with_a_watch_in_between() -> Any:
             files.close_store()
@@ -395,7 +396,7 @@ async def test_historical_watch_waits_while_the_store_is_replaced(tmp_path: Path
             return take_next_store()
 
         files.take_next_store = with_a_watch_in_between  # type: ignore[method-assign]
-        await node.defragment()
+        await node.maintenance.defragment()
         await until_async(lambda: stream.pending == 2)
         assert not node.stopped
         events = rpc_pb2.WatchResponse.FromString(stream.take(2, 1 << 20)[1]).events
@@ -420,7 +421,7 @@ async def test_requests_time_out_and_serializable_reads_succeed_without_a_quorum
         assert write.value.message.startswith("etcdserver: request timed out")
         assert 0.5 < loop.time() - began < within_s(2)
         assert (await get(leader, b"k", serializable=True)).count == 1
-        assert leader.status().errors == ["etcdserver: no leader"]
+        assert leader.status.endpoint().errors == ["etcdserver: no leader"]
 
 
 @on_loop
@@ -439,10 +440,10 @@ async def test_leases_expire_on_time_and_are_renewed_through_any_member(
         assert (await get(leader, b"kept")).count == 1
         assert (await get(leader, b"dropped")).count == 0
         assert await keep_alive(follower, dropped) == 0
-        times = await follower.lease_time_to_live(kept, True)
+        times = await follower.leases.times(kept, True)
         assert (times.granted_ttl, times.keys) == (10, [b"kept"])
-        assert (await follower.lease_time_to_live(dropped, True)).ttl == -1
-        assert follower.lease_list() == [kept]
+        assert (await follower.leases.times(dropped, True)).ttl == -1
+        assert follower.leases.ids() == [kept]
 
 
 @on_loop
@@ -453,13 +454,13 @@ async def test_only_a_confirmed_leader_renews_immediately(tmp_path: Path) -> Non
         lease = await grant(leader, 10)
         for node in (follower, leader):
             await node.linearize()
-        assert [node.try_renew(lease) for node in (leader, follower)] == [10, 0]
-        assert leader.try_renew(lease + 1) == 0
-        leader.runtime.disk_monitor.fenced = True
-        assert leader.try_renew(lease) == 0
-        leader.runtime.disk_monitor.fenced = False
-        await asyncio.sleep(leader.runtime.timing.tick_s * 2)
-        assert leader.try_renew(lease) == 0, "another member may be the leader by now"
+        assert [node.leases.try_renew(lease) for node in (leader, follower)] == [10, 0]
+        assert leader.leases.try_renew(lease + 1) == 0
+        runtime_of(leader).disk_monitor.fenced = True
+        assert leader.leases.try_renew(lease) == 0
+        runtime_of(leader).disk_monitor.fenced = False
+        await asyncio.sleep(runtime_of(leader).timing.tick_s * 2)
+        assert leader.leases.try_renew(lease) == 0, "another member may be the leader by now"
 
 
 @on_loop
@@ -471,7 +472,7 @@ async def test_members_with_different_learner_limits_apply_the_same_changes(tmp_
     members = await asyncio.gather(*started)
     await nodes.have_lead(members[0])  # Followers drop a change that immediately follows another.
     for url in ("http://d:2380", "http://e:2380"):
-        await members[0].member_add([url], True)
+        await members[0].cluster.add([url], True)
     revision = await put(members[0], b"k")
     await until_async(lambda: all(each.revision >= revision for each in members))
     assert [len(each.machine.members) for each in members] == [5, 5, 5]
@@ -484,21 +485,21 @@ async def test_a_member_is_added_as_learner_promoted_and_removed(tmp_path: Path)
         first = nodes.by_name["a"]
         await put(first, b"k")
         cluster = nodes.urls("a", "b")
-        added, members = await first.member_add(list(cluster["b"]), True)
+        added, members = await first.cluster.add(list(cluster["b"]), True)
         assert added.is_learner
         assert len(members) == 2
         with pytest.raises(EtcdError) as error:
-            await first.member_add(["http://c:2380"], True)
+            await first.cluster.add(["http://c:2380"], True)
         assert error.value == errors.TOO_MANY_LEARNERS
         joined = await nodes.start("b", cluster, initial_cluster_state="existing")
         assert joined.member_id == added.id
-        assert joined.cluster_id == first.cluster_id
-        await until_async(lambda: joined.revision == first.revision and joined.is_learner)
+        assert joined.cluster.id == first.cluster.id
+        await until_async(lambda: joined.revision == first.revision and joined.cluster.is_learner)
         await until_async(lambda: joined.machine.members[added.id].name == "b")
 
         async def promoted() -> bool:
             try:
-                await joined.member_promote(added.id)
+                await joined.cluster.promote(added.id)
             except EtcdError as early:  # The leader does not know the learner's progress yet.
                 assert early == errors.LEARNER_NOT_READY
                 return False
@@ -506,9 +507,9 @@ async def test_a_member_is_added_as_learner_promoted_and_removed(tmp_path: Path)
 
         await until_async(promoted)
         assert not first.machine.members[added.id].is_learner
-        await until_async(lambda: not joined.is_learner)
+        await until_async(lambda: not joined.cluster.is_learner)
         await put(joined, b"two")
-        await first.member_remove(added.id)
+        await first.cluster.remove(added.id)
         reason = await asyncio.wait_for(joined.wait_stopped(), 5)
         assert reason.kind is StopKind.REMOVED
         assert not reason.fatal
@@ -521,8 +522,8 @@ async def test_members_publish_themselves_and_agree_on_a_version(tmp_path: Path)
     async with running(tmp_path, "a", "b", "c") as nodes:
         node = nodes.by_name["b"]
         await until_async(lambda: all(m.client_urls for m in node.machine.members.values()))
-        await until_async(lambda: node.cluster_version == "3.6.0")
-        listed = await node.members(True)
+        await until_async(lambda: node.machine.cluster_version == "3.6.0")
+        listed = await node.cluster.members(True)
         assert [m.id for m in listed] == sorted(m.id for m in listed)
 
 
@@ -538,24 +539,24 @@ async def test_member_with_a_lower_quota_raises_the_alarm(tmp_path: Path) -> Non
 
         async def fill() -> None:
             for number in range(500):
-                assert not ample.over_quota(20_000)
+                assert not ample.maintenance.over_quota(20_000)
                 await put(ample, b"k%d" % number, bytes(20_000))
                 await asyncio.sleep(0.02)
 
         with pytest.raises(EtcdError, match="database space exceeded"):
             await fill()
-        assert ample.alarms() == [(tight.member_id, rpc_pb2.NOSPACE)]
+        assert ample.status.alarms() == [(tight.member_id, rpc_pb2.NOSPACE)]
 
 
 @on_loop
 async def test_tiny_quota_accepts_small_writes(tmp_path: Path) -> None:
     async with running(tmp_path, "a", quota_bytes=24 * 1024) as nodes:
         node = nodes.by_name["a"]
-        await until_async(lambda: node.cluster_version)
+        await until_async(lambda: node.machine.cluster_version)
         for number in range(20):
-            assert not node.over_quota(300), number
+            assert not node.maintenance.over_quota(300), number
             await put(node, b"k%d" % number)
-        assert node.over_quota(100_000)
+        assert node.maintenance.over_quota(100_000)
 
 
 @on_loop
@@ -565,12 +566,12 @@ async def test_quota_alarm_rejects_puts_until_disarmed(tmp_path: Path) -> None:
         for number in range(40):
             await put(node, b"k%d" % number, bytes(20_000))
         # The last puts are included once they reach the store.
-        await until_async(lambda: node.over_quota(500_000))
-        await until_async(lambda: node.alarms() == [(node.member_id, rpc_pb2.NOSPACE)])
+        await until_async(lambda: node.maintenance.over_quota(500_000))
+        await until_async(lambda: node.status.alarms() == [(node.member_id, rpc_pb2.NOSPACE)])
         with pytest.raises(EtcdError) as error:
             await put(node, b"more")
         assert error.value == errors.NO_SPACE
-        assert "alarm:NOSPACE" in node.status().errors[0]
+        assert "alarm:NOSPACE" in node.status.endpoint().errors[0]
         disarm = rpc_pb2.AlarmRequest(
             action=rpc_pb2.AlarmRequest.DEACTIVATE,
             memberID=node.member_id,
@@ -588,15 +589,15 @@ async def test_compaction_sweeps_in_the_background_and_defragmentation_frees_spa
         node = nodes.by_name["a"]
         for _ in range(50):
             await put(node, b"same", bytes(100_000))
-        before = node.status()
+        before = node.status.endpoint()
         request = rpc_pb2.CompactionRequest(revision=node.revision)
         await node.write_async(CommandKind.COMPACT, request.SerializeToString())
         with pytest.raises(EtcdError) as error:
             await get(node, b"same", revision=3)
         assert error.value == errors.COMPACTED
         await until_async(lambda: node.machine.swept)
-        await node.defragment()
-        assert node.status().db_size < before.db_size // 2
+        await node.maintenance.defragment()
+        assert node.status.endpoint().db_size < before.db_size // 2
         assert (await get(node, b"same")).kvs[0].version == 50
         assert await put(node, b"same") > 0
 
@@ -608,16 +609,16 @@ async def test_stop_cancels_a_running_defragmentation_and_rejects_the_next(
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", b"1")
-        files = node.runtime.opened.files
+        files = runtime_of(node).opened.files
         copy_store = files.copy_store
 
         def copy_during_shutdown(*arguments) -> None:
-            time_limits.until(lambda: node.runtime.swaps._closed, "shutdown reaches the store")
+            time_limits.until(lambda: runtime_of(node).swaps._closed, "shutdown reaches the store")
             copy_store(*arguments)
 
         files.copy_store = copy_during_shutdown
         asyncio.get_running_loop().count_real_time()
-        both = [asyncio.ensure_future(node.defragment()) for _ in range(2)]
+        both = [asyncio.ensure_future(node.maintenance.defragment()) for _ in range(2)]
         await asyncio.sleep(0.1)
         await node.stop()
         first, second = await asyncio.gather(*both, return_exceptions=True)
@@ -634,14 +635,14 @@ async def test_large_range_is_streamed_in_chunks(tmp_path: Path) -> None:
         node = nodes.by_name["a"]
         await asyncio.gather(*(put(node, b"k%05d" % n) for n in range(5000)))
         request = rpc_pb2.RangeRequest(key=b"k", range_end=b"l")
-        pieces = [piece async for piece in node.range_chunks(request, 50_000)]
+        pieces = [piece async for piece in node.kv.range_chunks(request, 50_000)]
         whole = rpc_pb2.RangeResponse.FromString(b"".join(body for _, body, _ in pieces))
         assert whole.count == 5000
         assert [kv.key for kv in whole.kvs] == [b"k%05d" % n for n in range(5000)]
         assert [last for _, _, last in pieces] == [False] * (len(pieces) - 1) + [True]
         assert max(len(body) for _, body, _ in pieces) < 150_000
         limited = rpc_pb2.RangeRequest(key=b"k", range_end=b"l", limit=37)
-        pieces = [piece async for piece in node.range_chunks(limited, 50_000)]
+        pieces = [piece async for piece in node.kv.range_chunks(limited, 50_000)]
         part = rpc_pb2.RangeResponse.FromString(b"".join(body for _, body, _ in pieces))
         assert (len(part.kvs), part.count, part.more) == (37, 5000, True)
 
@@ -673,13 +674,13 @@ async def test_slow_backup_client_does_not_block_the_member(tmp_path: Path, caus
                 )
             backup = snapshot_chunks(node, 4096)
             taken = (await anext(backup))[0]
-            stream = next(iter(node.runtime.backups._streams))
+            stream = next(iter(runtime_of(node).backups._streams))
             if cause == "the store is rewritten":
-                await node.defragment()
+                await node.maintenance.defragment()
             await until_async(lambda: stream._is_spilled)
             await put(node, b"k", b"later")
             taken += b"".join([blob async for blob, _ in backup])
-        assert list(node.runtime.scratch_dir().iterdir()) == []
+        assert list(runtime_of(node).scratch_dir().iterdir()) == []
     (tmp_path / "backup").write_bytes(taken)
     with BoltFile(tmp_path / "backup", len(taken)) as file:
         assert len(list(file.records(b"key"))) == 20
@@ -693,12 +694,12 @@ async def test_backup_fails_with_an_error_when_its_store_is_closed(tmp_path: Pat
             await put(node, b"%d" % number, os.urandom(100_000))
         backup = snapshot_chunks(node, 4096)
         await anext(backup)
-        for stream in node.runtime.backups._streams:
+        for stream in runtime_of(node).backups._streams:
             stream.stop()
         with pytest.raises(EtcdError, match="was canceled"):
             async for _ in backup:
                 pass
-        assert not node.runtime.backups._streams
+        assert not runtime_of(node).backups._streams
 
 
 @pytest.mark.integration
@@ -723,12 +724,12 @@ async def test_moving_leadership(tmp_path: Path) -> None:
         leader = await nodes.leader()
         other = next(node for node in nodes.by_name.values() if node is not leader)
         with pytest.raises(EtcdError) as error:
-            await other.move_leader(leader.member_id, 1.0)
+            await other.cluster.move_leader(leader.member_id, 1.0)
         assert error.value == errors.NOT_LEADER
         with pytest.raises(EtcdError) as error:
-            await leader.move_leader(12345, 1.0)
+            await leader.cluster.move_leader(12345, 1.0)
         assert error.value == errors.BAD_LEADER_TRANSFEREE
-        await leader.move_leader(other.member_id, 10.0)
+        await leader.cluster.move_leader(other.member_id, 10.0)
         await until_async(lambda: other.is_leader)
 
 
@@ -741,7 +742,7 @@ async def test_disk_failure_stops_the_member_permanently(tmp_path: Path) -> None
         def fail(*_: Any) -> None:
             raise OSError(5, "Input/output error")
 
-        node.runtime.opened.wal.write = fail  # type: ignore[method-assign]
+        runtime_of(node).opened.wal.write = fail  # type: ignore[method-assign]
         waiting = asyncio.ensure_future(put(node, b"k"))
         reason = await asyncio.wait_for(node.wait_stopped(), 5)
         assert reason.kind is StopKind.DISK
@@ -758,7 +759,7 @@ async def test_final_wal_write_precedes_later_writes(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        core, loop = node.runtime.core, node.runtime.loop
+        core, loop = runtime_of(node).core, runtime_of(node).loop
         await until_async(lambda: core.persisting is None)
         final_write = core.final_batch()
         assert final_write is not None

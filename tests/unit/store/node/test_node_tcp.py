@@ -23,7 +23,7 @@ async def test_three_nodes_over_tcp_survive_the_loss_of_their_leader(tmp_path: P
     async with running(tmp_path, "a", "b", "c", **more) as nodes:
         old = await nodes.leader_of_all()
         for node in nodes.by_name.values():
-            await until_async(lambda node=node: len(node.connected_members) == 2)
+            await until_async(lambda node=node: len(node.cluster.connected_members) == 2)
         for name, node in nodes.by_name.items():
             await put(node, name.encode())
         await old.stop()
@@ -36,7 +36,7 @@ async def test_three_nodes_over_tcp_survive_the_loss_of_their_leader(tmp_path: P
         assert [kv.key for kv in answer.kvs] == [b"a", b"b", b"c", b"d"]
         lease = await grant(back, 5)
         assert await keep_alive(back, lease) == 5
-        assert (await back.lease_time_to_live(lease, False)).granted_ttl == 5
+        assert (await back.leases.times(lease, False)).granted_ttl == 5
 
 
 @on_loop
@@ -45,11 +45,11 @@ async def test_joining_over_tcp_and_being_removed(tmp_path: Path) -> None:
         first = nodes.by_name["a"]
         await put(first, b"k")
         cluster = nodes.urls("a", "b")
-        added, _ = await first.member_add(list(cluster["b"]), False)
+        added, _ = await first.cluster.add(list(cluster["b"]), False)
         joined = await nodes.start("b", cluster, initial_cluster_state="existing")
         assert joined.member_id == added.id
         assert (await get(joined, b"k")).count == 1
-        await joined.member_remove(added.id)
+        await joined.cluster.remove(added.id)
         reason = await asyncio.wait_for(joined.wait_stopped(), 5)
         assert reason.kind is StopKind.REMOVED
         await joined.stop()
@@ -64,7 +64,7 @@ async def test_member_stops_immediately_when_peers_report_its_removal(tmp_path: 
         leader = await nodes.leader()
         away = next(node for node in nodes.by_name.values() if node is not leader)
         await away.stop()
-        await leader.member_remove(away.member_id)
+        await leader.cluster.remove(away.member_id)
         cluster = nodes.urls("a", "b", "c")
         back = await nodes.start(away.config.name, cluster, election_ms=10_000)
         reason = await asyncio.wait_for(back.wait_stopped(), 5)

@@ -23,7 +23,7 @@ async def grow(nodes: Nodes, *names: str) -> None:
     """Adds voters to the cluster of member `a`."""
     first = nodes.by_name["a"]
     for count, name in enumerate(names, start=1):
-        await first.member_add(list(nodes.urls(name)[name]), False)
+        await first.cluster.add(list(nodes.urls(name)[name]), False)
         cluster = nodes.urls("a", *names[:count])
         node = await nodes.start(name, cluster, initial_cluster_state="existing")
         await until_async(lambda node=node: has_published(node))

@@ -31,7 +31,7 @@ async def write(node: Node, kind: CommandKind, key: bytes) -> bool:
     try:
         if kind is CommandKind.BATCH:
             item = BatchItem(key, ANY_REVISION, BatchAction.PUT_KEEP, VALUE)
-            return not (await node.write_batch_async([item])).outcomes[0].failure
+            return not (await node.kv.write_batch_async([item])).outcomes[0].failure
         if kind is CommandKind.TXN:
             request = rpc_pb2.TxnRequest(success=[{"request_put": request}])
         await node.write_async(kind, request.SerializeToString())
@@ -69,7 +69,7 @@ async def test_concurrent_writes_stop_at_the_quota(
         writes = [write(members[n % len(members)], kind, b"%d" % n) for n in range(count)]
         accepted = sum(await asyncio.gather(*writes))
         assert 4 * quota_mib - 3 <= accepted <= 4 * quota_mib + 12 < count
-        assert members[0].alarms()
+        assert members[0].status.alarms()
         assert 0 <= excess_mib(members[0]) < 3.5
 
 
@@ -89,7 +89,7 @@ async def test_writes_that_add_nothing_raise_no_alarm(
         )
         await asyncio.gather(*(put(members[n % 3], b"%d" % n) for n in range(small)))
         await asyncio.sleep(1)
-        assert not members[0].alarms()
+        assert not members[0].status.alarms()
 
 
 @on_loop
@@ -100,7 +100,7 @@ async def test_the_reserve_starts_at_the_alarm_and_is_bounded(tmp_path: Path) ->
         # Each of these small entries stores the value again.
         copy = rpc_pb2.PutRequest(key=b"k", ignore_value=True).SerializeToString()
         await asyncio.gather(*(node.write_async(CommandKind.PUT, copy) for _ in range(80)))
-        await until_async(node.alarms)
+        await until_async(node.status.alarms)
         overshoot_mib = excess_mib(node)
         assert overshoot_mib > 16
 

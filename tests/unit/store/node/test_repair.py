@@ -32,6 +32,7 @@ from kvstore.store.storage.errors import (
 )
 from kvstore.store.storage.wal_remains import readable_headers
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, crash, get, put, running
 
@@ -110,7 +111,7 @@ async def restart(nodes: Nodes, node: Node) -> Node:
 
 
 def repairs(node: Node) -> dict[str, int]:
-    return dict(+node.runtime.opened.files.repairs.totals)
+    return dict(+runtime_of(node).opened.files.repairs.totals)
 
 
 def others(nodes: Nodes, leader: Node) -> list[Node]:
@@ -132,13 +133,13 @@ async def test_member_waits_for_the_only_other_copy(tmp_path: Path, corrupt) -> 
         for _ in range(2):  # the repair survives a restart
             victim, absent = await restart(nodes, victim), await restart(nodes, absent)
             await asyncio.sleep(5)
-            assert victim.repairing and not victim.leader_id and not absent.leader_id
+            assert victim.status.repairing and not victim.leader_id and not absent.leader_id
             await crash(victim)
             await absent.stop()
         for node in (victim, absent, leader):
             await restart(nodes, node)
         victim = nodes.by_name[victim.config.name]
-        await until_async(lambda: not victim.repairing)
+        await until_async(lambda: not victim.status.repairing)
         await nodes.have_lead(victim)
         assert await count(victim) == WRITES
         assert repairs(victim) == {"peers": 1}
@@ -156,7 +157,7 @@ async def test_repair_takes_no_election_timeout_and_no_old_term(tmp_path: Path) 
         term = leader.term
         victim = await restart(nodes, victim)
         assert victim.term > term
-        await until_async(lambda: not victim.repairing, timeout_s=0.9)
+        await until_async(lambda: not victim.status.repairing, timeout_s=0.9)
         assert leader.is_leader and await count(victim) == WRITES
 
 
@@ -273,7 +274,7 @@ async def test_leader_reveals_a_restored_disk_image(tmp_path: Path) -> None:
         assert (await victim.wait_stopped()).kind is StopKind.LOG
         await victim.stop()
         victim = await restart(nodes, victim)
-        await until_async(lambda: not victim.repairing)
+        await until_async(lambda: not victim.status.repairing)
         assert await count(victim) == WRITES
 
 
@@ -375,8 +376,8 @@ async def test_restart_removes_the_segments_of_a_finished_repair(tmp_path: Path)
         await lose_power(victim)
         delete_log(victim)
         victim = await restart(nodes, victim)
-        await victim.background_tasks.stop()
-        await until_async(lambda: not victim.repairing)
+        await victim.maintenance.stop()
+        await until_async(lambda: not victim.status.repairing)
         await victim.stop()
         assert any(repair_terms())
         await restart(nodes, victim)
@@ -392,13 +393,13 @@ async def test_a_repairing_member_does_not_justify_a_removal(tmp_path: Path) -> 
         await lose_power(victim)
         delete_log(victim)
         victim = await restart(nodes, victim)
-        victim.runtime.core.applier.pause()  # as if it had much to catch up on
+        runtime_of(victim).core.applier.pause()  # as if it had much to catch up on
         await asyncio.sleep(HEALTHY_CONNECTION_S + 3)
         leader = await nodes.leader()
-        assert victim.repairing
+        assert victim.status.repairing
         with pytest.raises(EtcdError, match="unhealthy"):
-            await leader.member_remove(other.member_id)
-        assert len(await leader.member_remove(victim.member_id)) == 2
+            await leader.cluster.remove(other.member_id)
+        assert len(await leader.cluster.remove(victim.member_id)) == 2
 
 
 @on_loop
@@ -413,7 +414,7 @@ async def test_failed_snapshots_after_a_repair_add_no_segments(tmp_path: Path) -
         await lose_power(victim)
         delete_log(victim)
         victim = await restart(nodes, victim)
-        opened = victim.runtime.opened
+        opened = runtime_of(victim).opened
         opened.files.write_snapshot = fail
         await asyncio.sleep(25)
         assert len(files(victim, "wal/*.wal")) == 2
@@ -426,7 +427,7 @@ async def test_a_start_covers_lost_segments_that_the_store_has_applied(tmp_path:
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         await write(node)
-        await node.runtime.loop.disk.run(node.runtime.opened.wal.start_segment)
+        await runtime_of(node).loop.disk.run(runtime_of(node).opened.wal.start_segment)
         await node.stop()
         files(node, "wal/*.wal")[0].unlink()
         node = await restart(nodes, node)
@@ -494,7 +495,7 @@ async def test_corrupt_files_and_the_list_of_repairs_are_limited(tmp_path, monke
     monkeypatch.setattr("kvstore.store.node.data.repair_history._RECENT_MAX", 2)
     async with running(tmp_path, "a", **SLOW_TICKS) as nodes:
         node = await nodes.leader()
-        directory = node.runtime.opened.files
+        directory = runtime_of(node).opened.files
         for number in range(5):
             (directory.snapshot_dir / f"{number}.snap.damaged").write_bytes(bytes(100))
             directory.repairs.record("snapshot", number)

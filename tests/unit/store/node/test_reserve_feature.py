@@ -10,6 +10,7 @@ import pytest
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine.features import HEALTH_RESERVE
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import put, running
 from tests.unit.store.node.test_backups import blocked
@@ -34,16 +35,16 @@ async def test_the_decision_does_not_read_a_store_that_is_being_swapped(tmp_path
         registry.start()
         try:
             await fill_to_the_margin(node)
-            async with blocked(node.runtime.opened.files, "open_store") as reached:
-                defragmenting = asyncio.create_task(node.defragment())
+            async with blocked(runtime_of(node).opened.files, "open_store") as reached:
+                defragmenting = asyncio.create_task(node.maintenance.defragment())
                 await until_async(reached)
-                await node.background_tasks.features.decide()
+                await node.maintenance.features.decide()
             await defragmenting
             assert HEALTH_RESERVE not in node.machine.features
 
             await fill_to_the_margin(node)
             await put(node, b"/kvstore/services/default/db/0", b'{"address": "db", "port": 1}')
-            await node.background_tasks.features.decide()
+            await node.maintenance.features.decide()
             assert HEALTH_RESERVE in node.machine.features
         finally:
             await registry.stop()

@@ -15,6 +15,7 @@ from kvstore.store.node.data.restore import RestoreError, restore
 from kvstore.store.node.node import Node
 from kvstore.store.storage.wal import WalIdentity
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, get, put, running
 
@@ -31,8 +32,8 @@ def _small_wal_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 async def snapshot_of(nodes: Nodes, directory: Path, name: str) -> Path:
     """Returns a backup of one member's current state, without a SHA-256 hash."""
     node = nodes.by_name["a"]
-    node.runtime.core.applier.flush()
-    made = node.runtime.opened.files.write_snapshot(node.cluster_id)
+    runtime_of(node).core.applier.flush()
+    made = runtime_of(node).opened.files.write_snapshot(node.cluster.id)
     return made.path.rename(directory / name)
 
 
@@ -54,7 +55,7 @@ def restored(backup: Path, directory: Path, name: str = "a", **changes: Any) -> 
 async def test_ids_depend_on_all_restore_inputs(tmp_path: Path) -> None:
     async with running(tmp_path / "old", "a", "b") as nodes:
         await put(nodes.by_name["a"], b"k", b"good")
-        old = {node.cluster_id for node in nodes.by_name.values()}
+        old = {node.cluster.id for node in nodes.by_name.values()}
         old_members = {node.member_id for node in nodes.by_name.values()}
         backup = await snapshot_of(nodes, tmp_path, "backup")
         await put(nodes.by_name["a"], b"k", b"bad")
@@ -97,7 +98,7 @@ async def test_restored_member_restarts_with_its_normal_flags(
     for _ in range(2):
         async with running(tmp_path / "new", "a", "b") as nodes:
             node = nodes.by_name["a"]
-            assert (node.cluster_id, node.member_id) == made["a"]
+            assert (node.cluster.id, node.member_id) == made["a"]
             assert (await get(node, b"k")).kvs[0].value == b"good"
     assert "--initial-cluster" not in caplog.text
 

@@ -64,10 +64,10 @@ async def test_revisions_beyond_the_retention_are_compacted(
         node = nodes.by_name["a"]
         for _ in range(30):
             await put(node, b"k")
-        await until_async(lambda: node.compact_revision == node.revision - 10)
+        await until_async(lambda: node.machine.compact_revision == node.revision - 10)
         for _ in range(5):
             await put(node, b"k")
-        await until_async(lambda: node.compact_revision == node.revision - 10)
+        await until_async(lambda: node.machine.compact_revision == node.revision - 10)
 
 
 @on_loop
@@ -76,7 +76,7 @@ async def test_hashes_are_compared_at_the_configured_interval(tmp_path: Path, se
     settings = {"compact_hash_check_s": 0.0, setting: 0.05}
     async with running(tmp_path, "a", "b", **settings) as nodes:
         leader = await nodes.leader()
-        await until_async(lambda: leader.background_tasks.corruption_checker.equal >= 2)
+        await until_async(lambda: leader.maintenance.corruption_checker.equal >= 2)
 
 
 @on_loop
@@ -131,10 +131,10 @@ async def test_members_that_differ_in_every_setting_reach_the_same_state(tmp_pat
                 await put(asked, b"leased", lease=lease)
                 # This replaces the previous lease.
                 item = BatchItem(b"b", -1, BatchAction.PUT_NEW_LEASE, b"v", lease + 1, 1, "why")
-                await asked.write_batch_async([item])
+                await asked.kv.write_batch_async([item])
 
         async def hashes_match() -> bool:
-            return len({await each.hash() for each in members}) == 1
+            return len({await each.maintenance.hashes.of_state() for each in members}) == 1
 
         await until_async(hashes_match)
     finally:

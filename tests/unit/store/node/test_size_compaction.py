@@ -37,7 +37,7 @@ def settings_for(size: int) -> dict[str, Any]:
 async def rewrite(node: Node, sizes: Iterable[int]) -> None:
     """Writes one key six times a second."""
     for size in sizes:
-        assert not node.over_quota(size)
+        assert not node.maintenance.over_quota(size)
         await put(node, b"k", bytes(size))
         await asyncio.sleep(1 / 6)
 
@@ -53,11 +53,11 @@ async def test_rewrites_never_fill_the_quota(
     async with running(tmp_path, "a", **settings_for(size)) as nodes:
         node = nodes.by_name["a"]
         await rewrite(node, [size] * 50)
-        assert node.compact_revision <= 0
+        assert node.machine.compact_revision <= 0
         await rewrite(
             node, (round(size * (1 + rng.uniform(-spread, spread))) for _ in range(count))
         )
-        assert node.compact_revision > 0
+        assert node.machine.compact_revision > 0
         assert (await get(node, b"k", revision=node.revision - 30)).kvs
 
 
@@ -69,17 +69,17 @@ async def test_large_live_data_is_no_reason_to_compact(tmp_path: Path, size: int
         for number in range(80):
             await put(node, b"live/%d" % number, bytes(size))
         await rewrite(node, [size // 10] * 30)
-        assert node.compact_revision <= 0
+        assert node.machine.compact_revision <= 0
         await rewrite(node, [size] * 60)
         await asyncio.sleep(3)
         index = node.machine.applied_index
         await asyncio.sleep(10)
         assert node.machine.applied_index == index
-        assert 0 < node.compact_revision < node.revision - 5
+        assert 0 < node.machine.compact_revision < node.revision - 5
 
         request = rpc_pb2.DeleteRangeRequest(key=b"live/", range_end=b"live0")
         await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
-        await until_async(lambda: node.status().db_in_use < 10 * size)
+        await until_async(lambda: node.status.endpoint().db_in_use < 10 * size)
 
 
 @pytest.mark.integration
@@ -93,9 +93,11 @@ async def test_follower_protects_its_smaller_quota_after_a_restart(
         await nodes.by_name["b"].stop()
         follower = await nodes.start("b", nodes.urls("a", "b"), **settings_for(size))
         await nodes.have_lead(leader)
-        await until_async(lambda: leader.compact_revision > 0)
+        await until_async(lambda: leader.machine.compact_revision > 0)
         await rewrite(leader, [size] * 60)
-        assert not follower.alarms() and leader.compact_revision < leader.revision - 30
+        assert (
+            not follower.status.alarms() and leader.machine.compact_revision < leader.revision - 30
+        )
 
 
 @on_loop
@@ -112,5 +114,5 @@ async def test_skipped_revisions_do_not_count_as_retained(
                 await node.write_async(CommandKind.RAISE_REVISION, raised.to_bytes(8))
             revisions.append(raised or await put(node, b"k"))
             await until_async(
-                lambda: node.compact_revision == revisions[-11] and node.machine.swept
+                lambda: node.machine.compact_revision == revisions[-11] and node.machine.swept
             )

@@ -17,6 +17,7 @@ from kvstore.store.storage.lmdb_store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import forget_logs, put, running
 
@@ -39,7 +40,7 @@ async def test_every_member_compacts_its_log_after_a_snapshot(
     async with running(tmp_path, "a", "b", **settings) as nodes:
         leader = await nodes.leader()
         for member in nodes.by_name.values():
-            raft = member.runtime.core.raft
+            raft = runtime_of(member).core.raft
 
             async def log_compacted(raft: RaftNode = raft, before: int = raft.floor_index) -> bool:
                 await put(leader, b"k", _VALUE)
@@ -61,11 +62,11 @@ async def test_failed_snapshot_attempt_is_retried(
             for _ in range(6):
                 await put(node, b"k", _VALUE)
             await until_async(lambda: "ZeroDivisionError" in caplog.text)
-        before = node.runtime.core.raft.floor_index
+        before = runtime_of(node).core.raft.floor_index
 
         async def log_compacted() -> bool:
             await put(node, b"k", _VALUE)
-            return node.runtime.core.raft.floor_index > before
+            return runtime_of(node).core.raft.floor_index > before
 
         await until_async(log_compacted)
 
@@ -88,20 +89,22 @@ async def test_snapshot_for_a_follower_is_verified_once(
         await behind.stop()
         await put(leader, b"k")
         await forget_logs(leader)
-        snapshots = leader.runtime.snapshots
+        snapshots = runtime_of(leader).snapshots
 
         async def has_two() -> bool:
             """Returns whether the second snapshot exists, which would otherwise be created and
             verified during the test."""
             await put(leader, b"k")
-            return not snapshots._needs_second_snapshot(leader.runtime.core.applier.applied_index)
+            return not snapshots._needs_second_snapshot(
+                runtime_of(leader).core.applier.applied_index
+            )
 
         await until_async(has_two)
         await until_async(lambda: not snapshots.due())
         monkeypatch.setattr(snapshot, "verify", count)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
-        latest = leader.runtime.snapshots.latest
+        latest = runtime_of(leader).snapshots.latest
         assert latest is not None
         # It may have created another snapshot in the meantime.
         ours = [path.name.partition(".")[0] for path in read if path.parent == latest.path.parent]
@@ -167,7 +170,7 @@ async def test_new_cluster_does_not_send_a_snapshot_its_first_member_never_insta
     async with running(tmp_path) as nodes:
         alone = await nodes.start(name, nodes.urls("a", "b", "c"), force_new_cluster=True)
         await nodes.leader()
-        await alone.member_add(["http://new:2380"], True)
+        await alone.cluster.add(["http://new:2380"], True)
         urls = nodes.urls(name, "new")
         new = await nodes.start("new", urls, initial_cluster_state="existing")
         await until_async(lambda: {*new.machine.members} == {*alone.machine.members})
@@ -182,7 +185,7 @@ async def test_corrupt_snapshot_does_not_block_a_follower(tmp_path: Path) -> Non
         behind = next(node for node in nodes.by_name.values() if node is not leader)
         await behind.stop()
         await put(leader, b"k")
-        damaged = (await leader.runtime.snapshots.make()).path
+        damaged = (await runtime_of(leader).snapshots.make()).path
         damaged.write_bytes(damaged.read_bytes()[:-1])
         await forget_logs(leader)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
@@ -198,11 +201,11 @@ async def test_snapshot_is_not_started_without_enough_free_space(
     async with running(tmp_path, "a", wal_segment_bytes=64 << 20) as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k")
-        snapshots = node.runtime.snapshots
+        snapshots = runtime_of(node).snapshots
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 500 << 20)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 450 << 20)
         with pytest.raises(StorageError, match="needs 450 MiB, and 500 MiB are free"):
             await snapshots.make()
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 400 << 20)
-        applied = node.runtime.core.raft.applied_index
+        applied = runtime_of(node).core.raft.applied_index
         assert (await snapshots.make()).index >= applied

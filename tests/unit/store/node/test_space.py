@@ -15,6 +15,7 @@ from kvstore.store.statemachine import CommandKind, features
 from kvstore.store.statemachine.features import SPACE_MANAGEMENT
 from kvstore.store.statemachine.limits import JOURNAL_PREFIX
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, get, put, running
@@ -27,18 +28,18 @@ BY_SIZE = {**MANUAL, "auto_compaction_quota_percent": 50}
 
 async def write(node: Node, key: bytes, size: int = SIZE) -> None:
     """Writes as a front end does, and fails if that is rejected."""
-    assert not node.over_quota(size)
+    assert not node.maintenance.over_quota(size)
     await put(node, key, bytes(size))
 
 
 async def fill(node: Node, size: int = SIZE, cost: int = SIZE) -> None:
     """Adds keys until the member rejects one."""
     for number in range(2 * QUOTA // size):
-        if node.over_quota(cost) or node.alarms():
+        if node.maintenance.over_quota(cost) or node.status.alarms():
             break
         await put(node, b"live/%d" % number, bytes(size))
         await asyncio.sleep(0.05 if cost else 0.5)
-    await until_async(node.alarms)
+    await until_async(node.status.alarms)
 
 
 async def delete_all(node: Node) -> None:
@@ -58,7 +59,9 @@ async def activate(node: Node, alarm: int) -> None:
 
 def hashes_agree(nodes: Nodes) -> Any:
     async def agree() -> bool:
-        return len({await node.hash() for node in nodes.by_name.values()}) == 1
+        return (
+            len({await node.maintenance.hashes.of_state() for node in nodes.by_name.values()}) == 1
+        )
 
     return until_async(agree)
 
@@ -71,7 +74,7 @@ async def test_a_writer_that_outruns_the_compaction_is_not_rejected(tmp_path: Pa
             await asyncio.gather(*(write(node, b"k") for _ in range(QUOTA // SIZE)))
             await asyncio.sleep(0.05)
         await asyncio.sleep(1)
-        assert not node.alarms() and node.machine.used_bytes < QUOTA * 0.6
+        assert not node.status.alarms() and node.machine.used_bytes < QUOTA * 0.6
 
 
 @pytest.mark.integration
@@ -90,10 +93,10 @@ async def test_a_returning_member_stays_within_its_quota(tmp_path: Path, setting
         slow_sweep = {"compaction_sleep_ms": 5_000.0, "auto_defrag": False}
         late = await nodes.start("c", nodes.urls("a", "b", "c"), **slow_sweep)
         sizes = []
-        late.runtime.core.applier.observers.append(lambda _: sizes.append(late.machine.used_bytes))
+        late.kv.subscribe(lambda _: sizes.append(late.machine.used_bytes))
         await until_async(lambda: late.revision == leader.revision)
         await asyncio.sleep(1)
-        assert not leader.alarms() and max(sizes) < QUOTA
+        assert not leader.status.alarms() and max(sizes) < QUOTA
 
 
 @pytest.mark.parametrize("second", ["request_put", "request_delete_range"])
@@ -104,10 +107,10 @@ async def test_versions_within_one_revision_are_history(tmp_path: Path, second: 
         first = {"request_put": {"key": b"k", "value": bytes(4 * SIZE)}}
         request = rpc_pb2.TxnRequest(success=[first, {second: {"key": b"k"}}])
         for _ in range(QUOTA // SIZE // 2):
-            assert not node.over_quota(4 * SIZE)
+            assert not node.maintenance.over_quota(4 * SIZE)
             await node.write_async(CommandKind.TXN, request.SerializeToString())
             await asyncio.sleep(0.15)
-        assert not node.alarms() and node.machine.used_bytes < QUOTA * 0.7
+        assert not node.status.alarms() and node.machine.used_bytes < QUOTA * 0.7
 
 
 @pytest.mark.integration
@@ -118,8 +121,8 @@ async def test_an_old_measurement_raises_no_alarm(tmp_path: Path) -> None:
         await nodes.have_lead(leader := nodes.by_name["a"])
         late = nodes.by_name["c"]
         await fill(leader, 10 * SIZE, 0)
-        await until_async(lambda: (late.member_id, rpc_pb2.NOSPACE) in late.alarms())
-        late.runtime.background = lambda: False  # no sweep
+        await until_async(lambda: (late.member_id, rpc_pb2.NOSPACE) in late.status.alarms())
+        runtime_of(late).background = lambda: False  # no sweep
         await delete_all(leader)
         await asyncio.sleep(1)
         request = rpc_pb2.AlarmRequest(action="DEACTIVATE", memberID=late.member_id, alarm=1)
@@ -127,7 +130,7 @@ async def test_an_old_measurement_raises_no_alarm(tmp_path: Path) -> None:
         for _ in range(10):
             await write(leader, b"k", 10)
             await asyncio.sleep(0.3)
-        assert late.machine.over_quota(0) and not late.over_quota(10)
+        assert late.machine.over_quota(0) and not late.maintenance.over_quota(10)
 
 
 @pytest.mark.integration
@@ -142,10 +145,10 @@ async def test_partly_filled_pages_reject_no_write(tmp_path: Path, auto_defrag: 
             await asyncio.gather(*(write(node, key, 400) for key in keys))
             await asyncio.sleep(0.3)
         await asyncio.sleep(6)
-        assert not node.alarms()
-        assert (node.status().db_in_use < QUOTA) == auto_defrag
+        assert not node.status.alarms()
+        assert (node.status.endpoint().db_in_use < QUOTA) == auto_defrag
         assert (await get(node, b"0", range_end=b":")).count == 2_000
-        node.runtime.opened.files.verify_store()
+        runtime_of(node).opened.files.verify_store()
 
 
 @on_loop
@@ -160,9 +163,9 @@ async def test_nospace_clears_itself_once_there_is_room(
         await node.stop()
         node = await nodes.start("a", nodes.urls("a"))
         await asyncio.sleep(10)
-        assert node.alarms()
+        assert node.status.alarms()
         await delete_all(node)
-        await until_async(lambda: not node.alarms(), timeout_s=2)
+        await until_async(lambda: not node.status.alarms(), timeout_s=2)
         await write(node, b"k")
 
 
@@ -192,7 +195,7 @@ async def test_other_alarms_need_an_operator(
             await activate(node, rpc_pb2.CORRUPT)
         await asyncio.sleep(20)
         expected = rpc_pb2.CORRUPT if case == "corrupt" else rpc_pb2.NOSPACE
-        assert node.alarms() == [(node.member_id, expected)]
+        assert node.status.alarms() == [(node.member_id, expected)]
 
 
 @pytest.mark.integration
@@ -204,9 +207,9 @@ async def test_the_leader_clears_the_alarm_of_a_member_that_is_down(tmp_path: Pa
         await nodes.have_lead(leader := nodes.by_name["a"])
         await fill(small)
         await asyncio.sleep(5)
-        assert leader.alarms() == [(small.member_id, rpc_pb2.NOSPACE)]
+        assert leader.status.alarms() == [(small.member_id, rpc_pb2.NOSPACE)]
         await small.stop()
-        await until_async(lambda: not leader.alarms())
+        await until_async(lambda: not leader.status.alarms())
 
 
 @pytest.mark.integration
@@ -216,13 +219,13 @@ async def test_the_leader_clears_the_alarm_of_a_fenced_member(tmp_path: Path) ->
         await nodes.have_lead(leader := nodes.by_name["a"])
         fenced = nodes.by_name["c"]
         await fill(leader, 10 * SIZE, 0)
-        await until_async(lambda: len(leader.alarms()) == 3)
-        fenced.runtime.free_disk_bytes = lambda: 0
-        await until_async(lambda: fenced.fenced)
+        await until_async(lambda: len(leader.status.alarms()) == 3)
+        runtime_of(fenced).free_disk_bytes = lambda: 0
+        await until_async(lambda: fenced.maintenance.disk.fenced)
         await asyncio.sleep(2)
-        assert len(leader.alarms()) == 3
+        assert len(leader.status.alarms()) == 3
         await delete_all(leader)
-        await until_async(lambda: not leader.alarms())
+        await until_async(lambda: not leader.status.alarms())
         await write(leader, b"k")
 
 
@@ -230,14 +233,14 @@ async def test_the_leader_clears_the_alarm_of_a_fenced_member(tmp_path: Path) ->
 async def test_enabling_compaction_by_size_clears_an_earlier_alarm(tmp_path: Path) -> None:
     async with running(tmp_path, "a", **MANUAL) as nodes:
         node = nodes.by_name["a"]
-        await node.background_tasks.features.demand(SPACE_MANAGEMENT)
+        await node.maintenance.features.demand(SPACE_MANAGEMENT)
         await fill(node)
         await delete_all(node)
         await asyncio.sleep(5)
-        assert node.alarms()
+        assert node.status.alarms()
         await node.stop()
         node = await nodes.start("a", nodes.urls("a"), **BY_SIZE)
-        await until_async(lambda: not node.alarms())
+        await until_async(lambda: not node.status.alarms())
 
 
 @pytest.mark.integration
@@ -308,7 +311,7 @@ async def test_an_upgraded_cluster_can_be_rolled_back_until_space_is_short(
         assert "--auto-compaction-quota-percent=50" in warning.message
         await node.stop()
         node = await nodes.start("a", nodes.urls("a"), **BY_SIZE)
-        await until_async(lambda: node.compact_revision > 0)
+        await until_async(lambda: node.machine.compact_revision > 0)
         await asyncio.sleep(10)
         assert not node.machine.features
 
@@ -322,5 +325,5 @@ async def test_periodic_compaction_survives_frequent_leader_changes(tmp_path: Pa
             await nodes.have_lead(node := nodes.by_name[name])
             revisions.append(await put(node, b"k"))
             await asyncio.sleep(4)
-        assert revisions[1] <= node.compact_revision <= revisions[-3]
+        assert revisions[1] <= node.machine.compact_revision <= revisions[-3]
         assert (await get(node, b"k", revision=revisions[-3])).kvs

@@ -335,6 +335,6 @@ async def test_command_is_not_proposed_before_its_feature_is_enabled(tmp_path: P
         node, results = nodes.by_name["a"], []
         node.write(CommandKind.ZNODES, payload, lambda _, error: results.append(error))
         assert results == [ZOOKEEPER_DISABLED]
-        await node.background_tasks.features.demand(ZOOKEEPER)
+        await node.maintenance.features.demand(ZOOKEEPER)
         result = await node.write_async(CommandKind.ZNODES, payload)
         assert znodes.read_outcome(result.body).code == Code.OK

@@ -24,6 +24,7 @@ class Log:
 
     def __init__(self) -> None:
         self.is_leader, self.term, self.remote_members = True, 1, [2, 3]
+        self.kv = self.cluster = self
         self.failure = BatchFailure.NONE
         self.entries: list[int] = []
 

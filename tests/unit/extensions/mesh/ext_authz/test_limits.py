@@ -297,7 +297,7 @@ async def test_canceled_usage_query_does_not_double_count(tmp_path: Path) -> Non
         key = await cluster.key("alice")
         assert (await cluster.check("a", key)).status == 200
         node = cluster.world.registries["a"].node
-        submit, is_written = node.write_batch_async, asyncio.Event()
+        submit, is_written = node.kv.write_batch_async, asyncio.Event()
 
         async def slowly(*arguments: Any, **more: Any) -> Any:
             answer = await submit(*arguments, **more)
@@ -305,7 +305,7 @@ async def test_canceled_usage_query_does_not_double_count(tmp_path: Path) -> Non
             await asyncio.sleep(0.05)
             return answer
 
-        node.write_batch_async = slowly  # type: ignore[method-assign]
+        node.kv.write_batch_async = slowly  # type: ignore[method-assign]
         pending = asyncio.ensure_future(cluster.admin("GetUsage"))
         await is_written.wait()
         pending.cancel()
@@ -326,7 +326,7 @@ async def test_usage_write_that_fails_after_its_query_was_canceled_logs_no_error
             await asyncio.sleep(1)
             raise EtcdError(Code.UNAVAILABLE, "no leader")
 
-        cluster.world.registries["a"].node.write_batch_async = fail_later  # type: ignore[method-assign]
+        cluster.world.registries["a"].node.kv.write_batch_async = fail_later  # type: ignore[method-assign]
         query = asyncio.ensure_future(cluster.admin("GetUsage"))
         await is_writing.wait()
         query.cancel()
@@ -459,13 +459,13 @@ async def test_new_client_is_not_charged_for_a_predecessor_of_the_same_name(tmp_
     async with quota_cluster(tmp_path) as cluster:
         key = await cluster.key("alice", per_day=1)
         node = cluster.world.registries["a"].node
-        submit, is_revoked = node.write_batch_async, asyncio.Event()
+        submit, is_revoked = node.kv.write_batch_async, asyncio.Event()
 
         async def later(*arguments: Any, **more: Any) -> Any:
             await is_revoked.wait()
             return await submit(*arguments, **more)
 
-        node.write_batch_async = later  # type: ignore[method-assign]
+        node.kv.write_batch_async = later  # type: ignore[method-assign]
         last = asyncio.ensure_future(cluster.check("a", key))
         await asyncio.sleep(0.01)
         await cluster.admin("RevokeKey", client="alice")

@@ -321,7 +321,7 @@ async def test_one_wrong_clock_does_not_misdate_a_certificate(keys: Path, ahead_
     member = await Member(keys).open()
     expected = (await member.sign()).certificates
     node, now_ms = member.node, member.node.wall_ms()
-    node.connected_members, node.later_s = [2, 3], ahead_s
+    node.cluster.connected_members, node.later_s = [2, 3], ahead_s
     node.peer_rpc = SimpleNamespace(call=AsyncMock(return_value=now_ms))
     right, signed = (
         x509.load_pem_x509_certificate(each.encode()).not_valid_after_utc

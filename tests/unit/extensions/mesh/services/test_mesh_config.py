@@ -43,7 +43,7 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
             "v3",
             "v4",
         ]
-        await registry.node.write_batch_async(
+        await registry.node.kv.write_batch_async(
             [BatchItem(each.key, ANY_REVISION, BatchAction.DELETE)]
         )
         assert len((await source.snapshot()).policies.resources) == 4

@@ -96,16 +96,16 @@ async def test_usage_has_a_size_limit(tmp_path, quota_bytes, percent, days):
 async def test_a_record_that_is_renewed_during_the_cleanup_stays(tmp_path):
     async with registry_cluster(tmp_path, "a") as cluster:
         node = (await cluster.leader()).node
-        node.wall_ms, write = lambda: NOW_MS, node.write_batch_async
+        node.wall_ms, write = lambda: NOW_MS, node.kv.write_batch_async
         await issued(node, b"web", 400)
 
         async def renew_and_write(items):
             await issued(node, b"web", -1)
             return await write(items)
 
-        node.write_batch_async = AsyncMock(side_effect=renew_and_write)
+        node.kv.write_batch_async = AsyncMock(side_effect=renew_and_write)
         await delete_old_records(node)
-        node.write_batch_async.assert_awaited_once()
+        node.kv.write_batch_async.assert_awaited_once()
         assert await keys(node, ISSUED_PREFIX) == {ISSUED_PREFIX + b"web"}
 
 

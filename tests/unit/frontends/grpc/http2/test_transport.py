@@ -64,7 +64,7 @@ def running(*arguments: Any, **options: Any) -> Iterator[Running]:
 
 def test_responses_can_be_flushed_within_a_loop_iteration() -> None:
     """Used for puts that are acknowledged before they are applied
-    (`Node.enable_early_responses`)."""
+    (`KeyValues.enable_early_responses`)."""
     table = MethodTable()
     held: list[Call] = []
     table.unary("/t.T/Hold", held.append)

@@ -1,0 +1,343 @@
+"""`Node.kv`: reads of the state, batches of writes, and subscriptions to changes.
+
+Linearizable reads are retried after a leader change, except those of etcd's Range and Txn, which
+fail as they do in etcd. Writes and renewals need no retry here: `proposals` proposes lost entries
+again, and `leases.calls` forwards renewals to the new leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from kvstore import errors
+from kvstore.base.protobuf_wire import int_field
+from kvstore.errors import Code, EtcdError
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.callbacks import Done, awaited, converted
+from kvstore.store.node.interfaces import StateReader, WritingMember
+from kvstore.store.node.lifecycle import MemberRuntime
+from kvstore.store.node.limits import (
+    FIRST_STREAM_CHUNK_KEYS,
+    LARGE_RESPONSE_BYTES,
+    MAX_RESPONSES_IN_THREAD_BYTES,
+    MAX_STREAM_CHUNK_KEYS,
+)
+from kvstore.store.node.read_queue import Caller, Read, Reading
+from kvstore.store.node.results import BatchResult, ReadResult, decode_batch_result
+from kvstore.store.node.users import Users, is_denied
+from kvstore.store.statemachine import MEMBER, Change, Job, Principal, StateView
+from kvstore.store.statemachine.batch import largest, with_final_ttls
+from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
+from kvstore.store.statemachine.quota import batch_cost
+from kvstore.store.statemachine.ranges import RangeResult
+
+T = TypeVar("T")
+_Page = tuple[int, RangeResult]
+"""The result of a range read, after the store's revision."""
+
+
+class KeyValues:
+    """The keys of a running member."""
+
+    def __init__(
+        self,
+        node: WritingMember,
+        runtime: MemberRuntime,
+        users: Users,
+        over_quota: Callable[[int], bool],
+    ) -> None:
+        self._node, self._users, self._over_quota = node, users, over_quota
+        self._core, self._loop, self._disk = runtime.core, runtime.loop, runtime.disk_monitor
+        self._timeout_s = runtime.timing.request_s
+        self._worker = runtime.response_worker
+        self._joining_bytes = 0
+        """The size of the responses that the worker is joining."""
+        self.start_revision = node.revision
+        """The revision of the data directory at startup."""
+        self.watches = runtime.core.hub
+        self.peek = runtime.core.peek
+        self.range_chunks = partial(range_chunks, self)
+
+    @property
+    def paused(self) -> bool:
+        """Whether reads wait, because the store is being replaced."""
+        return self._core.jobs.paused
+
+    def subscribe(
+        self, callback: Callable[[Sequence[Change] | None], None], *prefixes: bytes
+    ) -> Callable[[], None]:
+        """Passes the changes under `prefixes`, or all changes, to `callback`. Returns a function
+        that ends the subscription.
+
+        The contract of `Overlay.changed` applies. A subscription counts as a watcher, so a follower
+        that has one applies entries without delay.
+        """
+        observers = self._core.applier.observers
+        observers.append(subscription := (callback, prefixes))
+        return partial(observers.remove, subscription)
+
+    def read(
+        self,
+        start: Reading[T],
+        done: Done[T],
+        *,
+        linearizable: bool,
+        caller: Caller | None = None,
+        short: bool = False,
+        retry: bool = True,
+    ) -> None:
+        """Runs an arbitrary read job on a view. See `Read` for `caller` and `short`. Without
+        `retry`, a leader change fails the read."""
+        if linearizable and retry:
+            send = partial(
+                self.read, start, linearizable=True, caller=caller, short=short, retry=False
+            )
+            ElectionRetry(send, done, self._timeout_s).start()
+            return
+        if linearizable and self._disk.fenced:
+            done(None, self._disk.problem)
+            return
+        read = Read(start, done, caller, short)
+        if not linearizable and caller is not None and self._node.machine.auth.enabled:
+            read = Read(start, partial(self._retry_denied, read), caller, short)
+        self._queue_read(read, linearizable)
+
+    def _queue_read(self, read: Read, linearizable: bool) -> None:
+        self._core.read(read, linearizable=linearizable)
+        self._loop.wake()
+
+    def _retry_denied(self, read: Read, result: object, error: EtcdError | None) -> None:
+        """Completes a local read, or runs it again after catching up if it was denied."""
+        if error is None or not is_denied(error) or not self._node.leader_id:
+            read.done(result, error)
+        else:
+            self._users.next_round().add_done_callback(lambda _round: self._queue_read(read, False))
+
+    async def read_async(
+        self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
+    ) -> T:
+        """Like `read`, but returns the result or raises the error."""
+        return await awaited(
+            lambda done: self.read(start, done, linearizable=linearizable, caller=caller)
+        )
+
+    def read_txn(
+        self,
+        request: rpc_pb2.TxnRequest,
+        serializable: bool,
+        done: Done[ReadResult],
+        caller: Caller | None = None,
+    ) -> None:
+        """Runs a read-only transaction."""
+
+        def job(view: StateView) -> Job[ReadResult]:
+            if caller is not None and view.auth.enabled:
+                yield from view.permit_txn(caller.principal, request)
+            body = yield from view.read_txn(request)
+            return ReadResult(view.revision, body)
+
+        self.read(job, done, linearizable=not serializable, caller=caller, retry=caller is None)
+
+    def range(
+        self, request: rpc_pb2.RangeRequest, done: Done[ReadResult], caller: Caller | None = None
+    ) -> None:
+        """Reads a range. The read is linearizable unless `request.serializable` is set."""
+        self.read(
+            partial(_read_range, request, caller),
+            converted(lambda page: ReadResult(page[0], page[1].body), done),
+            linearizable=not request.serializable,
+            caller=caller,
+            short=not request.range_end,
+        )
+
+    def range_response(
+        self, request: rpc_pb2.RangeRequest, done: Done[bytes], caller: Caller | None = None
+    ) -> None:
+        """Like `range`, but passes the encoded RangeResponse with its header to `done`."""
+
+        def assemble(page: _Page | None, error: EtcdError | None) -> None:
+            if page is None:
+                done(None, error)
+                return
+            revision, result = page
+            parts = (self._node.header(revision), *result.chunks)
+            size = sum(map(len, parts))
+            if size < LARGE_RESPONSE_BYTES:
+                done(b"".join(parts), None)
+            else:
+                self._join_in_thread(parts, size, done)
+
+        self.read(
+            partial(_read_range, request, caller),
+            assemble,
+            linearizable=not request.serializable,
+            caller=caller,
+            short=not request.range_end,
+            retry=False,
+        )
+
+    def _join_in_thread(self, parts: tuple[bytes, ...], size: int, done: Done[bytes]) -> None:
+        """Joins a large response, which at 200 MB would block the event loop for 0.1 s. Fails if
+        too many bytes are being joined."""
+
+        def joined(response: Any, failure: BaseException | None) -> None:
+            self._joining_bytes -= size
+            if failure is None:
+                done(response, None)
+            else:  # The only possible failure is running out of memory.
+                done(None, EtcdError(Code.RESOURCE_EXHAUSTED, f"etcdserver: {failure!r}"))
+
+        if self._joining_bytes and self._joining_bytes + size > MAX_RESPONSES_IN_THREAD_BYTES:
+            done(None, errors.TOO_MANY_REQUESTS)
+            return
+        self._joining_bytes += size
+        self._worker.submit(lambda: b"".join(parts), joined)
+
+    def write_batch(
+        self,
+        items: Sequence[BatchItem],
+        done: Done[BatchResult],
+        *,
+        if_term: int = 0,
+        principal: Principal | None = MEMBER,
+    ) -> None:
+        """Replicates independent single-key changes as one entry with one revision.
+
+        `principal` is the requesting principal, by default the member itself. `done` receives the
+        outcome of each item. With `if_term`, the batch applies only in that term. The whole batch
+        is rejected if an item exceeds the request size limit, or if it adds data while the database
+        is full.
+        """
+        assert all(item.key for item in items), "batch item without a key"
+        if principal is not MEMBER and largest(items) > self._node.config.max_request_bytes:
+            done(None, errors.REQUEST_TOO_LARGE)
+            return
+        cost = batch_cost(items)
+        if cost and self._disk.low_on_space:
+            done(None, errors.DISK_SPACE_LOW)
+            return
+        if cost and self._over_quota(cost):
+            done(None, errors.NO_SPACE)
+            return
+        items = with_final_ttls(items, self._node.machine.config.min_lease_ttl_s)
+        payload = batch_payload(self._node.wall_ms(), if_term, items, final_ttls=True)
+        self._node.write(
+            CommandKind.BATCH, payload, converted(decode_batch_result, done), principal
+        )
+
+    async def write_batch_async(
+        self, items: Sequence[BatchItem], *, if_term: int = 0, principal: Principal | None = MEMBER
+    ) -> BatchResult:
+        """Like `write_batch`, but returns the result or raises the error."""
+        return await awaited(
+            lambda done: self.write_batch(items, done, if_term=if_term, principal=principal)
+        )
+
+    def enable_early_responses(self, flush_responses: Callable[[], None]) -> None:
+        """Enables responding to an isolated simple put before it is applied.
+
+        `flush_responses` must flush pending responses immediately. The put is applied before any
+        other request is processed, so clients cannot observe the difference.
+        """
+        self._core.applier.flush_responses = flush_responses
+
+
+class ElectionRetry:
+    """One read, which `start` sends again until it has a result that no election caused."""
+
+    __slots__ = ("_deadline", "_done", "_send", "_timeout_s")
+
+    def __init__(
+        self, send: Callable[[Done[Any]], None], done: Done[Any], timeout_s: float
+    ) -> None:
+        """`timeout_s` limits the retries, counted from the first interruption."""
+        self._send = send
+        self._done = done
+        self._timeout_s = timeout_s
+        self._deadline = 0.0
+
+    def start(self) -> None:
+        """Sends the read."""
+        self._send(self._finished)
+
+    def _finished(self, value: Any, error: EtcdError | None) -> None:
+        if error is not None and error == errors.LEADER_CHANGED:
+            loop = asyncio.get_running_loop()
+            self._deadline = self._deadline or loop.time() + self._timeout_s
+            if loop.time() < self._deadline:
+                loop.call_soon(self.start)
+                return
+        self._done(value, error)
+
+
+def _read_range(
+    request: rpc_pb2.RangeRequest, caller: Caller | None, view: StateView
+) -> Job[_Page]:
+    if caller is not None and view.auth.enabled:
+        view.permit_range(caller.principal, request)
+    result = yield from view.range(request)
+    return view.revision, result
+
+
+async def range_chunks(
+    kv: StateReader, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Caller | None = None
+) -> AsyncIterator[tuple[int, bytes, bool]]:
+    """Reads a range in chunks of (revision, RangeResponse without header, is last), in key
+    order, at the revision of the first chunk.
+
+    The concatenated chunks equal the response of `range`. Only the last one has `count` and
+    `more`. No view stays pinned between chunks, so a slow reader holds no resources, but it
+    fails with COMPACTED if its revision is compacted meanwhile.
+    """
+    if request.count_only:
+        revision, result = await _page(kv, request, caller, linearizable=not request.serializable)
+        yield revision, result.body, True
+        return
+    part = rpc_pb2.RangeRequest()
+    part.CopyFrom(request)
+    limit, size = request.limit, FIRST_STREAM_CHUNK_KEYS
+    part.limit = min(size, limit) if limit > 0 else size
+    revision, result = await _page(kv, part, caller, linearizable=not request.serializable)
+    part.revision = request.revision if request.revision > 0 else revision
+    total, returned = result.count, result.returned
+    while result.more and not 0 < limit <= returned:
+        yield revision, _without_totals(result), False
+        part.key = result.last_key + b"\x00"
+        size = _next_size(size, sum(map(len, result.chunks)), max_bytes)
+        part.limit = min(size, limit - returned) if limit > 0 else size
+        _, result = await _page(kv, part, caller, linearizable=False)
+        returned += result.returned
+    yield revision, _without_totals(result) + _totals(result.more, total), True
+
+
+async def _page(
+    kv: StateReader, request: rpc_pb2.RangeRequest, caller: Caller | None, *, linearizable: bool
+) -> _Page:
+    frozen = rpc_pb2.RangeRequest()
+    frozen.CopyFrom(request)
+    reading = partial(_read_range, frozen, caller)
+    return await kv.read_async(reading, linearizable=linearizable, caller=caller)
+
+
+def _totals(more: bool, count: int) -> bytes:
+    """Encodes `more` and `count`, the trailing fields of a RangeResponse."""
+    return int_field(3, int(more)) + int_field(4, count)
+
+
+def _without_totals(result: RangeResult) -> bytes:
+    """Returns the encoded response without its trailing `more` and `count` fields."""
+    body, tail = result.body, _totals(result.more, result.count)
+    assert body.endswith(tail), "a range's body does not end with its totals"
+    return body[: len(body) - len(tail)]
+
+
+def _next_size(size: int, body_bytes: int, max_bytes: int) -> int:
+    """Returns the key count of the next chunk, doubled or halved to stay near `max_bytes`."""
+    if body_bytes * 2 <= max_bytes:
+        return min(size * 2, MAX_STREAM_CHUNK_KEYS)
+    if body_bytes > max_bytes:
+        return max(size // 2, 1)
+    return size

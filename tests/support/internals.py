@@ -1,0 +1,11 @@
+"""Access to the private components of a member, for tests that inspect or disturb them."""
+
+from __future__ import annotations
+
+from kvstore.store.node.lifecycle import MemberRuntime
+from kvstore.store.node.node import Node
+
+
+def runtime_of(node: Node) -> MemberRuntime:
+    """Returns the components of a node. Raises AttributeError if it has not opened its files."""
+    return node._runtime
