@@ -96,7 +96,7 @@ _KEYS_PER_OPERATION: Final = 4
 _SLICE_ITEMS: Final = 1024
 """The operations, ACL entries or results that are converted per slice."""
 _SLICE_BYTES: Final = 64 * 1024
-"""Packing or unpacking a larger payload takes a slice of its own."""
+"""Unpacking a larger payload takes a slice of its own."""
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
 }
@@ -132,16 +132,7 @@ def writes_payload(
 
 def encode_writes(request: Writes) -> Job[bytes]:
     """Like `writes_payload`, in slices."""
-    tagged: list[list[tuple[Any, ...]]] = []
-    for operations in request.writes:
-        tagged.append([])
-        for at in range(0, len(operations), _SLICE_ITEMS):
-            if at:
-                yield
-            part = operations[at : at + _SLICE_ITEMS]
-            tagged[-1] += [(_TAGS[type(each)], *each) for each in part]
-    keys = _KEYS_PER_OPERATION * sum(map(len, tagged))
-    return (yield from _encode(Writes, (*request[:-1], tagged), keys if keys < 256 else 0))
+    return _encode(Writes, request[:-1], request.writes)
 
 
 def open_session_payload(
@@ -178,12 +169,31 @@ def write_cost(operations: Sequence[Operation]) -> int:
     return cost
 
 
-def _encode(kind: type, fields: tuple[object, ...], keys: int = 0) -> Job[bytes]:
+def _encode(
+    kind: Any, fields: tuple[object, ...], writes: Sequence[Sequence[Any]] = ()
+) -> Job[bytes]:
     """Raises CommandError for a payload that would stop the members that apply it."""
+    packer = msgpack.Packer(autoreset=False)
+    pack, pack_header = packer.pack, packer.pack_array_header
+    keys = items = 0
     try:
-        payload: bytes = bytes((keys,)) + msgpack.packb((_TAGS[kind], *fields))
+        pack_header(1 + len(kind._fields))
+        for field in (_TAGS[kind], *fields):
+            pack(field)
+        if kind is Writes:
+            pack_header(len(writes))
+        for operations in writes:
+            keys += _KEYS_PER_OPERATION * len(operations)
+            pack_header(len(operations))
+            for each in operations:
+                if items >= _SLICE_ITEMS:
+                    items = 0
+                    yield
+                pack((_TAGS[type(each)], *each))
+                items += _item_count(each)
     except (ValueError, OverflowError) as error:
         raise CommandError(f"cannot encode a ZooKeeper command: {error}") from error
+    payload: bytes = bytes((keys if keys < 256 else 0,)) + packer.bytes()
     if len(payload) > _SLICE_BYTES:
         yield
     yield from decode_payload(payload)
@@ -202,10 +212,15 @@ def decode_payload(payload: bytes) -> Job[Request]:
                     items = 0
                     yield
                 operations[at] = _tagged(_OPERATIONS, each)
-                items += 1 + len(getattr(operations[at], "acl", ()))
+                items += _item_count(operations[at])
     except (ValueError, TypeError) as error:
         raise CommandError(f"invalid ZooKeeper command: {error}") from error
     return cast("Request", request)
+
+
+def _item_count(operation: Any) -> int:
+    kind = type(operation)
+    return 1 + len(operation.acl) if kind is Create or kind is SetAcl or kind is Import else 1
 
 
 def _tagged(table: Sequence[tuple[Any, str]], values: Any) -> Any:
