@@ -40,7 +40,7 @@ from kvstore.store.statemachine.leases import expire
 from kvstore.store.statemachine.meta import save_state
 from kvstore.store.statemachine.tables import LEASE_KEYS, Version, lease_id
 from kvstore.store.statemachine.write_txn import PendingState
-from kvstore.store.statemachine.znodes import NodeEvent, OpResult, TreeView
+from kvstore.store.statemachine.znodes import Code, NodeEvent, OpResult, TreeView
 from kvstore.store.statemachine.znodes import commands as znode_commands
 from kvstore.store.statemachine.znodes import reads as znode_reads
 from kvstore.store.statemachine.znodes.transaction import TreeTransaction
@@ -553,7 +553,10 @@ def _multi_blames_the_first() -> Patches:
     encode = zookeeper.jute.multi_body
 
     def body(opcodes: Sequence[int], results: Sequence[OpResult]) -> Any:
-        return encode(opcodes, sorted(results, key=lambda result: result.code))
+        ordered = sorted(results, key=lambda result: result.code)
+        if ordered and ordered[0].code:
+            ordered[1:] = [OpResult(Code.RUNTIME_INCONSISTENCY)] * (len(ordered) - 1)
+        return encode(opcodes, ordered)
 
     return [patch.object(zookeeper.jute, "multi_body", body)]
 

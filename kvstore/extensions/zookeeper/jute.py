@@ -69,6 +69,7 @@ _CREATES_WITH_STAT: Final = frozenset((OpCode.CREATE2, OpCode.CREATE_CONTAINER, 
 _SETS: Final = frozenset((OpCode.SET_DATA, OpCode.SET_ACL))
 _OPEN_ACL: Final = struct.pack(">iii5si6s", 1, 31, 5, b"world", 6, b"anyone")
 _CREATE: Final = int(OpCode.CREATE)
+_CREATE2: Final = int(OpCode.CREATE2)
 _SLICE_BYTES: Final = 16 * 1024
 _SLICE_RESULTS: Final = 1024
 
@@ -369,18 +370,21 @@ def _failure(code: int) -> bytes:
 
 
 def multi_body(opcodes: Sequence[int], results: Sequence[OpResult]) -> Job[bytes]:
-    """For a multi, whether or not it succeeded. The code of the response is OK in both cases."""
-    failed = any(result.code for result in results)
-    parts: list[bytes] = []
+    """For a multi, whether or not it succeeded. The code of the response is OK in both cases.
+
+    The last result of a failed multi is an error (see `Outcome`).
+    """
+    failed = bool(results) and results[-1].code != 0
+    body = bytearray()
     for at, opcode in enumerate(opcodes):
         if failed:
-            parts.append(_failure(results[at].code))
+            body += _failure(results[at].code)
         else:
-            kind = OpCode.CREATE2 if opcode in _CREATES_WITH_STAT else opcode
-            parts.append(_MULTI_HEADER.pack(kind, False, 0) + write_body(opcode, results[at]))
-        if len(parts) % _SLICE_RESULTS == 0:
+            kind = _CREATE2 if opcode in _CREATES_WITH_STAT else opcode
+            body += _MULTI_HEADER.pack(kind, False, 0) + write_body(opcode, results[at])
+        if (at + 1) % _SLICE_RESULTS == 0:
             yield
-    return b"".join(parts) + MULTI_END
+    return bytes(body + MULTI_END)
 
 
 def multi_read_result(read: GetData | GetChildren, code: int, body: bytes) -> bytes:
