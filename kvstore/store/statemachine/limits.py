@@ -19,8 +19,9 @@ SLICE_DELETES = 512
 """The number of keys deleted per slice (4 to 8 µs each)."""
 
 CHANGES_MAX = 16_384
-"""The maximum number of changes that a batch lists for watchers. Beyond it, they read the
-history."""
+REVISION_CHANGES_MAX = 8_192
+"""The maximum number of changes that a batch, and one revision in it, lists for watchers and
+caches. They process the list without yielding. Beyond either, they read the store in slices."""
 
 SLICE_OPERATIONS = 512
 """The number of transaction operations evaluated or executed per slice (10 µs per put)."""

@@ -25,6 +25,7 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     CHANGES_MAX,
     DEAD_STEP_KEYS,
+    REVISION_CHANGES_MAX,
     SLICE_DELETES,
     VERSION_CACHE_ENTRIES,
     VERSION_KEY_BYTES,
@@ -175,7 +176,7 @@ class PendingState:
         self.changes: list[Change] = []
         """All changes of the batch; empty once it has `overflowed`."""
         self.overflowed = False
-        """Whether there were more than CHANGES_MAX changes."""
+        """Whether there were too many changes to list (see CHANGES_MAX)."""
         self.puts = 0
         self.deletes = 0
         """The number of operations, even those that matched nothing, plus keys deleted with their
@@ -377,7 +378,7 @@ class PendingState:
 
     def _should_list(self, count: int) -> bool:
         """Returns whether to list `count` more changes. Discards the list if it would overflow."""
-        if not self.overflowed and len(self.changes) + count > CHANGES_MAX:
+        if len(self.changes) + count > CHANGES_MAX or self.sub > REVISION_CHANGES_MAX:
             self.overflowed = True
             self.changes.clear()
         return not self.overflowed
