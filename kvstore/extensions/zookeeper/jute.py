@@ -309,14 +309,6 @@ def string_body(text: str) -> bytes:
     return _INT.pack(len(data)) + data
 
 
-def strings_body(strings: Sequence[str]) -> bytes:
-    """For the elements of a list of strings."""
-    encoded = list(map(str.encode, strings))
-    parts = encoded * 2
-    parts[::2], parts[1::2] = map(_INT.pack, map(len, encoded)), encoded
-    return b"".join(parts)
-
-
 def token_body(token: bytes | None) -> bytes:
     """For SASL, also if it fails: Java's client ignores the code, and fails on a null token."""
     return _buffer(token)
@@ -332,10 +324,9 @@ def data_body(data: bytes | None, stat: Stat) -> bytes:
     return _buffer(data) + _STAT.pack(*stat)
 
 
-def children_body(names: Sequence[str], stat: Stat | None = None) -> bytes:
-    """For getChildren and getEphemerals, and with `stat` for getChildren2."""
-    body = _INT.pack(len(names)) + strings_body(names)
-    return body if stat is None else body + _STAT.pack(*stat)
+def children_body(names: Sequence[str]) -> bytes:
+    """For getEphemerals."""
+    return _INT.pack(len(names)) + b"".join(map(string_body, names))
 
 
 def acl_body(acl: Sequence[Acl], stat: Stat) -> bytes:

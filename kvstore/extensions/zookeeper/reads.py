@@ -21,7 +21,7 @@ from kvstore.store.statemachine.znodes import (
 
 MAX_MULTI_READ_BYTES: Final = 16 * 1024 * 1024
 _SLICE_PATHS: Final = 64
-_SLICE_NAMES: Final = 4096
+_SLICE_NAMES: Final = 32_768
 _SLICE_WORK: Final = 1024 * 1024
 _SHORT_READ_SLICES: Final = 2
 
@@ -83,12 +83,12 @@ def _get_children(reader: Reader, tree: TreeView, request: messages.GetChildren)
 def list_children(reader: Reader, tree: TreeView, request: messages.GetChildren) -> Job[bytes]:
     """Executes a getChildren without its watch."""
     node = tree.read(request.path, reader.identities)
-    names = yield from tree.children(request.path)
+    names = yield from tree.framed_children(request.path)
     parts = [jute.int_body(len(names))]
     for at in range(0, len(names), _SLICE_NAMES):
         if at:
             yield
-        parts.append(jute.strings_body(names[at : at + _SLICE_NAMES]))
+        parts.append(b"".join(names[at : at + _SLICE_NAMES]))
     if request.with_stat:
         parts.append(jute.stat_body(node.stat))
     return b"".join(parts)

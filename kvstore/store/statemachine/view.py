@@ -6,7 +6,7 @@ cannot reuse pinned pages, so a view should live for a few seconds at most.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 from typing import Final
 
@@ -217,9 +217,9 @@ class StateView:
         """Lists the keys with a prefix; see `key_listing`."""
         return live_keys(self._txn, self.revision, prefix, limit, after)
 
-    def names(self, prefix: bytes) -> Job[list[bytes]]:
+    def names(self, prefix: bytes, is_valid: Callable[[bytes], bool]) -> Job[list[bytes]]:
         """Lists the names directly below a prefix that ends in a slash; see `folder_cache`."""
-        return self._cache.folders.names(self._txn, self.revision, prefix)
+        return self._cache.folders.names(self._txn, self.revision, prefix, is_valid)
 
     def key_sizes(self, position: bytes) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
         """Measures the next few keys; see `key_listing`."""

@@ -7,6 +7,7 @@ from typing import Final
 
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.statemachine.auth.principal import Principal
+from kvstore.store.statemachine.folder_cache import set_name, unframed
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.results import DELETE, PUT, Change
 from kvstore.store.statemachine.view import StateView
@@ -169,17 +170,22 @@ class TreeView:
 
     def children(self, path: str) -> Job[list[str]]:
         """Returns the sorted names of a node's children."""
+        framed = yield from self.framed_children(path)
+        names: list[str] = []
+        for at in range(0, len(framed), _SLICE_NAMES):
+            if at:
+                yield
+            names.extend(map(bytes.decode, map(unframed, framed[at : at + _SLICE_NAMES])))
+        return names
+
+    def framed_children(self, path: str) -> Job[list[bytes]]:
+        """Like `children`, with each name encoded after its length as four bytes."""
         path = path or "/"
         if not is_valid(path):
             return []
-        encoded = yield from self._view.names(self._keys.descendants(path))
-        names: list[str] = []
-        for at in range(0, len(encoded), _SLICE_NAMES):
-            if at:
-                yield
-            names += _valid_names(encoded[at : at + _SLICE_NAMES])
-        if path in BUILT_IN:
-            return sorted({*names, *(each.rpartition("/")[2] for each in _built_in_below(path, 1))})
+        names = yield from self._view.names(self._keys.descendants(path), _is_valid_name)
+        for each in _built_in_below(path, 1):
+            set_name(names, each.rpartition("/")[2].encode(), True)
         return names
 
     def count_descendants(self, path: str) -> Job[int]:
@@ -211,8 +217,8 @@ class TreeView:
     def orphaned_sessions(self) -> Job[list[int]]:
         """Returns the ended sessions that may still have ephemeral nodes, and must be closed."""
         orphaned: list[int] = []
-        for at, name in enumerate((yield from self._view.names(self._keys.owners)), 1):
-            number = parsed_session_id(name)
+        for at, key in enumerate((yield from self._view.keys(self._keys.owners)), 1):
+            number = parsed_session_id(key[len(self._keys.owners) :])
             if number and self.session(number) is None:
                 orphaned.append(number)
             if at % _SLICE_NODES == 0:
@@ -249,12 +255,9 @@ class TreeView:
         return read_counters(path, self._stored(self._keys.counters(path)))
 
 
-def _valid_names(encoded: list[bytes]) -> list[str]:
-    """Decodes node names, and skips invalid ones that an etcd client has written."""
-    joined = decoded_path(b"/" + b"/".join(encoded))
-    if joined is not None and joined != "/":
-        return joined[1:].split("/")
-    return [path[1:] for name in encoded if name and (path := decoded_path(b"/" + name))]
+def _is_valid_name(name: bytes) -> bool:
+    """An etcd client can write keys with names that ZooKeeper does not allow."""
+    return name != b"" and decoded_path(b"/" + name) is not None
 
 
 def _built_in_below(path: str, levels: int) -> list[str]:

@@ -230,10 +230,10 @@ def test_folder_cache_evicts_beyond_its_capacity() -> None:
     bench.put(b"a/1")
     revision, cache = bench.machine.revision, FolderCache(bench.machine.revision, max_bytes=500)
     full, empty = bench.store.read(), new_bench().store.read()
-    assert run(cache.names(full, revision, b"a/")) == [b"1"]
-    assert run(cache.names(empty, revision, b"a/")) == [b"1"]
-    assert run(cache.names(full, revision, b"b/")) == []
-    assert run(cache.names(empty, revision, b"a/")) == []
+    assert run(cache.names(full, revision, b"a/", bool)) == [b"\0\0\0\x011"]
+    assert run(cache.names(empty, revision, b"a/", bool)) == [b"\0\0\0\x011"]
+    assert run(cache.names(full, revision, b"b/", bool)) == []
+    assert run(cache.names(empty, revision, b"a/", bool)) == []
 
 
 def test_tree_and_sessions_survive_a_backup_in_etcds_format(tmp_path: Path) -> None:
