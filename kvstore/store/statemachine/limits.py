@@ -124,6 +124,10 @@ cache."""
 SLICE_BATCH = 128
 """The number of BATCH items applied per slice (about 40 µs each, including the journal)."""
 
+ZNODE_KEYS_MAX = 4
+"""The keys that a ZooKeeper operation can change: a node, its index entry, its counters and its
+parent's counters. The first byte of a ZNODES payload is this times the operations, or 0."""
+
 LOCK_DELAY_MAX_NS = 60 * 10**9
 """Longer lock delays are capped, because a delay cannot be canceled."""
 

@@ -31,10 +31,12 @@ from kvstore.store.statemachine.auth.permissions import ANONYMOUS
 from kvstore.store.statemachine.auth.principal import split
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.command import CommandKind, batch_length, decode
+from kvstore.store.statemachine.limits import ZNODE_KEYS_MAX
 from raft.types import Entry, EntryKind
 
 _SMALL_TXN_MAX: Final = 32
-"""A transaction with at most this many compares or operations is fast in any state."""
+_SMALL_TXN_OPERATIONS: Final = 128
+"""A transaction with at most these numbers of compares and operations is fast in any state."""
 
 _TXN: Final = bytes((CommandKind.TXN,))
 _WITHOUT_REVISION: Final = frozenset(
@@ -104,6 +106,9 @@ def keys_named(
     the entry does not operate on keys, or it has ranges or very many keys and may be slow. A
     transaction may read a range if `is_cheap` accepts the request ID, key and range end. While
     the member `is_indexing` deleted keys, deleting a znode may have to pass its former children.
+
+    A ZooKeeper operation counts as one key. The others that it may change, its index entry and
+    counters, mostly share their pages with those of the neighboring operations.
     """
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
     if command is None:
@@ -116,7 +121,7 @@ def keys_named(
     if kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH):
         return batch_length(payload)
     if kind == CommandKind.ZNODES:
-        return payload[0] if payload and not is_indexing else 0
+        return payload[0] // ZNODE_KEYS_MAX if payload and not is_indexing else 0
     try:
         if kind == CommandKind.DELETE_RANGE:
             return 0 if DeleteRangeRequest.FromString(payload).range_end else 1
@@ -136,7 +141,7 @@ def _keys_in(request: TxnRequest) -> tuple[int, list[tuple[bytes, bytes]]]:
     """Returns `keys_named` regardless of range reads, and the key and range end of those reads."""
     compares, success, failure = request.compare, request.success, request.failure
     operations = max(len(success), len(failure))
-    if operations > _SMALL_TXN_MAX or len(compares) > _SMALL_TXN_MAX:
+    if operations > _SMALL_TXN_OPERATIONS or len(compares) > _SMALL_TXN_MAX:
         return 0, []
     # Slices are faster to iterate, because protobuf ends an iteration by raising IndexError.
     for compare in compares[:]:

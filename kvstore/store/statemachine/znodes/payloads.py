@@ -13,6 +13,7 @@ import msgpack
 
 from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.jobs import Job, run
+from kvstore.store.statemachine.limits import ZNODE_KEYS_MAX
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
 from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
@@ -91,8 +92,6 @@ _OPERATIONS: Final = (
     (Import, "sdAqqiiiiqq"),
 )
 _SCALAR_LETTERS: Final[dict[type, str]] = {str: "s", bytes: "bd", type(None): "d"}
-_KEYS_PER_OPERATION: Final = 4
-"""A node, its index entry, its counters and its parent's counters."""
 _SLICE_ITEMS: Final = 1024
 """The operations, ACL entries or results that are converted per slice."""
 _SLICE_BYTES: Final = 64 * 1024
@@ -183,7 +182,7 @@ def _encode(
         if kind is Writes:
             pack_header(len(writes))
         for operations in writes:
-            keys += _KEYS_PER_OPERATION * len(operations)
+            keys += ZNODE_KEYS_MAX * len(operations)
             pack_header(len(operations))
             for each in operations:
                 if items >= _SLICE_ITEMS:

@@ -103,6 +103,24 @@ def test_znode_writes_are_sliced_until_deleted_keys_are_indexed(
     assert create_is_held("/b")
 
 
+def test_pipelined_znode_writes_of_several_sessions_are_held() -> None:
+    cluster = Cluster(1)
+    leader = cluster.elect()
+    machine = leader.core.machine
+    features = features_payload({ZOOKEEPER: KNOWN[ZOOKEEPER]}, list(machine.members))
+    cluster.command(leader, CommandKind.FEATURES, features)
+    cluster.settle()
+    while machine.index_deleted_keys():
+        pass
+    before = machine.revision
+    payload = znodes.writes_payload(b"/zookeeper/", 0, 0, (), [[znodes.SetData("/", b"")]] * 16)
+    for _ in range(9):
+        cluster.command(leader, CommandKind.ZNODES, payload)
+    cluster.settle()
+    assert machine.revision == before + 9 * 16
+    assert machine.holds
+
+
 def test_short_reads_match_a_model_even_if_their_callbacks_commit(tmp_path: Path) -> None:
     bench, rng = Bench(open_store("lmdb", tmp_path / "db")), random.Random(3)
     jobs = ReadJobs(lambda: bench.machine, lambda: 0.0)
