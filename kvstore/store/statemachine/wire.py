@@ -34,7 +34,8 @@ def pair(key: bytes, value: bytes, *, create: int, mod: int, version: int, lease
             varint(mod),
             b"\x20",
             varint(version),
-            b"\x2a" + varint(len(value)) + value if value else b"",
+            b"\x2a" + varint(len(value)) if value else b"",
+            value,
             b"\x30" + varint(lease) if lease else b"",
         )
     )

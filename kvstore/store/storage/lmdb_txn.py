@@ -25,6 +25,8 @@ from kvstore.store.storage.long_keys import LongKeys, pointer_of
 _extend: Final = google_crc32c.extend
 _PAYLOAD_END: Final = -CRC_BYTES
 _AFTER_ALL_KEYS: Final = b"\xff" * 511
+_COPIED_BYTES_MAX: Final = 4096
+"""Joining a longer value to its key costs more than a second call for the checksum."""
 _LONG_KEYS_BYTES: Final = 64 * 1024
 """The approximate total size of the long keys returned in one batch."""
 
@@ -324,17 +326,40 @@ class LmdbWriteTxn(LmdbReadTxn):
         spec = self._tables[table]
         try:
             if 0 < len(key) <= KEY_BYTES_MAX:
-                stored = value + _extend(spec.seed, key + value).to_bytes(4, "little")
+                if len(value) <= _COPIED_BYTES_MAX:
+                    crc = _extend(spec.seed, key + value)
+                else:
+                    crc = _extend(_extend(spec.seed, key), value)
+                stored = value + crc.to_bytes(4, "little")
                 # In append mode, LMDB returns False if the key does not sort last.
                 if not spec.grows or not self._put(key, stored, True, True, True, spec.root):
-                    # A corrupt key could send the record to a position where lookups miss it.
-                    _check_around(spec, spec.seed, self._cursor(spec), key)
-                    self._put(key, stored, True, True, False, spec.root)
+                    self._insert(spec, key, stored)
             else:
                 _check_long(spec, key)
                 self._long(spec).put(key, value)
         except lmdb.Error as error:
             self._abort_and_fail(f"writing to table {table}", error)
+
+    def _insert(self, spec: LmdbTable, key: bytes, stored: bytes) -> None:
+        """Writes a record and verifies its neighbors, like `_check_around` but with one search.
+
+        A corrupt key could send the record to a position where lookups miss it. The transaction is
+        then aborted.
+        """
+        cursor = self._cursor(spec)
+        cursor.put(key, stored)
+        try:
+            if cursor.prev():
+                if _verified_key(spec, cursor) >= key:
+                    _raise_out_of_order(spec, key)
+                cursor.next()
+            else:
+                cursor.first()
+            if cursor.next() and _verified_key(spec, cursor) <= key:
+                _raise_out_of_order(spec, key)
+        except StoreCorruptError:
+            self.close()
+            raise
 
     def put_many(self, table: str, records: Iterable[tuple[bytes, bytes]]) -> None:
         for key, value in records:
@@ -544,6 +569,15 @@ def _check_around(
         if found >= key:
             _raise_out_of_order(spec, found)
     return item
+
+
+def _verified_key(spec: LmdbTable, cursor: Any) -> bytes:
+    """Returns the key at the cursor, after verifying its record."""
+    pair: tuple[bytes, bytes] = cursor.item()
+    key, stored = pair
+    if _extend(spec.seed, key + stored) != RESIDUE:
+        _raise_corrupt(spec, key)
+    return key
 
 
 def _check_miss(spec: LmdbTable, seed: int, cursor: Any, key: bytes) -> None:

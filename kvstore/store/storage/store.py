@@ -104,7 +104,7 @@ class WriteTxn(ReadTxn, Protocol):
         """Writes a record, replacing any existing one.
 
         Raises ValueError if the key is invalid for the table. StoreFullError and StoreFailedError
-        roll back and end the transaction.
+        roll back and end the transaction, and StoreCorruptError may.
         """
 
     def put_many(self, table: str, records: Iterable[tuple[bytes, bytes]]) -> None:
