@@ -36,7 +36,7 @@ _SUCCEEDED: Final = b"\x10\x01"
 _RESPONSES_FIELD: Final = 3
 _REVISION_FIELD: Final = 3
 _PUT_FIELD: Final = 2
-_INLINE_PUTS_MAX: Final = 8
+_INLINE_PUTS_MAX: Final = 128
 _OP_FIELD: Final = {
     "request_range": 1,
     "request_put": _PUT_FIELD,
@@ -199,7 +199,7 @@ def _check_revisions(reader: RangeReader, revisions: list[int]) -> None:
 def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
     """Applies a transaction and returns its TxnResponse without the header.
 
-    Most transactions compare and put a few keys. Those take a fast path without a job.
+    Most transactions only compare and put keys. Those take a fast path without a job.
     """
     compare_result = _compare_fast(pending, request)
     if compare_result is None:
@@ -214,7 +214,8 @@ def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
     if not pending.needs_response:
         return b""
     header = _nested_header(pending.reading_revision)
-    response = b"".join([_response(_PUT_FIELD, header + body) for body in bodies])
+    empty = _response(_PUT_FIELD, header)
+    response = b"".join([_response(_PUT_FIELD, header + kv) if kv else empty for kv in bodies])
     return _SUCCEEDED + response if compare_result else response
 
 

@@ -319,13 +319,13 @@ class PendingState:
         ordered = ordered_key(key)
         txn.put(KEYS, ordered + stamp_of(at), b"")
         self._dead.deleted(ordered, main)
-        self._versions.pop(key, None)
+        self.remember(key, ABSENT)
         if lease:
             txn.delete(LEASE_KEYS, lease_id(lease) + key)
         self.sub = sub + 1
         if self._should_list(1):
             event = tombstone_event(key, main)
-            self.changes.append(Change(main, sub, DELETE, key, event, False, 0))
+            self.changes.append(new_change((main, sub, DELETE, key, event, False, 0)))
 
     def delete_many(self, victims: Sequence[tuple[bytes, bytes]], leases: Sequence[bytes]) -> None:
         """Deletes many keys, given as (key, ordered key) pairs in key order.
