@@ -78,12 +78,13 @@ class Ownership:
 
     def forbids(self, user: str, operations: Iterable[Operation]) -> bool:
         """Returns whether a user's write must be denied. Without a catalog, it fails closed."""
+        below = [each for each in operations if each.path.startswith(self._base)]
+        if not below:
+            return False
         # A multi can have thousands of operations for one large service.
         directories = cache(self._directories)
-        return any(
-            not self._catalog.ready or self._forbids(user, operation, directories)
-            for operation in operations
-            if operation.path.startswith(self._base)
+        return not self._catalog.ready or any(
+            self._forbids(user, operation, directories) for operation in below
         )
 
     def _forbids(
