@@ -36,6 +36,7 @@ from kvstore.store.statemachine.znodes import (
 )
 from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
 from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes.reads import select_changes
 
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -223,21 +224,10 @@ class Tree:
 
     def _publish(self, changes: Sequence[Change]) -> bool:
         """Publishes changes. Does nothing and returns false if too many have a subscriber."""
-        prefix, nodes, sessions = self.prefix, self._keys.nodes, self._keys.sessions
-        watched: list[Change] = []
-        of_sessions: list[Change] = []
-        for change in changes:
-            key = change.key
-            if key.startswith(nodes):
-                path = key[key.find(b"/", len(nodes)) :].decode("utf-8", "replace")
-                for _, matches in self._subscribers:
-                    if matches(path):
-                        watched.append(change)
-                        break
-                if len(watched) > _WATCHED_CHANGES_MAX:
-                    return False
-            elif key.startswith(sessions):
-                of_sessions.append(change)
+        prefix, filters = self.prefix, [each[1] for each in self._subscribers]
+        watched, of_sessions = select_changes(self._keys, changes, filters, _WATCHED_CHANGES_MAX)
+        if len(watched) > _WATCHED_CHANGES_MAX:
+            return False
         for change in of_sessions:
             if session_id := changed_session(prefix, change):
                 self.on_session(session_id, change.revision, bool(ended_session(prefix, change)))

@@ -97,7 +97,8 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
             for _ in transaction.store():
                 if at == len(request.writes):
                     yield
-        outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
+        if pending.needs_response:
+            outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
     return outcomes
 
 

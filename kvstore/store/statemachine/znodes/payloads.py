@@ -91,7 +91,6 @@ _OPERATIONS: Final = (
     (Reap, "s"),
     (Import, "sdAqqiiiiqq"),
 )
-_SCALAR_LETTERS: Final[dict[type, str]] = {str: "s", bytes: "bd", type(None): "d"}
 _SLICE_ITEMS: Final = 1024
 """The operations, ACL entries or results that are converted per slice."""
 _SLICE_BYTES: Final = 64 * 1024
@@ -222,15 +221,16 @@ def _item_count(operation: Any) -> int:
     return 1 + len(operation.acl) if kind is Create or kind is SetAcl or kind is Import else 1
 
 
-def _tagged(table: Sequence[tuple[Any, str]], values: Any) -> Any:
-    tag, *fields = _array(values)
+def _tagged(table: Sequence[tuple[Any, str]], array: Any) -> Any:
+    values = _array(array)
+    tag = values[0] if values else None
     if type(tag) is not int or not 0 <= tag < len(table):
         raise ValueError(f"unknown tag {tag!r:.100}")
     kind, letters = table[tag]
-    return _fields(kind, letters, fields)
+    return _fields(kind, letters, values[1:])
 
 
-def _fields(kind: Any, letters: str, values: Sequence[Any]) -> Any:
+def _fields(kind: Any, letters: str, values: tuple[Any, ...]) -> Any:
     """Builds a named tuple from values that must match `letters` (see `_field`)."""
     if len(values) != len(letters):
         raise ValueError(f"expected the fields of {kind.__name__}: {values!r:.100}")
@@ -241,22 +241,26 @@ def _field(letter: str, value: Any) -> object:
     """Checks a field: s (str), b (bytes), d (bytes or None), i (32 bits), q (64 bits), or an array
     of A (ACL entries), I (identities) or O (arrays of operations, which the caller decodes)."""
     actual = type(value)
-    if actual is int:
-        limit = 0x80000000 if letter == "i" else 0x8000000000000000 if letter == "q" else 0
-        if -limit <= value < limit:
-            return value
-    elif actual is tuple:
-        if letter == "A":
-            if value == OPEN_ACL and type(value[0][0]) is int:
-                return OPEN_ACL
-            return tuple([_fields(Acl, "iss", _array(entry)) for entry in value])
-        if letter == "I":
-            return [_fields(Identity, "ss", _array(entry)) for entry in value]
-        if letter == "O":
-            return [list(_array(write)) for write in value]
-    elif letter in _SCALAR_LETTERS.get(actual, ""):
-        return value
-    raise ValueError(f"expected a field of type {letter}: {value!r:.100}")
+    if actual is str:
+        is_valid = letter == "s"
+    elif actual is int:
+        number: int = value  # msgpack has none below -2**63.
+        is_valid = -(2**31) <= number < 2**31 if letter == "i" else letter == "q" and number < 2**63
+    elif actual is not tuple:
+        is_valid = letter in ("b", "d") if actual is bytes else letter == "d" and value is None
+    elif letter == "A":
+        if value == OPEN_ACL and type(value[0][0]) is int:
+            return OPEN_ACL
+        return tuple([_fields(Acl, "iss", _array(entry)) for entry in value])
+    elif letter == "I":
+        return [_fields(Identity, "ss", _array(entry)) for entry in value]
+    elif letter == "O":
+        return [list(_array(write)) for write in value]
+    else:
+        is_valid = False
+    if not is_valid:
+        raise ValueError(f"expected a field of type {letter}: {value!r:.100}")
+    return value
 
 
 def _array(value: Any) -> tuple[Any, ...]:
@@ -267,6 +271,8 @@ def _array(value: Any) -> tuple[Any, ...]:
 
 def encode_outcomes(outcomes: Sequence[Outcome]) -> Job[bytes]:
     """Encodes the result of a command, as a msgpack array."""
+    if sum([len(each.results) for each in outcomes]) <= _SLICE_ITEMS:
+        return bytes(msgpack.packb(outcomes))
     packer = msgpack.Packer(autoreset=False)
     packer.pack_array_header(len(outcomes))
     for code, results, zxid in outcomes:
@@ -284,6 +290,11 @@ def encode_outcomes(outcomes: Sequence[Outcome]) -> Job[bytes]:
 def decode_outcomes(body: bytes) -> Job[list[Outcome]]:
     """Decodes the result of a command: one outcome per executed write, or one for a session
     command."""
+    if len(body) <= _SLICE_BYTES // 4:
+        return [
+            new_tuple(Outcome, (each[0], [_result(fields) for fields in each[1]], each[2]))
+            for each in msgpack.unpackb(body)
+        ]
     unpacker = msgpack.Unpacker(max_buffer_size=len(body) + 16)
     unpacker.feed(body)
     outcomes: list[Outcome] = []
@@ -292,12 +303,16 @@ def decode_outcomes(body: bytes) -> Job[list[Outcome]]:
         code = unpacker.unpack()
         results: list[OpResult] = []
         for at in range(1, unpacker.read_array_header() + 1):
-            each, path, stat = unpacker.unpack()
-            results.append(new_tuple(OpResult, (each, path, stat and new_tuple(Stat, stat))))
+            results.append(_result(unpacker.unpack()))
             if at % _SLICE_ITEMS == 0:
                 yield
         outcomes.append(new_tuple(Outcome, (code, results, unpacker.unpack())))
     return outcomes
+
+
+def _result(fields: list[Any]) -> Any:
+    fields[2] = fields[2] and new_tuple(Stat, fields[2])
+    return new_tuple(OpResult, fields)
 
 
 def read_outcomes(body: bytes) -> list[Outcome]:

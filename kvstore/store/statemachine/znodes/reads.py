@@ -52,6 +52,28 @@ _SLICE_NODES: Final = 128
 _SLICE_NAMES: Final = 2048
 
 
+def select_changes(
+    keys: Keys, changes: Sequence[Change], filters: list[Callable[[str], bool]], limit: int
+) -> tuple[list[Change], list[Change]]:
+    """Returns the changes of nodes whose path passes a filter, and those of sessions. Stops once
+    there are more than `limit` of the former."""
+    of_nodes: list[Change] = []
+    of_sessions: list[Change] = []
+    for change in changes:
+        key = change.key
+        if key.startswith(keys.nodes):
+            path = key[key.find(b"/", len(keys.nodes)) :].decode("utf-8", "replace")
+            for matches in filters:
+                if matches(path):
+                    of_nodes.append(change)
+                    break
+            if len(of_nodes) > limit:
+                break
+        elif key.startswith(keys.sessions):
+            of_sessions.append(change)
+    return of_nodes, of_sessions
+
+
 def node_events(prefix: bytes, change: Change) -> list[NodeEvent]:
     """Returns the node events of a store event, in ZooKeeper's order."""
     path = Keys(prefix).path_of(change.key)

@@ -218,8 +218,7 @@ class TreeTransaction:
 
     def _set_data(self, operation: SetData) -> OpResult:
         path = operation.path
-        _validate(path)
-        node = self._existing(path).with_data(operation.data, self._zxid, self._time_ms)
+        node = self._target(path).with_data(operation.data, self._zxid, self._time_ms)
         self._require(node.acl, Perm.WRITE)
         node.version = _next_version(node.version, operation.version)
         self._put(path, node)
@@ -238,8 +237,7 @@ class TreeTransaction:
         return self._result(path, node)
 
     def _check(self, operation: Check) -> OpResult:
-        _validate(operation.path)
-        node = self._existing(operation.path)
+        node = self._target(operation.path)
         self._require(node.acl, Perm.READ)
         _next_version(node.version, operation.version)
         return _OK
@@ -314,6 +312,13 @@ class TreeTransaction:
         node = self._node(path)
         if node is None:
             raise ZnodeError(Code.NO_NODE)
+        return node
+
+    def _target(self, path: str) -> NodeRecord:
+        """Like `_existing`, but an invalid path is BAD_ARGUMENTS."""
+        node = self._node(path)
+        if node is None:
+            raise ZnodeError(Code.NO_NODE if is_valid(path) else Code.BAD_ARGUMENTS)
         return node
 
     def _counters_of(self, path: str) -> Counters:
