@@ -90,9 +90,10 @@ APPLY_SLICE_OPERATIONS = 512
 HELD_BATCH_ENTRIES = APPLY_SLICE_OPERATIONS // 2
 HELD_BATCH_BYTES = 256 * 1024
 """Limits on a held batch. A larger one is worth its own store commit."""
-HELD_ENTRIES = 1_024
+HELD_ENTRIES = 2_048
 HELD_ENTRY_BYTES = 4_096
-"""The maximum number of held entries, and the size that counts as one entry."""
+"""The maximum number of held entries, and the size that counts as one entry. Each dirties at
+most about one page of the key index, so their commit takes about one slice."""
 HELD_TICKS = 10
 HELD_TICK_ENTRIES = 256
 """While writes continue, entries are held for up to this many ticks, or until a tick finds this

@@ -57,7 +57,7 @@ def test_buffered_writes_are_limited_by_count_size_and_age() -> None:
         cluster.settle()
         cluster.tick(2)
         behind = []
-        for number in range(1500 if step > 1 else 100):
+        for number in range(HELD_ENTRIES + 500 if step > 1 else 100):
             cluster.put(leader, b"k%d" % (number % 7), value)
             if number % step == 0:
                 cluster.settle()
