@@ -4,7 +4,7 @@ A scan passes every deleted key until it is compacted. A lock's folder has few l
 deleted one with each handover, so without this cache each handover would be slower than the last.
 Every committed change is applied to its folder, so the cache never becomes stale.
 
-A *framed* name follows its length as four bytes, as in ZooKeeper's response, which is thus one join.
+A *framed* name follows its length as four bytes, so that ZooKeeper's response is one join.
 """
 
 from __future__ import annotations

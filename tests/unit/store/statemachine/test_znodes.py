@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -12,6 +12,7 @@ import pytest
 from kvstore.errors import CORRUPT, PERMISSION_DENIED, USER_EMPTY, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.auth_pb2 import Permission
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.bbolt_writer import BoltWriter
 from kvstore.store.backup.exporting import exported_buckets
@@ -51,6 +52,7 @@ from tests.support.memory_store import MemoryStore
 from tests.support.sizes import seeds
 from tests.unit.store.node.nodes import running
 from tests.unit.store.statemachine.kit import finish
+from tests.unit.store.statemachine.stores import open_store
 from tests.unit.store.statemachine.znode_kit import PREFIX, TreeBench
 
 
@@ -158,6 +160,71 @@ def test_members_agree_although_an_etcd_client_changes_the_keys(seed: int) -> No
         assert run(ours.hash()) == run(theirs.hash())
         assert all(walk(TreeView(ours, PREFIX)).values())
     assert len(paths) > 20
+
+
+def random_etcd_request(rng: random.Random, bench: TreeBench) -> object:
+    """Returns a request that changes the tree's keys, ends a session or compacts."""
+    pairs = bench.range(PREFIX, b"\0").kvs or [KeyValue(key=PREFIX)]
+    key = rng.choice(pairs).key + rng.choice((b"", b"", b"", b"/\xff", b"x"))
+    put = rpc_pb2.PutRequest(key=key, value=rng.choice(pairs).value, lease=rng.choice((0, 0, 1)))
+    requests = (
+        put,
+        rpc_pb2.TxnRequest(success=[{"request_put": put}]),
+        rpc_pb2.DeleteRangeRequest(key=key, range_end=rng.choice((b"", key + b"\xff"))),
+        rpc_pb2.LeaseRevokeRequest(ID=rng.randint(1, 3)),
+        rpc_pb2.CompactionRequest(revision=bench.machine.revision),
+    )
+    return rng.choice(requests)
+
+
+@pytest.mark.parametrize("seed", seeds(1, 20))
+def test_warm_member_agrees_with_one_that_restarts(seed: int, tmp_path: Path) -> None:
+    """The warm member holds and abandons batches, and has pinned views and cached children."""
+    rng, cold, paths = random.Random(seed), new_bench(), ["/"]
+    with closing(open_store("lmdb", tmp_path / "db")) as store, ExitStack() as stack:
+        warm = TreeBench(store)
+        stack.callback(warm.machine.settle)
+        pinned = []
+        for step in range(40):
+            if ended := sorted({1, 2, 3}.difference(cold.machine.leases)):
+                payload = znodes.open_session_payload(PREFIX, ended[0], 4000, 4, b"")
+                entry = warm.entry(payload, kind=CommandKind.ZNODES)
+            elif rng.random() < 0.2:
+                entry = warm.entry(random_etcd_request(rng, cold))
+            else:
+                entry = warm.entry(random_payload(rng, paths, step), kind=CommandKind.ZNODES)
+            if rng.random() < 0.05:
+                abandoned = warm.machine.begin([entry])
+                assert abandoned.apply(512)
+                abandoned.abandon()
+            ours = finish(warm.machine.begin([entry], hold=rng.random() < 0.9))
+            cold.reopen()
+            cold.last = theirs = finish(cold.machine.begin([entry]))
+            assert (ours.results, ours.changes) == (theirs.results, theirs.changes)
+            with cold.tree() as tree, warm.machine.peek() as view:
+                nodes = walk(tree)
+                assert list(walk(TreeView(view, PREFIX)).items()) == list(nodes.items())
+            paths = [path for path in nodes if not path.startswith("/zookeeper/")]
+            if step % 20 == 19:
+                pinned.append((stack.enter_context(warm.tree()), nodes))
+                warm.sweep()
+                cold.sweep()
+                assert warm.hash() == cold.hash()
+        for tree, nodes in pinned:
+            assert walk(tree) == nodes
+        assert warm.machine.revision > 10
+
+
+def test_invalid_names_are_not_listed() -> None:
+    bench = new_bench()
+    bench.write(Create("/é"), Create("/zz"))
+    for name in (b"", b".", b"\xff", b"a\0", b"a/b"):
+        bench.put(PREFIX + b"nodes/1/" + name)
+        with bench.tree() as tree:
+            assert run(tree.children("/")) == ["zookeeper", "zz", "é"]
+    bench.reopen()
+    with bench.tree() as tree:
+        assert run(tree.children("/")) == ["zookeeper", "zz", "é"]
 
 
 def test_long_entries_are_sliced_and_predict_only_their_final_revision(store: Store) -> None:
