@@ -59,7 +59,7 @@ COMPILED = {
     "lifecycle liveness lookups response_cache selection service write_path",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",
-    "kvstore/extensions/zookeeper": "jute pipeline reads session watches",
+    "kvstore/extensions/zookeeper": "connection jute pipeline reads session watches",
 }
 """The modules on the hot paths, by directory: puts, reads, watch events, keep-alives,
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.
