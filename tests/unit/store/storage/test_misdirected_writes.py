@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.storage.errors import StoreCorruptError
+from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.lmdb_store import LmdbStore
 from kvstore.store.storage.store import TableSpec, WriteTxn
 
@@ -26,17 +26,31 @@ WRITES: dict[str, Callable[[WriteTxn, bytes], object]] = {
 }
 
 
-@pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize(("letter", "key"), [(b"L", KEYS[2]), (b"O", KEYS[28])])
-def test_misdirected_write_fails(tmp_path: Path, write: str, letter: bytes, key: bytes) -> None:
-    path = tmp_path / "store"
+def corrupt_store(path: Path, letter: bytes) -> LmdbStore:
     with closing(LmdbStore(path, TABLES)) as store, closing(store.write()) as txn:
         txn.put_many("t", [(each, b"old") for each in KEYS])
         txn.commit()
     path.write_bytes(path.read_bytes().replace(MIDDLE, MIDDLE.replace(b"M", letter)))
+    return LmdbStore(path, TABLES)
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize(("letter", "key"), [(b"L", KEYS[2]), (b"O", KEYS[28])])
+def test_misdirected_write_fails(tmp_path: Path, write: str, letter: bytes, key: bytes) -> None:
     with (
-        closing(LmdbStore(path, TABLES)) as store,
+        closing(corrupt_store(tmp_path / "store", letter)) as store,
         closing(store.write()) as txn,
         pytest.raises(StoreCorruptError, match="checksum mismatch"),
     ):
         WRITES[write](txn, key)
+
+
+def test_misplaced_record_cannot_be_committed(tmp_path: Path) -> None:
+    with closing(corrupt_store(tmp_path / "store", b"L")) as store:
+        txn = store.write()
+        with pytest.raises(StoreCorruptError):
+            txn.put("t", KEYS[2] + b"+", b"new")
+        with pytest.raises(StorageError):
+            txn.commit()
+        with closing(store.read()) as view:
+            assert view.count("t") == len(KEYS)
