@@ -64,7 +64,7 @@ def scan_in_every_way(bench: Bench, age: int) -> None:
         assert bench.range(**span, **options).count == HOLDERS
     assert bench.range(**span, revision=bench.machine.revision - age).count == HOLDERS
     with bench.machine.view() as view:
-        assert len(run(view.keys(b"lock/"))) == len(run(view.names(b"lock/"))) == HOLDERS
+        assert len(run(view.keys(b"lock/"))) == len(run(view.names(b"lock/", bool))) == HOLDERS
         assert run(view.list_level((b"", None), 0, b"/", 10)).folders[0].count == HOLDERS
     compare = Compare(**span, target="VERSION", result="GREATER")
     read = RequestOp(request_range=RangeRequest(**span))
