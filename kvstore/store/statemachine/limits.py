@@ -19,8 +19,9 @@ SLICE_DELETES = 512
 """The number of keys deleted per slice (4 to 8 µs each)."""
 
 CHANGES_MAX = 16_384
-"""The maximum number of changes that a batch lists for watchers. Beyond it, they read the
-history."""
+REVISION_CHANGES_MAX = 8_192
+"""The maximum number of changes that a batch, and one revision in it, lists for watchers and
+caches. They process the list without yielding. Beyond either, they read the store in slices."""
 
 SLICE_OPERATIONS = 512
 """The number of transaction operations evaluated or executed per slice (10 µs per put)."""
@@ -122,6 +123,10 @@ cache."""
 
 SLICE_BATCH = 128
 """The number of BATCH items applied per slice (about 40 µs each, including the journal)."""
+
+ZNODE_KEYS_MAX = 4
+"""The keys that a ZooKeeper operation can change: a node, its index entry, its counters and its
+parent's counters. The first byte of a ZNODES payload is this times the operations, or 0."""
 
 LOCK_DELAY_MAX_NS = 60 * 10**9
 """Longer lock delays are capped, because a delay cannot be canceled."""

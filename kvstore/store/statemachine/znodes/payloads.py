@@ -13,6 +13,7 @@ import msgpack
 
 from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.jobs import Job, run
+from kvstore.store.statemachine.limits import ZNODE_KEYS_MAX
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
 from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
@@ -90,13 +91,10 @@ _OPERATIONS: Final = (
     (Reap, "s"),
     (Import, "sdAqqiiiiqq"),
 )
-_SCALAR_LETTERS: Final[dict[type, str]] = {str: "s", bytes: "bd", type(None): "d"}
-_KEYS_PER_OPERATION: Final = 4
-"""A node, its index entry, its counters and its parent's counters."""
 _SLICE_ITEMS: Final = 1024
 """The operations, ACL entries or results that are converted per slice."""
 _SLICE_BYTES: Final = 64 * 1024
-"""Packing or unpacking a larger payload takes a slice of its own."""
+"""Unpacking a larger payload takes a slice of its own."""
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
 }
@@ -132,16 +130,7 @@ def writes_payload(
 
 def encode_writes(request: Writes) -> Job[bytes]:
     """Like `writes_payload`, in slices."""
-    tagged: list[list[tuple[Any, ...]]] = []
-    for operations in request.writes:
-        tagged.append([])
-        for at in range(0, len(operations), _SLICE_ITEMS):
-            if at:
-                yield
-            part = operations[at : at + _SLICE_ITEMS]
-            tagged[-1] += [(_TAGS[type(each)], *each) for each in part]
-    keys = _KEYS_PER_OPERATION * sum(map(len, tagged))
-    return (yield from _encode(Writes, (*request[:-1], tagged), keys if keys < 256 else 0))
+    return _encode(Writes, request[:-1], request.writes)
 
 
 def open_session_payload(
@@ -178,12 +167,31 @@ def write_cost(operations: Sequence[Operation]) -> int:
     return cost
 
 
-def _encode(kind: type, fields: tuple[object, ...], keys: int = 0) -> Job[bytes]:
+def _encode(
+    kind: Any, fields: tuple[object, ...], writes: Sequence[Sequence[Any]] = ()
+) -> Job[bytes]:
     """Raises CommandError for a payload that would stop the members that apply it."""
+    packer = msgpack.Packer(autoreset=False)
+    pack, pack_header = packer.pack, packer.pack_array_header
+    keys = items = 0
     try:
-        payload: bytes = bytes((keys,)) + msgpack.packb((_TAGS[kind], *fields))
+        pack_header(1 + len(kind._fields))
+        for field in (_TAGS[kind], *fields):
+            pack(field)
+        if kind is Writes:
+            pack_header(len(writes))
+        for operations in writes:
+            keys += ZNODE_KEYS_MAX * len(operations)
+            pack_header(len(operations))
+            for each in operations:
+                if items >= _SLICE_ITEMS:
+                    items = 0
+                    yield
+                pack((_TAGS[type(each)], *each))
+                items += _item_count(each)
     except (ValueError, OverflowError) as error:
         raise CommandError(f"cannot encode a ZooKeeper command: {error}") from error
+    payload: bytes = bytes((keys if keys < 256 else 0,)) + packer.bytes()
     if len(payload) > _SLICE_BYTES:
         yield
     yield from decode_payload(payload)
@@ -202,21 +210,27 @@ def decode_payload(payload: bytes) -> Job[Request]:
                     items = 0
                     yield
                 operations[at] = _tagged(_OPERATIONS, each)
-                items += 1 + len(getattr(operations[at], "acl", ()))
+                items += _item_count(operations[at])
     except (ValueError, TypeError) as error:
         raise CommandError(f"invalid ZooKeeper command: {error}") from error
     return cast("Request", request)
 
 
-def _tagged(table: Sequence[tuple[Any, str]], values: Any) -> Any:
-    tag, *fields = _array(values)
+def _item_count(operation: Any) -> int:
+    kind = type(operation)
+    return 1 + len(operation.acl) if kind is Create or kind is SetAcl or kind is Import else 1
+
+
+def _tagged(table: Sequence[tuple[Any, str]], array: Any) -> Any:
+    values = _array(array)
+    tag = values[0] if values else None
     if type(tag) is not int or not 0 <= tag < len(table):
         raise ValueError(f"unknown tag {tag!r:.100}")
     kind, letters = table[tag]
-    return _fields(kind, letters, fields)
+    return _fields(kind, letters, values[1:])
 
 
-def _fields(kind: Any, letters: str, values: Sequence[Any]) -> Any:
+def _fields(kind: Any, letters: str, values: tuple[Any, ...]) -> Any:
     """Builds a named tuple from values that must match `letters` (see `_field`)."""
     if len(values) != len(letters):
         raise ValueError(f"expected the fields of {kind.__name__}: {values!r:.100}")
@@ -227,22 +241,26 @@ def _field(letter: str, value: Any) -> object:
     """Checks a field: s (str), b (bytes), d (bytes or None), i (32 bits), q (64 bits), or an array
     of A (ACL entries), I (identities) or O (arrays of operations, which the caller decodes)."""
     actual = type(value)
-    if actual is int:
-        limit = 0x80000000 if letter == "i" else 0x8000000000000000 if letter == "q" else 0
-        if -limit <= value < limit:
-            return value
-    elif actual is tuple:
-        if letter == "A":
-            if value == OPEN_ACL and type(value[0][0]) is int:
-                return OPEN_ACL
-            return tuple([_fields(Acl, "iss", _array(entry)) for entry in value])
-        if letter == "I":
-            return [_fields(Identity, "ss", _array(entry)) for entry in value]
-        if letter == "O":
-            return [list(_array(write)) for write in value]
-    elif letter in _SCALAR_LETTERS.get(actual, ""):
-        return value
-    raise ValueError(f"expected a field of type {letter}: {value!r:.100}")
+    if actual is str:
+        is_valid = letter == "s"
+    elif actual is int:
+        number: int = value  # msgpack has none below -2**63.
+        is_valid = -(2**31) <= number < 2**31 if letter == "i" else letter == "q" and number < 2**63
+    elif actual is not tuple:
+        is_valid = letter in ("b", "d") if actual is bytes else letter == "d" and value is None
+    elif letter == "A":
+        if value == OPEN_ACL and type(value[0][0]) is int:
+            return OPEN_ACL
+        return tuple([_fields(Acl, "iss", _array(entry)) for entry in value])
+    elif letter == "I":
+        return [_fields(Identity, "ss", _array(entry)) for entry in value]
+    elif letter == "O":
+        return [list(_array(write)) for write in value]
+    else:
+        is_valid = False
+    if not is_valid:
+        raise ValueError(f"expected a field of type {letter}: {value!r:.100}")
+    return value
 
 
 def _array(value: Any) -> tuple[Any, ...]:
@@ -253,6 +271,8 @@ def _array(value: Any) -> tuple[Any, ...]:
 
 def encode_outcomes(outcomes: Sequence[Outcome]) -> Job[bytes]:
     """Encodes the result of a command, as a msgpack array."""
+    if sum([len(each.results) for each in outcomes]) <= _SLICE_ITEMS:
+        return bytes(msgpack.packb(outcomes))
     packer = msgpack.Packer(autoreset=False)
     packer.pack_array_header(len(outcomes))
     for code, results, zxid in outcomes:
@@ -270,6 +290,11 @@ def encode_outcomes(outcomes: Sequence[Outcome]) -> Job[bytes]:
 def decode_outcomes(body: bytes) -> Job[list[Outcome]]:
     """Decodes the result of a command: one outcome per executed write, or one for a session
     command."""
+    if len(body) <= _SLICE_BYTES // 4:
+        return [
+            new_tuple(Outcome, (each[0], [_result(fields) for fields in each[1]], each[2]))
+            for each in msgpack.unpackb(body)
+        ]
     unpacker = msgpack.Unpacker(max_buffer_size=len(body) + 16)
     unpacker.feed(body)
     outcomes: list[Outcome] = []
@@ -278,12 +303,16 @@ def decode_outcomes(body: bytes) -> Job[list[Outcome]]:
         code = unpacker.unpack()
         results: list[OpResult] = []
         for at in range(1, unpacker.read_array_header() + 1):
-            each, path, stat = unpacker.unpack()
-            results.append(new_tuple(OpResult, (each, path, stat and new_tuple(Stat, stat))))
+            results.append(_result(unpacker.unpack()))
             if at % _SLICE_ITEMS == 0:
                 yield
         outcomes.append(new_tuple(Outcome, (code, results, unpacker.unpack())))
     return outcomes
+
+
+def _result(fields: list[Any]) -> Any:
+    fields[2] = fields[2] and new_tuple(Stat, fields[2])
+    return new_tuple(OpResult, fields)
 
 
 def read_outcomes(body: bytes) -> list[Outcome]:
