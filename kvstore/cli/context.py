@@ -5,11 +5,13 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, wraps
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any, Self, TextIO
+
+import click
 
 from kvstore.cli.exits import BAD_FEATURE, IO, CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
@@ -234,6 +236,25 @@ def single_argument(args: tuple[str, ...], error_message: str) -> str:
     if len(args) != 1:
         raise bad_args(error_message)
     return args[0]
+
+
+def takes_one_argument(
+    metavar: str, error_message: str, parse: Callable[[str], object] = str
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Declares a command's only argument, which the command receives parsed and by position.
+
+    Any other number of arguments fails with etcdctl's `error_message` instead of click's.
+    """
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        @click.argument("args", nargs=-1, metavar=metavar, type=click.UNPROCESSED)
+        @wraps(command)
+        def run(args: tuple[str, ...], **options: Any) -> None:
+            command(parse(single_argument(args, error_message)), **options)
+
+        return run
+
+    return decorate
 
 
 def as_bytes(text: str) -> bytes:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, parse_member, single_argument
+from kvstore.cli.context import Session, parse_member, takes_one_argument
 from kvstore.cli.exits import ERROR, CliError, bad_args, describe_error
 from kvstore.cli.options import ClientCommand, ClientGroup, TextGroup
 from kvstore.errors import EtcdError
@@ -172,13 +172,12 @@ def disarm(session: Session, /) -> None:
 
 
 @click.command("move-leader", cls=ClientCommand, examples=("kvstore move-leader 8211f1d0f64f3269",))
-@click.argument("args", nargs=-1, metavar="MEMBER_ID", type=click.UNPROCESSED)
+@takes_one_argument("MEMBER_ID", "move-leader command needs 1 argument", parse_member)
 @click.pass_obj
-def move_leader(session: Session, /, args: tuple[str, ...]) -> None:
+def move_leader(session: Session, /, target: int) -> None:
     """Transfer leadership to another member. --endpoints must include the leader."""
     from kvstore.pb import rpc_pb2 as pb
 
-    target = parse_member(single_argument(args, "move-leader command needs 1 argument"))
     last_error: EtcdError | None = None
     for address in session.endpoints:
         try:

@@ -13,7 +13,7 @@ from kvstore.cli.context import (
     parse_int,
     parse_lease,
     read_input,
-    single_argument,
+    takes_one_argument,
 )
 from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args
 from kvstore.cli.options import ClientCommand, TextCommand
@@ -233,10 +233,11 @@ def _key_range(
     is_flag=True,
     help="Wait until the compacted revisions are physically removed from the database.",
 )
-@click.argument("args", nargs=-1, metavar="REVISION", type=click.UNPROCESSED)
+@takes_one_argument(
+    "REVISION", "compaction command needs 1 argument", lambda text: parse_int(text, "revision")
+)
 @click.pass_obj
-def compaction(session: Session, /, args: tuple[str, ...], physical: bool) -> None:
+def compaction(session: Session, /, revision: int, physical: bool) -> None:
     """Discard the key-value history before a revision."""
-    revision = parse_int(single_argument(args, "compaction command needs 1 argument"), "revision")
     session.call_once(client.operations.compact(revision, physical=physical))
     emit((f"compacted revision {revision}",))

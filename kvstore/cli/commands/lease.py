@@ -8,7 +8,13 @@ import time
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, parse_int, parse_lease, single_argument, wrap_etcd_errors
+from kvstore.cli.context import (
+    Session,
+    parse_int,
+    parse_lease,
+    takes_one_argument,
+    wrap_etcd_errors,
+)
 from kvstore.cli.exits import BAD_CONNECTION, CliError
 from kvstore.cli.options import TextGroup
 from kvstore.errors import LEASE_NOT_FOUND
@@ -22,22 +28,22 @@ def lease() -> None:
 
 
 @lease.command(examples=("kvstore lease grant 60",))
-@click.argument("args", nargs=-1, metavar="TTL", type=click.UNPROCESSED)
+@takes_one_argument(
+    "TTL", "lease grant command needs TTL argument", lambda text: parse_int(text, "TTL")
+)
 @click.pass_obj
-def grant(session: Session, /, args: tuple[str, ...]) -> None:
+def grant(session: Session, /, ttl: int) -> None:
     """Create a lease with a time to live of TTL seconds."""
-    ttl = parse_int(single_argument(args, "lease grant command needs TTL argument"), "TTL")
     with wrap_etcd_errors("failed to grant lease"):
         response = session.call(client.operations.lease_grant(ttl))
     session.printer.show("grant", response)
 
 
 @lease.command(examples=("kvstore lease revoke 694d5765fc71500b",))
-@click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
+@takes_one_argument("ID", "lease revoke command needs 1 argument", parse_lease)
 @click.pass_obj
-def revoke(session: Session, /, args: tuple[str, ...]) -> None:
+def revoke(session: Session, /, lease_id: int) -> None:
     """Revoke a lease and delete its keys."""
-    lease_id = parse_lease(single_argument(args, "lease revoke command needs 1 argument"))
     with wrap_etcd_errors("failed to revoke lease"):
         response = session.call(client.operations.lease_revoke(lease_id))
     session.printer.show("revoke", response, lease_id=lease_id)
@@ -50,13 +56,10 @@ def revoke(session: Session, /, args: tuple[str, ...]) -> None:
     )
 )
 @click.option("--keys", is_flag=True, help="Also list the keys attached to the lease.")
-@click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
+@takes_one_argument("ID", "lease timetolive command needs lease ID as argument", parse_lease)
 @click.pass_obj
-def timetolive(session: Session, /, args: tuple[str, ...], keys: bool) -> None:
+def timetolive(session: Session, /, lease_id: int, keys: bool) -> None:
     """Show a lease's remaining time to live."""
-    lease_id = parse_lease(
-        single_argument(args, "lease timetolive command needs lease ID as argument")
-    )
     response = session.call(client.operations.lease_time_to_live(lease_id, keys=keys))
     session.printer.show("time_to_live", response, keys=keys)
 
@@ -76,13 +79,10 @@ def list_(session: Session, /) -> None:
     ),
 )
 @click.option("--once", is_flag=True, help="Renew the lease once and exit.")
-@click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
+@takes_one_argument("ID", "lease keep-alive command needs lease ID as argument", parse_lease)
 @click.pass_obj
-def keep_alive(session: Session, /, args: tuple[str, ...], once: bool) -> None:
+def keep_alive(session: Session, /, lease_id: int, once: bool) -> None:
     """Renew a lease until interrupted, or until it expires or is revoked."""
-    lease_id = parse_lease(
-        single_argument(args, "lease keep-alive command needs lease ID as argument")
-    )
     # This command runs indefinitely, so a command timeout of 0 means no limit.
     timeout_s = session.timeout_s or math.inf
     while True:

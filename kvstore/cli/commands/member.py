@@ -5,13 +5,14 @@ from __future__ import annotations
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, parse_member, single_argument
+from kvstore.cli.context import Session, parse_member, takes_one_argument
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.go_format import quoted
 from kvstore.cli.options import ClientGroup
 from kvstore.cli.printers import emit
 
 _SCHEMES = ("http://", "https://", "unix://", "unixs://")
+_member_id = takes_one_argument("ID", "member ID is not provided", parse_member)
 
 
 @click.group(
@@ -111,12 +112,12 @@ def add(session: Session, /, args: tuple[str, ...], peer_urls: str, learner: boo
     is_flag=True,
     help="Replace the old member even if it is still running; it then shuts down.",
 )
-@click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
+@_member_id
 @click.pass_obj
 def replace(
     session: Session,
     /,
-    args: tuple[str, ...],
+    member_id: int,
     name: str,
     peer_urls: str,
     learner: bool,
@@ -128,7 +129,6 @@ def replace(
     """
     from kvstore.cli.member_replacement import replace as replace_member
 
-    member_id = _only_id(args)
     urls = _urls(peer_urls) if peer_urls else []
     session.reject_formats("table", "fields", "protobuf")
     result = replace_member(session, member_id, name, urls, learner=learner, running=running)
@@ -146,11 +146,10 @@ def _urls(text: str) -> list[str]:
 
 
 @member.command(examples=("kvstore member remove 8211f1d0f64f3269",))
-@click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
+@_member_id
 @click.pass_obj
-def remove(session: Session, /, args: tuple[str, ...]) -> None:
+def remove(session: Session, /, member_id: int) -> None:
     """Permanently remove a member from the cluster."""
-    member_id = _only_id(args)
     response = session.call(client.operations.member_remove(member_id))
     session.printer.show("member_remove", response, member_id=member_id)
 
@@ -159,24 +158,18 @@ def remove(session: Session, /, args: tuple[str, ...]) -> None:
     examples=("kvstore member update 8211f1d0f64f3269 --peer-urls=http://10.0.0.9:2380",)
 )
 @click.option("--peer-urls", default="", metavar="URLS", help="New comma-separated peer URLs.")
-@click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
+@_member_id
 @click.pass_obj
-def update(session: Session, /, args: tuple[str, ...], peer_urls: str) -> None:
+def update(session: Session, /, member_id: int, peer_urls: str) -> None:
     """Update a member's peer URLs."""
-    member_id = _only_id(args)
     response = session.call(client.operations.member_update(member_id, _urls(peer_urls)))
     session.printer.show("member_update", response, member_id=member_id)
 
 
 @member.command(examples=("kvstore member promote 8211f1d0f64f3269",))
-@click.argument("args", nargs=-1, metavar="ID", type=click.UNPROCESSED)
+@_member_id
 @click.pass_obj
-def promote(session: Session, /, args: tuple[str, ...]) -> None:
+def promote(session: Session, /, member_id: int) -> None:
     """Promote a learner that has caught up to a voting member."""
-    member_id = _only_id(args)
     response = session.call(client.operations.member_promote(member_id))
     session.printer.show("member_promote", response, member_id=member_id)
-
-
-def _only_id(args: tuple[str, ...]) -> int:
-    return parse_member(single_argument(args, "member ID is not provided"))

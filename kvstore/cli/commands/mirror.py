@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, as_bytes, single_argument
+from kvstore.cli.context import Session, as_bytes, takes_one_argument
 from kvstore.cli.exits import INTERRUPTED, CliError, bad_args
 from kvstore.cli.key_writer import TOO_LARGE, batches, load, message_of, pending_writes, write
 from kvstore.cli.options import CleanUpCommand, prefix_options
@@ -87,9 +87,9 @@ _BATCH_BYTES: Final = 4 * 1024 * 1024
 )
 @prefix_options("source")
 @prefix_options("destination", "dest-")
-@click.argument("args", nargs=-1, metavar="DESTINATION", type=click.UNPROCESSED)
+@takes_one_argument("DESTINATION", "make-mirror takes one destination argument")
 @click.pass_obj
-def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
+def make_mirror(session: Session, /, endpoint: str, **options: Any) -> None:
     """Copy all keys to another cluster, then mirror every change until interrupted.
 
     Leased keys are also leased at the destination. After mirroring stops, they expire with their
@@ -101,7 +101,6 @@ def make_mirror(session: Session, /, args: tuple[str, ...], **options: Any) -> N
 
     Prints the number of keys written every 30 seconds.
     """
-    endpoint = single_argument(args, "make-mirror takes one destination argument")
     if options["dest_prefix"] and options["no_dest_prefix"]:
         raise bad_args("`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time")
     if options["max_txn_ops"] < 1:

@@ -7,9 +7,9 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, as_bytes, single_argument
+from kvstore.cli.context import Session, as_bytes, takes_one_argument
 from kvstore.cli.exits import bad_args
-from kvstore.cli.options import TextGroup
+from kvstore.cli.options import Decorator, TextGroup
 
 _prefix = click.option("--prefix", is_flag=True, help="Apply to all keys with the prefix KEY.")
 _from_key = click.option(
@@ -30,34 +30,31 @@ def role() -> None:
     """Manage roles, which grant read and write access to keys (RBAC)."""
 
 
-def _name(args: tuple[str, ...], command: str) -> str:
-    return single_argument(args, f"role {command} command requires role name as its argument")
+def _name_argument(command: str) -> Decorator:
+    return takes_one_argument("NAME", f"role {command} command requires role name as its argument")
 
 
 @role.command(examples=("kvstore role add payment",))
-@click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
+@_name_argument("add")
 @click.pass_obj
-def add(session: Session, /, args: tuple[str, ...]) -> None:
+def add(session: Session, /, name: str) -> None:
     """Add a role with no permissions."""
-    name = _name(args, "add")
     session.show_done(session.call(client.users.role_add(name)), f"Role {name} created")
 
 
 @role.command(examples=("kvstore role delete payment",))
-@click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
+@_name_argument("delete")
 @click.pass_obj
-def delete(session: Session, /, args: tuple[str, ...]) -> None:
+def delete(session: Session, /, name: str) -> None:
     """Delete a role and revoke it from all users."""
-    name = _name(args, "delete")
     session.show_done(session.call(client.users.role_delete(name)), f"Role {name} deleted")
 
 
 @role.command(examples=("kvstore role get payment",))
-@click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
+@_name_argument("get")
 @click.pass_obj
-def get(session: Session, /, args: tuple[str, ...]) -> None:
+def get(session: Session, /, name: str) -> None:
     """Show a role's permissions."""
-    name = _name(args, "get")
     session.printer.show("role", session.call(client.users.role_get(name)), name=name)
 
 

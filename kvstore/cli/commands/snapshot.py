@@ -13,7 +13,7 @@ import click
 
 from kvstore.base.go_values import parse_list
 from kvstore.cli.backup_files import backup_source, revision_option, warn
-from kvstore.cli.context import Session, single_argument
+from kvstore.cli.context import Session, takes_one_argument
 from kvstore.cli.exits import IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup
 from kvstore.server.urls import BadUrlError, check_advertised
@@ -34,15 +34,14 @@ def snapshot() -> None:
     cls=CleanUpCommand,
     examples=("kvstore --endpoints=10.0.0.1:2379 snapshot save backup.db",),
 )
-@click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
+@takes_one_argument("FILE", "snapshot save expects one argument")
 @click.pass_obj
-def save(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
+def save(session: Session, /, file: str, **options: Any) -> None:
     """Save a verified snapshot of one member to a file. The member keeps serving.
 
     The backup contains every write acknowledged before the command started, unless a warning
     reports that it may be stale. If FILE is -, write to standard output.
     """
-    file = single_argument(args, "snapshot save expects one argument")
     if len(session.endpoints) != 1:
         endpoints = " ".join(session.endpoints)
         raise bad_args(
@@ -116,9 +115,9 @@ def _target(name: str) -> Path:
     cls=CleanUpCommand,
     examples=("kvstore snapshot status backup.db -w table",),
 )
-@click.argument("args", nargs=-1, metavar="BACKUP", type=click.UNPROCESSED)
+@takes_one_argument("BACKUP", "snapshot status requires exactly one argument")
 @click.pass_obj
-def status(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
+def status(session: Session, /, file: str, **options: Any) -> None:
     """Verify a backup and show its hash, revision, key count and size.
 
     BACKUP is a file, which may be compressed or in an archive. Use - for standard input.
@@ -126,7 +125,6 @@ def status(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     # Server modules are imported lazily because most commands do not need them.
     from kvstore.server.backups import snapshot_status
 
-    file = single_argument(args, "snapshot status requires exactly one argument")
     info = _SOURCE.of(file, options).read(None, snapshot_status)
     session.printer.show("snapshot_status", info)
     warn(*info.warnings)
@@ -194,9 +192,9 @@ def status(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     help="Omit users, roles and tokens, and disable authentication.",
 )
 @revision_option
-@click.argument("args", nargs=-1, metavar="BACKUP", type=click.UNPROCESSED)
+@takes_one_argument("BACKUP", "snapshot restore requires exactly one argument")
 @click.pass_obj
-def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None:
+def restore(_session: Session, /, file: str, **options: Any) -> None:
     """Restore a backup into the data directory of a member of a new cluster.
 
     Keys, leases, users and the revision are restored; member IDs are new. Restore every member from
@@ -215,7 +213,6 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
     """
     from kvstore.server.backups import restore as restore_backup
 
-    file = single_argument(args, "snapshot restore requires exactly one argument")
     if bool(options["bump_revision"]) != options["mark_compacted"]:
         raise bad_args("--bump-revision and --mark-compacted must be set together")
     name = options["name"]
@@ -275,8 +272,8 @@ def restore(_session: Session, /, args: tuple[str, ...], **options: Any) -> None
 )
 @click.option("--data-dir", required=True, metavar="DIR", help="Data directory of the member.")
 @click.option("--wal-dir", default="", metavar="DIR", help="Its --wal-dir, if it has one.")
-@click.argument("args", nargs=-1, metavar="FILE", type=click.UNPROCESSED)
-def salvage(args: tuple[str, ...], data_dir: str, wal_dir: str, **_options: Any) -> None:
+@takes_one_argument("FILE", "snapshot salvage requires exactly one argument")
+def salvage(file: str, data_dir: str, wal_dir: str, **_options: Any) -> None:
     """Save a backup of what is intact in the files of a stopped, corrupt member.
 
     The member's files are not changed. If acknowledged writes may be missing, the command still
@@ -284,7 +281,7 @@ def salvage(args: tuple[str, ...], data_dir: str, wal_dir: str, **_options: Any)
     """
     from kvstore.server import backups
 
-    target = _target(single_argument(args, "snapshot salvage requires exactly one argument"))
+    target = _target(file)
     try:
         result = backups.salvage(Path(data_dir), Path(wal_dir) if wal_dir else None, target)
     except (backups.StorageError, OSError) as error:

@@ -13,7 +13,7 @@ from kvstore.base.extension import declared
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.backup_files import backup_source, revision_option
 from kvstore.cli.commands.snapshot import snapshot
-from kvstore.cli.context import Session, single_argument
+from kvstore.cli.context import Session, takes_one_argument
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import CleanUpCommand, enumerated, prefix_options, with_options
@@ -55,9 +55,9 @@ _SELECTORS: Final = (
 )
 @prefix_options("cluster")
 @revision_option
-@click.argument("args", nargs=-1, metavar="BACKUP", type=click.UNPROCESSED)
+@takes_one_argument("BACKUP", "snapshot restore-prefix requires exactly one argument")
 @click.pass_obj
-def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
+def restore_prefix(session: Session, /, location: str, **options: Any) -> None:
     """Restore the keys under one prefix from a backup into the running cluster.
 
     Creates missing keys and overwrites changed ones, as ordinary writes with new revisions. A key
@@ -72,7 +72,6 @@ def restore_prefix(session: Session, /, args: tuple[str, ...], **options: Any) -
         from kvstore.cli.prefix_restore import Action, PrefixOptions, Selection, apply, compare
     from kvstore.server.backups import read_prefix
 
-    location = single_argument(args, "snapshot restore-prefix requires exactly one argument")
     session.reject_formats("fields", "protobuf", "table")
     dry_run, target = options["dry_run"], _SOURCE.target(options)
     given = {each: options[each.name.replace("-", "_")] for each in _SELECTORS}

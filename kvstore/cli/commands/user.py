@@ -8,9 +8,9 @@ import click
 
 from kvstore import client
 from kvstore.base.text_files import parse_credential
-from kvstore.cli.context import Session, single_argument
+from kvstore.cli.context import Session, takes_one_argument
 from kvstore.cli.exits import bad_args
-from kvstore.cli.options import ClientCommand, TextGroup
+from kvstore.cli.options import ClientCommand, Decorator, TextGroup
 from kvstore.cli.passwords import prompt_new_password, wipe
 from kvstore.cli.printers import emit
 
@@ -29,8 +29,8 @@ def user() -> None:
     """Manage users, their roles and their access tokens."""
 
 
-def _name(args: tuple[str, ...], command: str) -> str:
-    return single_argument(args, f"user {command} command requires user name as its argument")
+def _name_argument(command: str) -> Decorator:
+    return takes_one_argument("NAME", f"user {command} command requires user name as its argument")
 
 
 def _new_password(name: str, interactive: bool) -> str:
@@ -73,18 +73,17 @@ def _new_password(name: str, interactive: bool) -> str:
     is_flag=True,
     help="Create a user that can authenticate only with a client certificate.",
 )
-@click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
+@_name_argument("add")
 @click.pass_obj
 def add(
     session: Session,
     /,
-    args: tuple[str, ...],
+    name: str,
     interactive: bool,
     new_user_password: str,
     no_password: bool,
 ) -> None:
     """Add a user, prompting for the password."""
-    name = _name(args, "add")
     password: str | None = new_user_password
     wipe(new_user_password)
     if no_password:
@@ -103,21 +102,19 @@ def add(
 
 
 @user.command(examples=("kvstore user delete al",))
-@click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
+@_name_argument("delete")
 @click.pass_obj
-def delete(session: Session, /, args: tuple[str, ...]) -> None:
+def delete(session: Session, /, name: str) -> None:
     """Delete a user and invalidate its tokens immediately."""
-    name = _name(args, "delete")
     session.show_done(session.call(client.users.user_delete(name)), f"User {name} deleted")
 
 
 @user.command(examples=("kvstore user get al", "kvstore user get al --detail"))
 @click.option("--detail", is_flag=True, help="Also show the permissions of each role.")
-@click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
+@_name_argument("get")
 @click.pass_obj
-def get(session: Session, /, args: tuple[str, ...], detail: bool) -> None:
+def get(session: Session, /, name: str, detail: bool) -> None:
     """Show a user's roles."""
-    name = _name(args, "get")
     response = session.call(client.users.user_get(name))
     if not detail:
         session.printer.show("user", response, name=name)
@@ -140,11 +137,10 @@ def list_(session: Session, /) -> None:
     examples=("kvstore user passwd al", "kvstore user passwd al --interactive=false < new.txt")
 )
 @_interactive
-@click.argument("args", nargs=-1, metavar="NAME", type=click.UNPROCESSED)
+@_name_argument("passwd")
 @click.pass_obj
-def passwd(session: Session, /, args: tuple[str, ...], interactive: bool) -> None:
+def passwd(session: Session, /, name: str, interactive: bool) -> None:
     """Change a user's password and invalidate its login sessions immediately."""
-    name = _name(args, "passwd")
     password = _new_password(name, interactive)
     session.show_done(session.call(client.users.user_passwd(name, password)), "Password updated")
 
@@ -213,9 +209,8 @@ def tokens(session: Session, /) -> None:
 
 
 @token.command(examples=("kvstore user token revoke prometheus",))
-@click.argument("args", nargs=-1, metavar="TOKEN", type=click.UNPROCESSED)
+@takes_one_argument("TOKEN", "user token revoke requires a token name")
 @click.pass_obj
-def revoke(session: Session, /, args: tuple[str, ...]) -> None:
+def revoke(session: Session, /, name: str) -> None:
     """Revoke a token immediately."""
-    name = single_argument(args, "user token revoke requires a token name")
     session.show_done(session.call(client.users.token_revoke(name)), f"Token {name} revoked")

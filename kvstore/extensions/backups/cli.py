@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final
 import click
 
 from kvstore.cli.backup_files import BackupFile, Candidate, open_local, warn
-from kvstore.cli.context import Session, single_argument
+from kvstore.cli.context import Session, takes_one_argument
 from kvstore.cli.exits import IO, CliError, bad_args, termination_interrupts
 from kvstore.cli.go_format import size
 from kvstore.cli.options import CleanUpCommand, Decorator, with_options
@@ -353,11 +353,10 @@ def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
     "list", cls=CleanUpCommand, examples=("kvstore snapshot list s3://backups/prod -w table",)
 )
 @backup_options("cluster_id", "lineage", "s3_endpoint")
-@click.argument("args", nargs=-1, metavar="DESTINATION", type=click.UNPROCESSED)
+@takes_one_argument("DESTINATION", "snapshot list requires exactly one argument")
 @click.pass_obj
-def list_backups(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
+def list_backups(session: Session, /, location: str, **options: Any) -> None:
     """List the backups in a directory or in s3://BUCKET/PREFIX, oldest first."""
-    location = single_argument(args, "snapshot list requires exactly one argument")
     source = BackupSource.of(location, options)
     if not source.is_destination:
         raise CliError(
