@@ -40,7 +40,6 @@ class Session:
                 f"unsupported output format {output_format!r}: use {formats}", BAD_FEATURE
             )
         self.output_format: str = output_format
-        self.extra_formats = extra_formats
         self.hex: bool = values["hex"]
         self.timeout_s: float = values["command_timeout"]
 
@@ -183,11 +182,7 @@ class Session:
     @cached_property
     def printer(self) -> Printer:
         """The printer for the --write-out format."""
-        return self.printer_with()
-
-    def printer_with(self, *, values_only: bool = False) -> Printer:
-        """Returns a printer that can omit keys in the simple format."""
-        return Printer(self.output_format, hex=self.hex, values_only=values_only)
+        return Printer(self.output_format, hex=self.hex)
 
     def show_done(self, response: Any, message: str) -> None:
         """Prints `message` in the simple format, and the response in the other formats."""

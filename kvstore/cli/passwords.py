@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 import threading
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import click
@@ -66,7 +66,7 @@ def wipe(secret: str) -> None:
     secret_bytes = secret.encode(errors="surrogateescape")
     if not secret_bytes:
         return
-    try:
+    with suppress(OSError, ValueError, IndexError):
         line = Path("/proc/self/cmdline").read_bytes()
         fields = Path("/proc/self/stat").read_bytes().rpartition(b") ")[2].split()
         # Fields are numbered from 1, and the first two were removed above.
@@ -80,5 +80,3 @@ def wipe(secret: str) -> None:
                     memory.seek(start + position - len(secret_bytes))
                     memory.write(b"x" * len(secret_bytes))
                 position += 1
-    except (OSError, ValueError, IndexError):
-        return

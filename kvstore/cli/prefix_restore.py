@@ -105,7 +105,7 @@ class Difference(NamedTuple):
 
 def compare(
     cluster: client.Client,
-    prefix: bytes | Selection,
+    selection: Selection,
     saved: Mapping[bytes, KeyValue],
     options: PrefixOptions,
 ) -> list[Difference]:
@@ -113,7 +113,6 @@ def compare(
 
     It writes them in memory, so that each decision takes the earlier ones into account.
     """
-    selection = prefix if isinstance(prefix, Selection) else Selection(prefix, OwnedKeys())
 
     @cache
     def lease_exists(lease: int) -> bool:

@@ -54,10 +54,9 @@ def _write_raw(data: bytes) -> None:
 class Printer:
     """Prints responses in one output format."""
 
-    def __init__(self, output_format: str, *, hex: bool = False, values_only: bool = False) -> None:
+    def __init__(self, output_format: str, *, hex: bool = False) -> None:
         self.output_format = output_format
         self.hex = hex
-        self.values_only = values_only
 
     def show(self, kind: str, response: Any, **details: Any) -> None:
         """Prints a response. Only the simple format uses `details`.
@@ -97,9 +96,7 @@ class Printer:
 
     def text(self, data: bytes) -> bytes:
         """Returns a key or value, hex-escaped if --hex is set."""
-        if not self.hex:
-            return data
-        return escaped_hex(data)
+        return escaped_hex(data) if self.hex else data
 
 
 # ---- progress -----------------------------------------------------------------------------------

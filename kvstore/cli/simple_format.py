@@ -17,24 +17,23 @@ _CLUSTER = " cluster {0.header.cluster_id:16x}"
 
 
 class _Style(Protocol):
-    """The output options that affect this format."""
-
-    values_only: bool
+    """How keys and values are printed."""
 
     def text(self, data: bytes, /) -> bytes: ...
 
 
 def _pair(kv: Any, printer: _Style) -> Iterator[bytes]:
-    if not printer.values_only:
-        yield printer.text(kv.key)
+    yield printer.text(kv.key)
     yield printer.text(kv.value)
 
 
-def _get(response: Any, printer: _Style, *, count_only: bool = False) -> Iterator[bytes]:
+def _get(
+    response: Any, printer: _Style, *, count_only: bool = False, values_only: bool = False
+) -> Iterator[bytes]:
     if count_only:
         yield b"%d" % response.count
     for kv in response.kvs:
-        yield from _pair(kv, printer)
+        yield from [printer.text(kv.value)] if values_only else _pair(kv, printer)
 
 
 def _put(response: Any, printer: _Style) -> Iterator[bytes]:

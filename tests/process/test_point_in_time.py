@@ -13,7 +13,8 @@ from click.testing import CliRunner, Result
 
 from kvstore.cli import prefix_restore
 from kvstore.cli.main import cli
-from kvstore.cli.prefix_restore import Action, PrefixOptions, apply, compare
+from kvstore.cli.owned_keys import OwnedKeys
+from kvstore.cli.prefix_restore import Action, PrefixOptions, Selection, apply, compare
 from kvstore.client import Client
 from kvstore.extensions.backups.cli import BackupSource
 from kvstore.pb.kv_pb2 import KeyValue
@@ -106,7 +107,9 @@ def test_concurrent_changes_are_not_overwritten(client: Client) -> None:
     saved[b"c/leased"] = KeyValue(lease=lease)
     client.put("c/extra", "old")
     client.put("c/updated", "old")
-    differences = compare(client, b"c/", saved, PrefixOptions(False, True, True))
+    differences = compare(
+        client, Selection(b"c/", OwnedKeys()), saved, PrefixOptions(False, True, True)
+    )
     changed = dict.fromkeys((b"c/created", b"c/extra", b"c/updated"), b"concurrent")
     for key, value in changed.items():
         client.put(key, value)
@@ -120,8 +123,8 @@ def test_concurrent_changes_are_not_overwritten(client: Client) -> None:
 def test_interrupted_restore_resumes(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefix_restore, "_PAGE_KEYS", 7)
     saved = {b"r/%03d" % n: KeyValue(value=b"%d" % n) for n in range(100)}
-    next(apply(client, compare(client, b"r/", saved, PrefixOptions())))
-    remaining = compare(client, b"r/", saved, PrefixOptions())
+    next(apply(client, compare(client, Selection(b"r/", OwnedKeys()), saved, PrefixOptions())))
+    remaining = compare(client, Selection(b"r/", OwnedKeys()), saved, PrefixOptions())
     assert len(remaining) == 100 - 32  # the batch was halved to fit --max-txn-ops
     assert {each.action for each in apply(client, remaining)} == {Action.CREATE}
     assert values(client, "r/") == {key: kv.value for key, kv in saved.items()}
@@ -130,7 +133,7 @@ def test_interrupted_restore_resumes(client: Client, monkeypatch: pytest.MonkeyP
 def test_oversized_values_do_not_block_other_keys(client: Client) -> None:
     sizes = {b"s/a": 1, b"s/over-member-limit": 50_000, b"s/over-transport-limit": 600_000}
     saved = {key: KeyValue(value=bytes(size)) for key, size in (sizes | {b"s/z": 1}).items()}
-    differences = compare(client, b"s/", saved, PrefixOptions())
+    differences = compare(client, Selection(b"s/", OwnedKeys()), saved, PrefixOptions())
     outcomes = [each.action for each in apply(client, differences)]
     assert outcomes == [Action.CREATE, Action.FAILED, Action.FAILED, Action.CREATE]
     assert list(values(client, "s/")) == [b"s/a", b"s/z"]
@@ -140,7 +143,7 @@ def test_comparison_reads_few_values_at_a_time(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved = {b"p/%02d" % n: KeyValue(value=b"v") for n in range(70)}
-    list(apply(client, compare(client, b"p/", saved, PrefixOptions())))
+    list(apply(client, compare(client, Selection(b"p/", OwnedKeys()), saved, PrefixOptions())))
     read, counts = Client.range, []
 
     def counting(*args: Any, **options: Any) -> Any:
@@ -149,7 +152,7 @@ def test_comparison_reads_few_values_at_a_time(
         return page
 
     monkeypatch.setattr(Client, "range", counting)
-    assert compare(client, b"p/", saved, PrefixOptions()) == []
+    assert compare(client, Selection(b"p/", OwnedKeys()), saved, PrefixOptions()) == []
     assert counts == [0, 32, 32, 6]
 
 

@@ -6,7 +6,7 @@ import click
 
 from kvstore import __version__
 from kvstore.base.versions import PROTOCOL_VERSION
-from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args
+from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args, exit_on_error
 
 _SHELLS = ("bash", "zsh", "fish")
 
@@ -30,7 +30,6 @@ def completion(shell: str | None) -> None:
     """
     from click.shell_completion import get_completion_class
 
-    from kvstore.cli.exits import exit_on_error
     from kvstore.cli.main import cli
 
     with exit_on_error():

@@ -20,7 +20,6 @@ from kvstore.cli.options import ClientCommand, TextCommand
 from kvstore.cli.printers import emit
 from kvstore.client.enums import SortOrder, SortTarget
 
-_ONE_OF = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
 _ORDERS = {"": "NONE", "ASCEND": "ASCEND", "DESCEND": "DESCEND"}
 _TARGETS = {
     "": "KEY",
@@ -30,7 +29,6 @@ _TARGETS = {
     "VALUE": "VALUE",
     "VERSION": "VERSION",
 }
-_TOO_MANY = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
 
 
 @click.command(
@@ -128,8 +126,9 @@ def get(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     session.reject_formats("table")
     key, arguments = get_arguments(args, options)
     response = session.call_once(client.operations.range(key, **arguments))
-    printer = session.printer_with(values_only=options["print_value_only"])
-    printer.show("get", response, count_only=options["count_only"])
+    session.printer.show(
+        "get", response, count_only=options["count_only"], values_only=options["print_value_only"]
+    )
 
 
 def get_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
@@ -216,10 +215,13 @@ def _key_range(
             f"{command} command needs one argument as key and an optional argument as range_end"
         )
     if prefix and from_key:
-        raise bad_args(_ONE_OF)
+        raise bad_args("`--prefix` and `--from-key` cannot be set at the same time, choose one")
     if len(args) == 2:
         if prefix or from_key:
-            raise bad_args(_TOO_MANY)
+            raise bad_args(
+                "too many arguments, only accept one argument when `--prefix` or `--from-key` is "
+                "set"
+            )
         return as_bytes(args[0]), {"range_end": as_bytes(args[1])}
     return as_bytes(args[0]), {"prefix": prefix, "from_key": from_key}
 

@@ -51,17 +51,16 @@ def lock(session: Session, /, args: tuple[str, ...], ttl: int) -> None:
         raise bad_args("lock takes a lock name argument and an optional command to execute")
     session.reject_formats("table")
     name, *command = args
-    code = 0
+    code: int | None = 0
     with termination_interrupts():
         held = session.client.lock(as_bytes(name), ttl=ttl).acquire()
         try:
             response = _own_key(session, held.key, "lock lost on init")
             if command:
                 environment = _environment(held.key, response.header.revision, held.token)
-                exit_code = run_while_held(command, environment, held.lease)
-                if exit_code is None:
+                code = run_while_held(command, environment, held.lease)
+                if code is None:
                     raise CliError(f"lost the lock {name}; {command[0]} was terminated")
-                code = exit_code
             else:
                 session.printer.show("get", response)
                 held.lease.wait_lost()

@@ -18,7 +18,7 @@ from kvstore.cli.exits import IO, CliError, bad_args
 from kvstore.cli.options import CleanUpCommand, ClientGroup
 from kvstore.server.urls import BadUrlError, check_advertised
 
-_SOURCE: Final = backup_source()
+SOURCE: Final = backup_source()
 
 
 @click.group(
@@ -47,7 +47,7 @@ def save(session: Session, /, file: str, **options: Any) -> None:
         raise bad_args(
             f"snapshot must be requested to one selected node, not multiple [{endpoints}]"
         )
-    if _SOURCE.of(file, options).store(session, partial(_download, session)):
+    if SOURCE.of(file, options).store(session, partial(_download, session)):
         return
     to_stdout = file == "-" or _is_stdout(file)
     warning = _download(session, _stdout() if to_stdout else _target(file))
@@ -125,7 +125,7 @@ def status(session: Session, /, file: str, **options: Any) -> None:
     # Server modules are imported lazily because most commands do not need them.
     from kvstore.server.backups import snapshot_status
 
-    info = _SOURCE.of(file, options).read(None, snapshot_status)
+    info = SOURCE.of(file, options).read(None, snapshot_status)
     session.printer.show("snapshot_status", info)
     warn(*info.warnings)
 
@@ -224,7 +224,7 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
         except BadUrlError as error:
             raise bad_args(f"invalid peer URL: {error}") from None
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
-    target = _SOURCE.target(options)
+    target = SOURCE.target(options)
     create = partial(
         restore_backup,
         name=name,
@@ -238,7 +238,7 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
         users=not options["without_users"],
         target=target,
     )
-    result = _SOURCE.of(file, options).read(target, create)
+    result = SOURCE.of(file, options).read(target, create)
     warn(*result.warnings)
     if result.rewound_to:
         click.echo(f"Omitted the changes after revision {result.rewound_to}")
@@ -306,4 +306,4 @@ def _cluster(text: str) -> dict[str, tuple[str, ...]]:
 
 
 for _command in (snapshot, save, status, restore):
-    _SOURCE.extend(_command)
+    SOURCE.extend(_command)

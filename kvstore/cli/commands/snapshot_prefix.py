@@ -11,8 +11,8 @@ import click
 
 from kvstore.base.extension import declared
 from kvstore.base.sanitize import escape_unprintable
-from kvstore.cli.backup_files import backup_source, revision_option
-from kvstore.cli.commands.snapshot import snapshot
+from kvstore.cli.backup_files import revision_option
+from kvstore.cli.commands.snapshot import SOURCE, snapshot
 from kvstore.cli.context import Session, takes_one_argument
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from kvstore.cli.prefix_restore import Difference
 
 
-_SOURCE: Final = backup_source()
 _SELECTORS: Final = (
     PathOption("prefix", "TEXT", "Prefix of the keys to restore.", "keys with prefix"),
     *filter(None, (owner.path_option for owner in declared("owned_keys"))),
@@ -73,7 +72,7 @@ def restore_prefix(session: Session, /, location: str, **options: Any) -> None:
     from kvstore.server.backups import read_prefix
 
     session.reject_formats("fields", "protobuf", "table")
-    dry_run, target = options["dry_run"], _SOURCE.target(options)
+    dry_run, target = options["dry_run"], SOURCE.target(options)
     given = {each: options[each.name.replace("-", "_")] for each in _SELECTORS}
     selected = [(each, path) for each, path in given.items() if path is not None]
     names = [f"--{each.name}" for each in _SELECTORS]
@@ -89,14 +88,14 @@ def restore_prefix(session: Session, /, location: str, **options: Any) -> None:
     if options["only_missing"] and options["delete_extra"]:
         raise bad_args("--only-missing and --delete-extra cannot be set together")
     selection = Selection.of(OwnedKeys.of(session.client, options), selector, path)
-    revision, saved = _SOURCE.of(location, options, session.client).read(
+    revision, saved = SOURCE.of(location, options, session.client).read(
         target, lambda file: read_prefix(file, selection.saved_prefixes(), target)
     )
     if not any(map(selection.contains, saved)):
         hint = f". {enumerated(names[1:])} take the names that those APIs use" if names[1:] else ""
         raise CliError(
             f"the backup has no {selector.subject} {path!r} at revision {revision}; check the "
-            f"name, or choose an earlier point with {_SOURCE.target_options}{hint}"
+            f"name, or choose an earlier point with {SOURCE.target_options}{hint}"
         )
     kinds = PrefixOptions(*(options[name] for name in PrefixOptions._fields))
     differences = compare(session.client, selection, saved, kinds)
@@ -137,7 +136,7 @@ def restore_prefix(session: Session, /, location: str, **options: Any) -> None:
         )
 
 
-_SOURCE.extend(restore_prefix)
+SOURCE.extend(restore_prefix)
 
 
 def _text(difference: Difference, with_values: bool) -> str:

@@ -63,22 +63,20 @@ def txn(session: Session, /, args: tuple[str, ...], interactive: bool) -> None:
     if args:
         raise bad_args("txn command does not accept argument")
     request, lines = client.Txn(), text_input()
-    _prompt("compares:", interactive)
-    request.when(*map(parse_compare, _section(lines)))
-    _prompt("success requests (get, put, del):", interactive)
-    request.then(*map(parse_operation, _section(lines)))
-    _prompt("failure requests (get, put, del):", interactive)
-    request.otherwise(*map(parse_operation, _section(lines)))
+    request.when(*map(parse_compare, _section(lines, "compares:", interactive)))
+    request.then(
+        *map(parse_operation, _section(lines, "success requests (get, put, del):", interactive))
+    )
+    request.otherwise(
+        *map(parse_operation, _section(lines, "failure requests (get, put, del):", interactive))
+    )
     session.printer.show("txn", session.call(request.build()))
 
 
-def _prompt(prompt: str, interactive: bool) -> None:
+def _section(lines: TextIO, prompt: str, interactive: bool) -> Iterator[str]:
+    """Yields lines until an empty line or the end of input."""
     if interactive:
         click.echo(prompt)
-
-
-def _section(lines: TextIO) -> Iterator[str]:
-    """Yields lines until an empty line or the end of input."""
     while line := lines.readline().strip():
         yield line
 

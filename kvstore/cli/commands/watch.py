@@ -20,7 +20,6 @@ from kvstore.cli.options import TextCommand
 from kvstore.errors import EtcdError
 
 _SEPARATOR = "kvstore.cli.watch.command"
-_ARGUMENTS = "bad number of arguments"
 
 
 class _WatchSpec(NamedTuple):
@@ -119,7 +118,7 @@ def _make_spec(
             )
             args = (key, end) if end else (key,)
     if not 1 <= len(args) <= 2:
-        raise bad_args(_ARGUMENTS)
+        raise bad_args("bad number of arguments")
     arguments: dict[str, Any] = {
         "start_revision": options["rev"],
         "prev_kv": options["prev_kv"],

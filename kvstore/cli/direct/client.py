@@ -18,14 +18,13 @@ from kvstore.cli.direct.channel import Channel
 from kvstore.cli.direct.http2 import NotProcessedError, StatusError
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.client.base import ClientBase, ConnectionBase
-from kvstore.client.call import Effect
+from kvstore.client.call import Effect, Unary
 from kvstore.client.errors import DESERIALIZATION_ERROR, KvError
 from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.errors import Code
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.platform import Transport
-    from kvstore.client.call import Unary
     from kvstore.client.endpoints import Endpoint
     from kvstore.client.logins import Metadata
 

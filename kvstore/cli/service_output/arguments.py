@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from kvstore.cli.exits import bad_args
-from kvstore.cli.options import RenamedOption, global_values
+from kvstore.cli.options import Decorator, RenamedOption, global_values, with_options
 from kvstore.client.registry.instances import Health, Selection
 from kvstore.model.fields import DEFAULT_NAMESPACE
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _COMPLETION_TIMEOUT_S = 1.0
 """Short, because the user is waiting for tab completion."""
@@ -21,7 +19,7 @@ EVERY_NAMESPACE = "*"
 
 def namespace_option(
     default: str | None = DEFAULT_NAMESPACE, help_text: str = "Namespace of the service."
-) -> Callable[[F], F]:
+) -> Decorator:
     """Returns a decorator that adds `-n`/`--namespace`. A default of None means all namespaces."""
     return click.option(
         "-n",
@@ -34,12 +32,12 @@ def namespace_option(
     )
 
 
-def service_argument(*, required: bool = True) -> Callable[[F], F]:
+def service_argument(*, required: bool = True) -> Decorator:
     """Returns a decorator that adds the SERVICE argument."""
     return click.argument("service", required=required, shell_complete=_complete_services)
 
 
-def instance_argument(*, required: bool = True) -> Callable[[F], F]:
+def instance_argument(*, required: bool = True) -> Decorator:
     """Returns a decorator that adds the instance ID argument."""
     return click.argument(
         "instance",
@@ -49,54 +47,53 @@ def instance_argument(*, required: bool = True) -> Callable[[F], F]:
     )
 
 
-def selection_options(command: F) -> F:
-    """Adds the instance filter options for `selection`, defaulting to all instances."""
-    return _add_filter_options(command, all_suffix=" (default)")
+def _filter_options(*, all_suffix: str = "", healthy_suffix: str = "") -> Decorator:
+    return with_options(
+        (
+            click.option(
+                "--all",
+                "any_status",
+                is_flag=True,
+                help=f"Select instances with any status{all_suffix}.",
+            ),
+            click.option(
+                "--healthy",
+                is_flag=True,
+                help=f"Select only routable instances: UP and DEGRADED{healthy_suffix}.",
+            ),
+            click.option(
+                "--prefer-healthy",
+                is_flag=True,
+                cls=RenamedOption,
+                old_name="--healthy-or-else-all",
+                help="Select routable instances, or all instances if none is routable.",
+            ),
+            click.option(
+                "--tag",
+                "tags",
+                multiple=True,
+                help="Select only instances with this tag (repeatable; all tags must match).",
+            ),
+            click.option(
+                "--version",
+                "of_version",
+                default="",
+                help="Select only instances with this version.",
+            ),
+            click.option("--zone", default="", help="List instances in this zone first."),
+            click.option(
+                "--only-zone",
+                is_flag=True,
+                help="With --zone: exclude other zones if that zone has an instance.",
+            ),
+        )
+    )
 
 
-def caller_options(command: F) -> F:
-    """Adds the instance filter options for `selection`, defaulting to routable instances."""
-    return _add_filter_options(command, healthy_suffix=" (default)")
-
-
-def _add_filter_options(command: F, *, all_suffix: str = "", healthy_suffix: str = "") -> F:
-    for option in (
-        click.option(
-            "--only-zone",
-            is_flag=True,
-            help="With --zone: exclude other zones if that zone has an instance.",
-        ),
-        click.option("--zone", default="", help="List instances in this zone first."),
-        click.option(
-            "--version", "of_version", default="", help="Select only instances with this version."
-        ),
-        click.option(
-            "--tag",
-            "tags",
-            multiple=True,
-            help="Select only instances with this tag (repeatable; all tags must match).",
-        ),
-        click.option(
-            "--prefer-healthy",
-            is_flag=True,
-            cls=RenamedOption,
-            old_name="--healthy-or-else-all",
-            help="Select routable instances, or all instances if none is routable.",
-        ),
-        click.option(
-            "--healthy",
-            is_flag=True,
-            help=f"Select only routable instances: UP and DEGRADED{healthy_suffix}.",
-        ),
-        click.option(
-            "--all",
-            "any_status",
-            is_flag=True,
-            help=f"Select instances with any status{all_suffix}.",
-        ),
-    ):
-        command = option(command)
-    return command
+selection_options = _filter_options(all_suffix=" (default)")
+"""Adds the instance filter options for `selection`, defaulting to all instances."""
+caller_options = _filter_options(healthy_suffix=" (default)")
+"""Adds the instance filter options for `selection`, defaulting to routable instances."""
 
 
 def selection(options: dict[str, Any], default: Health = Health.ALL) -> Selection:

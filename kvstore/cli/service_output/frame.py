@@ -206,8 +206,7 @@ def _changes(model: TopModel, state: TopState, style: Style, space: int) -> list
     ][-max(space - 1, 0) :]
     rule = "── recent changes "
     lines = [style.colorize(rule + "─" * max(style.width - len(rule), 0), DIM)]
-    for when, event in events:
-        lines.append(_change(when, event, style))
+    lines += [_change(when, event, style) for when, event in events]
     return lines + [""] * (space - len(lines))
 
 

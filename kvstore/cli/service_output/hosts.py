@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.cli.exits import CliError
 from kvstore.cli.service_output.arguments import EVERY_NAMESPACE
+from kvstore.client import KvError, PermissionDeniedError
 from kvstore.client.registry.results import AckSummary, DrainResult
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Instance, Selection, Status
+from kvstore.errors import Code
 from kvstore.model.checks.addresses import is_ip
 
 if TYPE_CHECKING:
@@ -51,7 +53,6 @@ def instances_at(
 
     A `namespace` of None searches all namespaces.
     """
-    from kvstore.client import PermissionDeniedError
 
     hidden = []
     try:
@@ -104,8 +105,6 @@ def drain_all(
     client: Client, instances: Iterable[Instance], *, reason: str, wait: float | None, undo: bool
 ) -> DrainOutcome:
     """Drains or undrains the instances concurrently, ignoring any that no longer exist."""
-    from kvstore.client import KvError
-    from kvstore.errors import Code
 
     def drain(instance: Instance) -> DrainResult | KvError:
         try:

@@ -10,7 +10,6 @@ import sys
 import termios
 import tty
 from collections.abc import Sequence
-from types import TracebackType
 from typing import Any, Self
 
 from kvstore.cli.service_output.frame import Size
@@ -36,18 +35,11 @@ class Terminal:
         self._saved_attributes = termios.tcgetattr(self._input)
         tty.setcbreak(self._input)
         self._saved_sigwinch = signal.signal(signal.SIGWINCH, lambda *_: self.wake())
-        sys.stdout.write(_ENTER)
-        sys.stdout.flush()
+        print(_ENTER, end="", flush=True)
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        sys.stdout.write(_LEAVE)
-        sys.stdout.flush()
+    def __exit__(self, *failure: object) -> None:
+        print(_LEAVE, end="", flush=True)
         termios.tcsetattr(self._input, termios.TCSADRAIN, self._saved_attributes)
         signal.signal(signal.SIGWINCH, self._saved_sigwinch)
         os.close(self._wake_read)
@@ -62,8 +54,7 @@ class Terminal:
     def draw(self, lines: Sequence[str]) -> None:
         """Redraws the screen with these lines."""
         text = "\x1b[H" + "\r\n".join(f"{line}\x1b[0m\x1b[K" for line in lines) + "\x1b[J"
-        sys.stdout.write(text)
-        sys.stdout.flush()
+        print(text, end="", flush=True)
 
     def wake(self) -> None:
         """Interrupts `keys`. Safe to call from any thread or from a signal handler."""

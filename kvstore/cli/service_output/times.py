@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.base import go_values
-from kvstore.base.go_values import BadValueError
+from kvstore.base.go_values import BadValueError, format_duration
 from kvstore.cli.exits import bad_args
 from kvstore.client.registry.instances import rfc3339
 
@@ -16,7 +16,7 @@ def age(then_ms: int, now_ms: int) -> str:
         return ""
     seconds = max(0, (now_ms - then_ms) // 1000)
     units = ("d", "h") if seconds >= _DAY_S else ("h", "m") if seconds >= _HOUR_S else ("m", "s")
-    return go_values.format_duration(seconds, *units)
+    return format_duration(seconds, *units)
 
 
 def format_time(unix_ms: int) -> str:

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from kvstore.cli.context import read_input
 from kvstore.cli.exits import bad_args
-from kvstore.cli.options import ClientCommand
+from kvstore.cli.options import ClientCommand, Decorator
 from kvstore.cli.service_output.arguments import candidates
 from kvstore.client.mesh import KINDS, Name
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _READ_BYTES_PER_S: Final = 20_000
 """Conservative YAML parsing rate: a member parses about 100 resources per second, fewer under
@@ -28,7 +26,7 @@ class YamlCommand(ClientCommand):
     extra_formats = ("yaml",)
 
 
-def files_option(summary: str) -> Callable[[F], F]:
+def files_option(summary: str) -> Decorator:
     """Returns a decorator that adds the repeatable `-f FILE` option."""
     return click.option(
         "-f",
