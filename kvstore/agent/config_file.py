@@ -170,8 +170,7 @@ def _service(node: SourceNode) -> ServiceConfig:
     fields = Fields(node)
     if ("port" in fields) == ("ports" in fields):
         raise fields.error("set exactly one of port and ports")
-    no_ports: dict[str, int] = {}
-    ports = fields.take("ports", read_ports, no_ports)
+    ports = fields.take("ports", read_ports, {})
     config = ServiceConfig(
         service=fields.take("service", _label),
         ports=ports or {"main": fields.take("port", _port)},

@@ -70,14 +70,6 @@ agent.add_command(containers)
 agent.add_command(kubernetes)
 
 
-class _AgentCommand(ClientCommand):
-    """A command that passes all arguments after COMMAND through to COMMAND."""
-
-    def __init__(self, *arguments: Any, **attributes: Any) -> None:
-        super().__init__(*arguments, usage_exit_code=AgentExit.USAGE, **attributes)
-        self.allow_interspersed_args = False
-
-
 _EXAMPLES = (
     "kvstore agent run --service payment --port 8080 --check /healthz -- ./payment --port 8080",
     *(example for each in _ADDONS if not each.source for example in each.examples),
@@ -94,7 +86,12 @@ def _options_of(group: Iterable[AgentAddon]) -> OptionDecorator:
     return combine_options(*(option for addon in group for option in addon.options))
 
 
-@agent.command(cls=_AgentCommand, examples=_EXAMPLES)
+@agent.command(
+    cls=ClientCommand,
+    usage_exit_code=AgentExit.USAGE,
+    examples=_EXAMPLES,
+    context_settings={"allow_interspersed_args": False},  # arguments after COMMAND are its own
+)
 @click.option("--service", default="", help="Service name.")
 @click.option(
     "--port",

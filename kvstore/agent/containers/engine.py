@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 from typing import Any, Final, NamedTuple
 
 import aiohttp
@@ -112,10 +112,8 @@ class Engine:
         no_timeout = aiohttp.ClientTimeout(total=None, sock_connect=REQUEST_TIMEOUT_S)
         with _engine_errors():
             response = await self._get("/events", params={"filters": _FILTERS}, timeout=no_timeout)
-        try:
+        with closing(response):
             yield _read_events(response.content)
-        finally:
-            response.close()
 
     async def _get(self, path: str, **options: Any) -> aiohttp.ClientResponse:
         response = await self._session.get(path, **options)

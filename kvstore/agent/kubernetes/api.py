@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
+from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
@@ -34,8 +35,6 @@ RETRY_AFTER_MAX_S: Final = 300.0
 """Longest `Retry-After` that is honored."""
 
 Object = dict[str, Any]
-_UNAUTHORIZED: Final = 401
-_GONE: Final = 410
 _URL_CREDENTIALS: Final = re.compile(r"(?<=://).*@")
 _FULL_OBJECT: Final = "application/json"
 _ONLY_METADATA: Final = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1"
@@ -71,6 +70,7 @@ class Api:
     def __init__(self, access: ApiAccess) -> None:
         """Requires a running event loop."""
         self._access = access
+        self.server: Final = access.server
         self._session = aiohttp.ClientSession(
             connector=tcp_connector(limit=0, ssl=access.context),
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -78,11 +78,6 @@ class Api:
         self._paused_until = 0.0
         self._next_request_at = 0.0
         """When the next request is due at the sustained rate. A burst may run ahead of it."""
-
-    @property
-    def server(self) -> str:
-        """The server's base URL."""
-        return self._access.server
 
     async def close(self) -> None:
         """Closes all connections."""
@@ -148,7 +143,7 @@ class Api:
         except (ValueError, TypeError, KeyError, RecursionError):
             kind = changed = None
         if kind == "ERROR" and isinstance(changed, dict):
-            if changed.get("code") == _GONE:
+            if changed.get("code") == HTTPStatus.GONE:
                 raise GoneError(f"{self.server}: resource version expired")
             if isinstance(details := changed.get("details"), dict):
                 self._pause(str(details.get("retryAfterSeconds", "")))
@@ -204,7 +199,7 @@ class Api:
                 server_hostname=access.server_name or None,
                 proxy=access.proxy or None,
             ) as response:
-                if response.status == _UNAUTHORIZED and access.plugin is not None:
+                if response.status == HTTPStatus.UNAUTHORIZED and access.plugin is not None:
                     access.plugin.invalidate(credential)
                 if response.status >= 300:
                     self._pause(response.headers.get("Retry-After", ""))
@@ -245,7 +240,7 @@ class Api:
 
     def _status_error(self, status: int, body: bytes) -> SourceError:
         message = json_object(body).get("message", body[:TEXT_CHARS].decode(errors="replace"))
-        if status == _GONE:
+        if status == HTTPStatus.GONE:
             return GoneError(f"{self.server}: resource version expired")
         # A terminating namespace also causes a 403, which no permission resolves.
         hint = "" if b'"NamespaceTerminating"' in body else _HINTS.get(status, "")

@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from http import HTTPStatus
 from typing import Final
 
 from kvstore.agent.importer.source import SourceError
@@ -33,8 +34,6 @@ MAX_CONCURRENCY: Final = 8
 _LOG = logging.getLogger(__name__)
 SERVICES: Final = "/api/v1/services"
 SLICES: Final = "/apis/discovery.k8s.io/v1/endpointslices"
-_NOT_FOUND: Final = 404
-_CONFLICT: Final = 409
 
 
 class _StaleCacheError(Exception):
@@ -139,7 +138,7 @@ class Publisher:
 
     async def run(self) -> None:
         """Reconciles until canceled."""
-        try:
+        with closing(self._queue):
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(MAX_CONCURRENCY):
                     tasks.create_task(self._work())
@@ -148,8 +147,6 @@ class Publisher:
                     self.dirty.clear()
                     for name in {*self._instances, *self._owned_services, *self._owned_slices}:
                         self._queue.add(name)
-        finally:
-            self._queue.close()
 
     async def _work(self) -> None:
         while True:
@@ -286,7 +283,9 @@ class Publisher:
             return await self._api.request(method, path, payload)
         except ApiStatusError as error:
             # For a POST, "not found" refers to the namespace.
-            if error.status == _CONFLICT or (error.status == _NOT_FOUND and method != "POST"):
+            if error.status == HTTPStatus.CONFLICT or (
+                error.status == HTTPStatus.NOT_FOUND and method != "POST"
+            ):
                 raise _StaleCacheError(error) from None
             raise
 
