@@ -543,7 +543,7 @@ async def test_health_checks_run_in_application_namespace(tmp_path: Path, is_run
 
     async def found() -> dict[str, bool]:
         network = DedicatedNetwork(config, NamespaceConfig((), (port,)), tmp_path)
-        await network.open({})
+        await network.open()
         command = (
             *network.command_prefix,
             sys.executable,

@@ -26,6 +26,8 @@ APP_PORTS_KEY: Final = "usual-ports"
 grpc=9090`. Callers and policies use these ports; the instance is registered with its sidecar's
 ports."""
 
+SCHEME_PORTS: Final = {"http": 80, "https": 443}
+"""The default port of each URL scheme."""
 ONE_MILLION: Final = 1_000_000
 """100% in parts per million. For example, 12.5% is 125,000."""
 

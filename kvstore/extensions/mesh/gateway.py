@@ -198,7 +198,7 @@ class ServerTls:
 
     def ca_credential(self, namespace: str) -> Credential | None:
         """Returns the CA bundle that validates clients, if the mode needs one and one is named."""
-        if self.mode not in (ServerTlsMode.MUTUAL, ServerTlsMode.OPTIONAL_MUTUAL):
+        if self.mode not in MUTUAL_MODES:
             return None
         if self.ca_certificates:
             return Credential(CredentialUse.CA, namespace, "", (self.ca_certificates, self.ca_crl))
@@ -231,17 +231,17 @@ def _certificates(
     )
 
 
-_MUTUAL: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.OPTIONAL_MUTUAL)
+MUTUAL_MODES: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.OPTIONAL_MUTUAL)
 
 
 def _check_tls(tls: ServerTls, present: PresentFields) -> None:
     has_certificate = bool(tls.certificates or tls.credential_names)
-    if tls.mode in (ServerTlsMode.SIMPLE, *_MUTUAL) and not has_certificate:
+    if tls.mode in (ServerTlsMode.SIMPLE, *MUTUAL_MODES) and not has_certificate:
         raise FieldError(
             "mode", f"{tls.mode} requires serverCertificate and privateKey, or credentialName"
         )
     has_ca = bool(tls.ca_certificates or tls.ca_cert_credential_name)
-    if tls.mode in _MUTUAL and tls.certificates and not has_ca:
+    if tls.mode in MUTUAL_MODES and tls.certificates and not has_ca:
         raise FieldError(
             "mode", f"{tls.mode} requires caCertificates to verify client certificates"
         )

@@ -174,9 +174,9 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
     selected = [pair for pair in candidates if pair[1].spec.workload_selector] or candidates
     named, best = selected[0]
     joined = [each for how, each in selected if how == named]
-    for how, each in matching:
+    for _, each in matching:
         if each not in joined:
-            why = _why_hidden(how, each, named, best, caller)
+            why = _why_hidden(each, best, caller)
             hidden.append(Hidden(each, f"is hidden by {best.name}, {why}"))
         elif each is not best and each.spec.traffic_policy and best.spec.traffic_policy:
             why = (
@@ -192,9 +192,7 @@ def _in_namespace(
     return [pair for pair in pairs if pair[1].name.namespace == namespace]
 
 
-def _why_hidden(
-    how: str, each: AnyResource, named: str, best: MeshResource[DestinationRule], caller: Caller
-) -> str:
+def _why_hidden(each: AnyResource, best: MeshResource[DestinationRule], caller: Caller) -> str:
     if each.name.namespace != best.name.namespace:
         if best.name.namespace == caller.namespace:
             return "which is in the caller's namespace"

@@ -382,6 +382,9 @@ def _redirect_code(node: SourceNode, _reader: Reader) -> int:
     return code
 
 
+REDIRECT_STATUS: Final = Scalar("301, 302, 303, 307, 308", _redirect_code, SourceNode.number)
+
+
 class RedirectPort(StrEnum):
     """The source of a redirect's port when none is specified."""
 
@@ -401,9 +404,7 @@ class Redirect:
     derive_port: Annotated[
         RedirectPort | None, choice(RedirectPort), "the scheme's or the request's port"
     ] = None
-    redirect_code: Annotated[
-        int, Scalar("301, 302, 303, 307, 308", _redirect_code, SourceNode.number), "default 301"
-    ] = 301
+    redirect_code: Annotated[int, REDIRECT_STATUS, "default 301"] = 301
     replaces_port: bool = False
     """Whether the port replaces the one in the request, even if it is the scheme's default port."""
 

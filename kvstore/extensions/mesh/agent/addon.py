@@ -270,12 +270,11 @@ def _read_mesh(ports: Mapping[str, int], node: SourceNode) -> MeshConfig:
 
     if node.is_empty:
         return MeshConfig()
-    no_ports: dict[str, int] = {}
     defaults = EnvoyConfig()
     fields = Fields(node)
     mesh = MeshConfig(
         calls=fields.take("calls", SourceNode.strings, ()),
-        ports=fields.take("ports", read_ports, no_ports),
+        ports=fields.take("ports", read_ports, {}),
         envoy=fields.take("envoy", SourceNode.text, ""),
         trace_to=fields.take("trace_to", SourceNode.text, ""),
         trace_sample=fields.take("trace_sample", SourceNode.decimal, 100.0),

@@ -41,7 +41,7 @@ class MetricsServer:
         registry.register(_TrafficCollector(callers, asyncio.get_running_loop()))
         ip, port = at
         try:
-            self._server, self._thread = start_http_server(port, ip, registry)
+            self._server, _ = start_http_server(port, ip, registry)
         except OSError as error:
             raise StartError(
                 AgentExit.FAILED,

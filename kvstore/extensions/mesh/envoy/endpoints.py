@@ -110,12 +110,11 @@ def _add_instances(
     if labels:
         chosen = [each for each in chosen if matches_labels(labels, labels_of(each))]
     chosen = _drain_standby(chosen, found.port)
-    promote_degraded = context.client.dialect is Dialect.GRPC and not any(
-        EDS_HEALTH[each.status] in _USED and each.weight for each in chosen
-    )
     promote_degraded = (
-        promote_degraded and not found.endpoints
-    )  # configured endpoints are always healthy
+        context.client.dialect is Dialect.GRPC
+        and not found.endpoints  # configured endpoints are always healthy
+        and not any(EDS_HEALTH[each.status] in _USED and each.weight for each in chosen)
+    )
     port_at, group_of, health_of = found.port.at, groups.of, EDS_HEALTH
     mark, mode = TLS_MODE
     addresses = {each.address for each in chosen}

@@ -36,6 +36,7 @@ from google.protobuf.wrappers_pb2 import UInt64Value
 
 from kvstore.extensions.mesh.common_types import (
     ONE_MILLION,
+    SCHEME_PORTS,
     Match,
     Protocol,
     StringMatch,
@@ -330,7 +331,6 @@ _REDIRECTS: Final = {
     307: RedirectAction.TEMPORARY_REDIRECT,
     308: RedirectAction.PERMANENT_REDIRECT,
 }
-_SCHEME_PORTS: Final = {"http": 80, "https": 443}
 
 
 class RouteBuilder:
@@ -473,7 +473,7 @@ class RouteBuilder:
             built.scheme_redirect = redirect.scheme
         from_request = redirect.derive_port is RedirectPort.FROM_REQUEST_PORT
         port = self._port if from_request else redirect.port
-        if port != _SCHEME_PORTS[redirect.scheme or "http"] or redirect.replaces_port:
+        if port != SCHEME_PORTS[redirect.scheme or "http"] or redirect.replaces_port:
             built.port_redirect = port
         return built
 

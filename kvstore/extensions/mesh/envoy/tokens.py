@@ -24,7 +24,7 @@ from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import (
 from google.protobuf.empty_pb2 import Empty
 
 from kvstore.extensions.mesh.access import JwtRule
-from kvstore.extensions.mesh.common_types import StringMatch
+from kvstore.extensions.mesh.common_types import SCHEME_PORTS, StringMatch
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import duration
 from kvstore.extensions.mesh.envoy.names import port_number
@@ -41,7 +41,6 @@ AGENT_MS: Final = 1_000
 """Added to the issuer's timeout to get Envoy's timeout for the agent."""
 
 KEYS: Final = "keys"
-_PORTS: Final = {"http": 80, "https": 443}
 
 
 class KeyServer(NamedTuple):
@@ -66,7 +65,7 @@ class KeyServer(NamedTuple):
     def of_url(cls, url: str) -> KeyServer:
         """Returns the server of a URL."""
         found = urlsplit(url)
-        return cls(found.scheme, found.hostname or "", found.port or _PORTS[found.scheme])
+        return cls(found.scheme, found.hostname or "", found.port or SCHEME_PORTS[found.scheme])
 
 
 def authentication(

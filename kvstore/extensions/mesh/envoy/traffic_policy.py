@@ -150,13 +150,11 @@ def outlier_detection(found: OutlierDetection) -> WireOutlierDetection:
         max_ejection_percent=number(found.max_ejection_percent),
         always_eject_one_host={"value": True},
         enforcing_success_rate=_NEVER,
+        enforcing_consecutive_5xx=_ALWAYS if found.consecutive5xx_errors else _NEVER,
         split_external_local_origin_errors=found.split_external_local_origin_errors,
     )
     if found.consecutive5xx_errors:
         message.consecutive_5xx.value = found.consecutive5xx_errors
-        message.enforcing_consecutive_5xx.CopyFrom(_ALWAYS)
-    else:
-        message.enforcing_consecutive_5xx.CopyFrom(_NEVER)
     if found.consecutive_gateway_errors:
         message.consecutive_gateway_failure.value = found.consecutive_gateway_errors
         message.enforcing_consecutive_gateway_failure.CopyFrom(_ALWAYS)

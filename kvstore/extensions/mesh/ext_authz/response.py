@@ -10,7 +10,8 @@ from functools import lru_cache
 from typing import Final
 
 from kvstore.base.protobuf_wire import varint
-from kvstore.extensions.mesh.quotas.records import UNITS, Plan
+from kvstore.extensions.mesh.quotas.records import UNIT_NAMES, Plan
+from kvstore.frontends.grpc.encoding import serialize
 from kvstore.pb import authorization_pb2 as pb
 
 AHEAD_MAX: Final = 100
@@ -21,12 +22,10 @@ _OVERWRITE: Final = 2
 _UNAUTHENTICATED: Final = 16
 _DENIED: Final = 7
 
-_NAMES: Final = {length_ms: unit for unit, length_ms in UNITS.items()}
-
 
 def unit_of(length_ms: int) -> str:
     """Returns the name of a window length, such as `minute`."""
-    return _NAMES.get(length_ms, "")
+    return UNIT_NAMES.get(length_ms, "")
 
 
 def _option(name: str, value: str) -> pb.HeaderValueOption:
@@ -44,8 +43,7 @@ def base_headers(client: str, plan: Plan) -> bytes:
     if plan.limits:
         policy = ", ".join(f"{each.most};w={each.length_ms // 1000}" for each in plan.limits)
         response.response_headers_to_add.append(_option("ratelimit-policy", policy))
-    encoded: bytes = response.SerializeToString()
-    return encoded
+    return serialize(response)
 
 
 def _numeric_header(name: bytes, number: int) -> bytes:
@@ -80,8 +78,7 @@ def allowed(body: bytes) -> bytes:
 
 def _dynamic_metadata(**notes: pb.Notes.Value) -> bytes:
     response = pb.CheckResponse(dynamic_metadata=pb.Notes(fields=notes))
-    encoded: bytes = response.SerializeToString()
-    return encoded
+    return serialize(response)
 
 
 def client_metadata(client: str, plan: Plan) -> bytes:
@@ -116,5 +113,4 @@ def denied(status: int, error: str, message: str, do: str, **headers: str) -> by
             body=json.dumps(body, ensure_ascii=False) + "\n",
         ),
     )
-    encoded: bytes = response.SerializeToString()
-    return encoded
+    return serialize(response)

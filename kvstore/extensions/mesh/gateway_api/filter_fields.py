@@ -20,6 +20,7 @@ from kvstore.extensions.mesh.gateway_api.reference_fields import (
 from kvstore.extensions.mesh.gateway_api.values import Backend, MirrorTo
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.routing import (
+    REDIRECT_STATUS,
     CorsPolicy,
     HeaderChanges,
     Headers,
@@ -171,18 +172,6 @@ def _redirect(
     return Redirect(path.whole or "", path.prefix or "", hostname, scheme, port, None, status_code)
 
 
-_STATUSES: Final = (301, 302, 303, 307, 308)
-
-
-def _status(node: SourceNode, _reader: Reader) -> int:
-    found = node.number()
-    if found not in _STATUSES:
-        raise ValueError(
-            f"{found} is not a redirect status; valid values: {', '.join(map(str, _STATUSES))}"
-        )
-    return found
-
-
 _REDIRECT: Final = Message(
     "HTTPRequestRedirectFilter",
     "",
@@ -194,7 +183,7 @@ _REDIRECT: Final = Message(
         Field("port", PORT, "default: the scheme's or the listener's port"),
         Field(
             "statusCode",
-            Scalar("301, 302, 303, 307, 308", _status, SourceNode.number),
+            REDIRECT_STATUS,
             "default 302",
         ),
     ),

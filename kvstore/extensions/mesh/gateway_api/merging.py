@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import ONE_MILLION, Match, StringMatch
+from kvstore.extensions.mesh.common_types import ONE_MILLION, SCHEME_PORTS, Match, StringMatch
 from kvstore.extensions.mesh.gateway_api.grants import Grants
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Backend, Grantee, Route, Rule
 from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource
@@ -34,7 +34,6 @@ _INTERNAL_ERROR: Final = 500
 _UNAVAILABLE: Final = 503
 """Envoy and gRPC convert this HTTP status to UNAVAILABLE, which a GRPCRoute has to return."""
 _HAS_PORT: Final = StringMatch(Match.REGEX, ".*:[0-9]+")
-_SCHEME_PORTS: Final = {"http": 80, "https": 443}
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +160,7 @@ def _redirects(route: HttpRoute, redirect: Redirect, attached: Attached) -> Sequ
     If the request's authority has a port, it is replaced so that the client is not sent to the same
     port with another scheme. Otherwise the scheme's default port is omitted.
     """
-    default_port = _SCHEME_PORTS[redirect.scheme or attached.scheme]
+    default_port = SCHEME_PORTS[redirect.scheme or attached.scheme]
     port = redirect.port or (default_port if redirect.scheme else attached.listener_port)
     if port != default_port:
         return (replace(route, redirect=replace(redirect, port=port)),)

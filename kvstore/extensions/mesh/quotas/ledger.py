@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from kvstore.base.go_values import json_object
-from kvstore.extensions.mesh.quotas.records import DAY_MS, MONTH_MS, UNITS, Limit
+from kvstore.extensions.mesh.quotas.records import DAY_MS, MONTH_MS, UNIT_NAMES, UNITS, Limit
 from kvstore.model.times import milliseconds, rfc3339
 
 STEPS: Final = 100
@@ -32,8 +32,6 @@ over."""
 
 Starts = tuple[tuple[int, int], ...]
 """The windows that a grant counts toward, each as (length, start) in milliseconds."""
-
-_NAMES: Final = {length_ms: unit for unit, length_ms in UNITS.items()}
 
 
 class Grant(NamedTuple):
@@ -152,7 +150,7 @@ class Ledger:
             length: each for length, each in account.items() if length >= PERSISTED_WINDOW_MIN_MS
         }
         record_json = {
-            _NAMES[length]: [each.start_ms, each.granted] for length, each in persisted.items()
+            UNIT_NAMES[length]: [each.start_ms, each.granted] for length, each in persisted.items()
         }
         counted = tuple((each, each.start_ms, each.granted) for each in persisted.values())
         return json.dumps(record_json, separators=(",", ":")).encode(), counted

@@ -38,6 +38,7 @@ UNITS: Final[dict[str, int]] = {
     "day": DAY_MS,
     "month": MONTH_MS,
 }
+UNIT_NAMES: Final = {length_ms: unit for unit, length_ms in UNITS.items()}
 _NONE: Final[Mapping[str, Mapping[str, int]]] = {}
 _LATEST_MS: Final = 253_402_300_799_999
 """The end of the year 9999."""
@@ -149,8 +150,7 @@ def _limits(calls: Mapping[str, int]) -> tuple[Limit, ...]:
 
 def counts_of(limits: Sequence[Limit]) -> dict[str, int]:
     """Returns the limits by field name, such as `per_minute`."""
-    units = {length_ms: unit for unit, length_ms in UNITS.items()}
-    return {f"per_{units[each.length_ms]}": each.most for each in limits}
+    return {f"per_{UNIT_NAMES[each.length_ms]}": each.most for each in limits}
 
 
 def encode_plan(plan: Plan) -> bytes:

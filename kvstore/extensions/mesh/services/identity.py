@@ -13,7 +13,6 @@ import logging
 import math
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from math import isinf
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.async_import import load
@@ -230,7 +229,7 @@ def _authorities_response(authorities: Authorities, now_s: float) -> pb.Authorit
             certificates=pem(each.chain),
             signs_from_ms=round(each.signs_from_s * 1000),
             trusted_until_ms=0
-            if isinf(each.trusted_until_s)
+            if math.isinf(each.trusted_until_s)
             else round(each.trusted_until_s * 1000),
             ends_ms=round(each.expires_at.timestamp() * 1000),
         )

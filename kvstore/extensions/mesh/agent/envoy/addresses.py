@@ -15,12 +15,11 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Final
 
-from kvstore.extensions.mesh.agent.envoy.port_claims import Claims
+from kvstore.extensions.mesh.agent.envoy.port_claims import PORT_MAX, Claims
 from kvstore.model.checks.addresses import is_ip
 
 _LOCK: Final = "\0kvstore-sidecar/"
 _NOT_LOCAL: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-_PORT_MAX: Final = 65_535
 
 
 def format_address(ip: str, port: int) -> str:
@@ -68,7 +67,7 @@ class ReservedAddresses:
     def reserve_port(self, ip: str, preferred: int) -> int:
         """Reserves the port `preferred` on `ip`, or any free port if that fails. Returns the
         port."""
-        if 0 < preferred <= _PORT_MAX and self.reserve(ip, (preferred,)):
+        if 0 < preferred <= PORT_MAX and self.reserve(ip, (preferred,)):
             return preferred
         while True:
             with _socket(ip) as sock:

@@ -48,7 +48,7 @@ _NAME: Final = re.compile(rb" @(kvstore-[!-~]+)$", re.MULTILINE)
 _CLAIM: Final = re.compile(
     r"kvstore-(private|public|sidecar)/(?:\[?([0-9a-fA-F.:]+)\]?:)?([0-9]{1,5})(?:/[0-9a-f]+)?"
 )
-_PORT_MAX: Final = 65_535
+PORT_MAX: Final = 65_535
 _PEER: Final = struct.Struct("=iII")  # struct ucred
 
 
@@ -172,7 +172,7 @@ def parse_claims(names: Iterable[str]) -> HostPorts:
     locked: set[tuple[str, int]] = set()
     for match in filter(None, map(_CLAIM.fullmatch, names)):
         kind, port = match[1], int(match[3])
-        if not 0 < port <= _PORT_MAX:
+        if not 0 < port <= PORT_MAX:
             continue
         if kind == "private":
             private.add(port)

@@ -242,11 +242,8 @@ class ProxiedInstance(ABC):
         except AdminError as error:
             _LOG.debug("%s", error)
 
-    @abstractmethod
     async def close(self) -> None:
-        """Stops all tasks and processes and releases all resources."""
-
-    async def _cancel_tasks(self) -> None:
+        """Stops all tasks. Subclasses then stop their processes and release their resources."""
         await cancel_and_wait(*self._tasks)
 
 

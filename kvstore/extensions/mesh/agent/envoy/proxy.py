@@ -194,7 +194,7 @@ class Proxy(ProxiedInstance):
     # ---- shutdown ------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        await self._cancel_tasks()
+        await super().close()
         await asyncio.gather(*(each.stop() for each in (self.envoy, *self._others)))
         self.reserved.close()
         await asyncio.to_thread(self._runtime_directory.close)

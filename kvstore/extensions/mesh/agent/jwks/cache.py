@@ -170,21 +170,21 @@ class JwksCache:
             is_first = not issuer.tried.is_set()
             issuer.tried.set()
             if is_first or before != (bool(issuer.keys), issuer.problem):
-                self._log(issuer.name, issuer)
+                self._log(issuer)
                 self._changed()
             await asyncio.sleep(delay_s * random.uniform(0.9, 1.0))
         del self._issuers[issuer.url, issuer.is_key_set]
         self._changed()
 
-    def _log(self, name: str, issuer: _Issuer) -> None:
+    def _log(self, issuer: _Issuer) -> None:
         if not issuer.problem:
-            _LOG.info("%s fetched the keys of %s", self._service, name)
+            _LOG.info("%s fetched the keys of %s", self._service, issuer.name)
         elif issuer.keys:
             text = "%s cannot refresh the keys of %s and is using the cached ones: %s"
-            _LOG.warning(text, self._service, name, issuer.problem)
+            _LOG.warning(text, self._service, issuer.name, issuer.problem)
         else:
             text = "%s rejects tokens from %s (401) because its keys are unavailable: %s"
-            _LOG.warning(text, self._service, name, issuer.problem)
+            _LOG.warning(text, self._service, issuer.name, issuer.problem)
 
 
 async def _refresh(issuer: _Issuer) -> None:

@@ -23,12 +23,10 @@ from envoy.extensions.http.early_header_mutation.header_mutation.v3.header_mutat
 from google.protobuf import symbol_database
 from google.protobuf.any_pb2 import Any as Packed
 
-from kvstore.extensions.mesh.envoy import translation
+# Importing `translation` registers every protobuf type that members send, which decoding requires.
+from kvstore.extensions.mesh.envoy import translation  # noqa: F401
 from kvstore.extensions.mesh.envoy.names import INBOUND, PROXY
 
-_TYPE_SOURCE: Final = translation
-"""Importing this module registers every protobuf type that members send, which decoding
-requires."""
 SEPARATOR: Final = "@"
 """Separator between a workload's prefix and the resource name."""
 _HOST: Final = ":authority"

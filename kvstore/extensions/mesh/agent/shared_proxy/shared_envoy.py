@@ -177,7 +177,7 @@ class SharedEnvoySlot(ProxiedInstance):
         return asyncio.sleep(0)
 
     async def close(self) -> None:
-        await self._cancel_tasks()
+        await super().close()
         self.reserved.close()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -73,7 +73,10 @@ def bootstrap(
         config,
         context.authorities,
         identity=context.identity,
-        calls=dict(_calls(context.outbound)),
+        calls={
+            f"{each.host}:{each.port}": {"port": each.port, "listen": list(each.listen)}
+            for each in context.outbound
+        },
         proxy=context.proxy,
         tracing=tracing(collector, mesh.trace_sample) if collector else {},
         access_log=resolve_log_path(mesh.access_log),
@@ -120,8 +123,3 @@ def _on_demand_listener(path: str) -> dict[str, Any]:
         "address": {"pipe": {"path": path, "mode": 0o600}},
         "filter_chains": [{"filters": [{"name": "manager", "typed_config": manager}]}],
     }
-
-
-def _calls(outbound: Iterable[Outbound]) -> Iterable[tuple[str, Any]]:
-    for each in outbound:
-        yield f"{each.host}:{each.port}", {"port": each.port, "listen": list(each.listen)}

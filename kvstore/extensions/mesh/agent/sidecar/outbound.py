@@ -26,6 +26,7 @@ from kvstore.client.registry.values import Health, Instance, Selection
 from kvstore.client.txn import Get, ModRevision, Put
 from kvstore.client.values import KeyValue, RangeResult
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address
+from kvstore.extensions.mesh.agent.envoy.port_claims import PORT_MAX
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, parse_upstreams
@@ -39,7 +40,6 @@ _LOG = logging.getLogger(__name__)
 _ALL: Final = Selection(health=Health.ALL)
 _UNKNOWN: Final = 80
 """Default port for an upstream whose ports are unknown."""
-_PORT_MAX: Final = 65_535
 
 
 class UpstreamRoute(NamedTuple):
@@ -60,7 +60,7 @@ class _Ports(NamedTuple):
 
 def offset_port(port: int) -> int:
     """Returns the sidecar's alternative to a port that an application may use."""
-    return port + PORT_STEP if port + PORT_STEP <= _PORT_MAX else port - PORT_STEP
+    return port + PORT_STEP if port + PORT_STEP <= PORT_MAX else port - PORT_STEP
 
 
 async def allocate_upstreams(

@@ -19,7 +19,6 @@ from kvstore.base.listeners import ConnectionListener
 from kvstore.extensions.mesh.agent.envoy.port_claims import SIDECAR_ADDRESSES
 from kvstore.extensions.mesh.agent.sidecar.check import listening_at
 from kvstore.extensions.mesh.agent.transparent import enter, resolver_files
-from kvstore.extensions.mesh.agent.transparent.enter import CLONE_NEWNET
 from kvstore.extensions.mesh.agent.transparent.limits import NAME_SERVER
 from kvstore.extensions.mesh.agent.transparent.network_commands import failed, run_tools
 from kvstore.extensions.mesh.agent.transparent.port_firewall import PortFirewall
@@ -55,9 +54,8 @@ class DedicatedNetwork:
         """Node metadata that tells the control plane the namespace's path."""
         return {"network": self._network.path}
 
-    async def open(self, inbound: Mapping[int, int]) -> None:
+    async def open(self) -> None:
         """Creates the namespace. Raises StartError."""
-        del inbound  # only Envoy can reach the application
         self._write_files()
         await self._network.open([*commands(self._namespace), ("nft", "-f", str(self._rules))])
         await self._firewall.open()
@@ -266,7 +264,7 @@ class NetworkNamespace:
 
     async def _enter(self) -> None:
         """Moves this thread to a new network namespace. Raises OSError."""
-        if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
+        if ctypes.CDLL(None, use_errno=True).unshare(enter.CLONE_NEWNET):
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number))
         self._file = os.open("/proc/thread-self/ns/net", os.O_RDONLY)

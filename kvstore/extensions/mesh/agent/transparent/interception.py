@@ -12,6 +12,7 @@ import logging
 import os
 import socket
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
@@ -30,7 +31,6 @@ from kvstore.extensions.mesh.agent.sidecar.upstreams import parse_upstreams
 from kvstore.extensions.mesh.agent.transparent import limits
 from kvstore.extensions.mesh.agent.transparent.dedicated import DedicatedNetwork
 from kvstore.extensions.mesh.agent.transparent.hosts import Hosts
-from kvstore.extensions.mesh.agent.transparent.limits import DNS_PORT, GROUP
 from kvstore.extensions.mesh.agent.transparent.network_commands import run_tools
 from kvstore.extensions.mesh.agent.transparent.resolver import Resolver
 from kvstore.extensions.mesh.agent.transparent.resolver_files import name_servers
@@ -108,8 +108,8 @@ class Interception:
                 f"--transparent: port {limits.LISTEN_PORT} is reserved for the sidecar",
             )
         inbound = tuple(inbound)
-        redirects = {each.port: each.listen for each in inbound}
         if isinstance(self._network, SharedNetwork):
+            redirects = {each.port: each.listen for each in inbound}
             bypassing = self._bypassing(inbound)
             sidecar = (OpenPort(each.listen, "tcp", each.ip) for each in inbound)
             await self._network.open(redirects, (*sidecar, *agent_ports, *bypassing))
@@ -120,7 +120,7 @@ class Interception:
                 ", ".join(f"{each.port}/{each.protocol}" for each in bypassing) or "none",
             )
         else:
-            await self._network.open(redirects)
+            await self._network.open()
         self._resolver = Resolver(self._hosts.find, _name_servers())
         await self._resolver.open(
             await self._network.name_server(socket.SOCK_DGRAM),
@@ -171,14 +171,12 @@ class Interception:
     async def _request_cluster(self, at: str, host: str) -> None:
         """Makes Envoy request an on-demand cluster whose name identifies the upstream."""
         reader, writer = await asyncio.open_unix_connection(self._calls)
-        try:
+        with closing(writer):
             writer.write(
                 f"GET / HTTP/1.1\r\nhost: calls\r\nconnection: close\r\n"
                 f"x-call: {CALL}{at}|{host}\r\n\r\n".encode()
             )
             await reader.read()
-        finally:
-            writer.close()
 
     async def close(self) -> None:
         """Stops the resolver and releases the namespace, which persists while processes use it."""
@@ -207,12 +205,10 @@ def _addresses(registered: str) -> tuple[str, ...]:
     """Returns the host's non-loopback addresses to assign inside the namespace."""
     candidates = dict.fromkeys((listening_ip(registered),))
     for family, remote in _PROBE_ADDRESSES.items():
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            try:
-                probe.connect((remote, 9))
-                candidates[probe.getsockname()[0]] = None
-            except OSError:
-                continue  # no route for this IP version
+        # Connecting fails if there is no route for this IP version.
+        with socket.socket(family, socket.SOCK_DGRAM) as probe, suppress(OSError):
+            probe.connect((remote, 9))
+            candidates[probe.getsockname()[0]] = None
     addresses = map(ip_address, candidates)
     return tuple(str(each) for each in addresses if not (each.is_loopback or each.is_unspecified))
 
@@ -255,7 +251,7 @@ class SharedNetwork:
                 "COMMAND, or run the agent in a sidecar container",
             )
         try:
-            os.setegid(GROUP)
+            os.setegid(limits.GROUP)
         except PermissionError:
             raise StartError(
                 AgentExit.FAILED,
@@ -268,7 +264,7 @@ class SharedNetwork:
         """Returns a socket that receives the application's DNS queries. Raises OSError."""
         sock = socket.socket(socket.AF_INET, kind)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind(("127.0.0.1", DNS_PORT))
+        sock.bind(("127.0.0.1", limits.DNS_PORT))
         return sock
 
     async def probe(self, check: Check, target: Target) -> ProbeResult:

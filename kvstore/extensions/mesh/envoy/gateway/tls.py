@@ -34,11 +34,10 @@ from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.messages import ADS, boolean, packed
 from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
 from kvstore.extensions.mesh.envoy.tls import AUTHORITIES, agent_secret, named
-from kvstore.extensions.mesh.gateway import ServerTls, ServerTlsMode
+from kvstore.extensions.mesh.gateway import MUTUAL_MODES, ServerTls, ServerTlsMode
 
 SECRET: Final = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"
 _CERTIFICATE: Final = "certificate"
-_MUTUAL: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.OPTIONAL_MUTUAL)
 _VERSIONS: Final = {
     "": TlsParameters.TLS_AUTO,
     "TLSV1_0": TlsParameters.TLSv1_0,
@@ -75,7 +74,7 @@ def downstream_tls(
     if not certificates and own and own.certificate:
         certificates = [_secret(f"{_CERTIFICATE}|{own.certificate}|{own.key}")]
     client_ca = secret(tls.ca_credential(namespace))
-    if not certificates or (tls.mode in _MUTUAL and client_ca is None):
+    if not certificates or (tls.mode in MUTUAL_MODES and client_ca is None):
         return None
     common = CommonTlsContext(
         tls_params=_parameters(tls),
