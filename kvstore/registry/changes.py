@@ -27,8 +27,14 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvstore import errors
-from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, REQUEST_TOO_LARGE, EtcdError, detach
+from kvstore.errors import (
+    DISK_SPACE_LOW,
+    NO_SPACE,
+    PERMISSION_DENIED,
+    REQUEST_TOO_LARGE,
+    EtcdError,
+    detach,
+)
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
 from kvstore.pb.rpc_pb2 import (
@@ -276,9 +282,9 @@ def _applied(outcome: BatchOutcome) -> bool:
         case BatchFailure.CONFLICT | BatchFailure.LEASE_EXISTS | BatchFailure.LEASE_NOT_FOUND:
             return False
         case BatchFailure.NO_SPACE:
-            raise errors.NO_SPACE
+            raise NO_SPACE
         case BatchFailure.DENIED:
-            raise errors.PERMISSION_DENIED
+            raise PERMISSION_DENIED
         case BatchFailure.VOID:
             raise TERM_ENDED
     raise BATCH_REJECTED

@@ -60,11 +60,10 @@ from kvstore.registry.subscribers import AckResult, AckTracker
 from kvstore.registry.watching import WatchManager
 from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.callbacks import awaited
-from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchItem
+from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchItem, Principal
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
-    from kvstore.store.statemachine import Principal
 
 
 class RegistryService:

@@ -207,10 +207,8 @@ def extension(signed: x509.Certificate | x509.CertificateSigningRequest, kind: t
 def normalize_host(text: str) -> str:
     """Normalizes a host name or IP address for use in a certificate. Raises ValueError."""
     host = text.strip()
-    try:
+    with contextlib.suppress(ValueError):
         return str(ipaddress.ip_address(host.strip("[]")))
-    except ValueError:
-        pass
     if "://" in host or re.search(r":\d+$", host) or "/" in host:
         raise ValueError(f"invalid host {text!r:.300}: omit the scheme, port and path")
     try:

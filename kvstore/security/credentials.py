@@ -23,10 +23,17 @@ from cryptography import x509
 
 from kvstore.base.atomic_files import file_stamp, write_atomic
 from kvstore.base.tls_contexts import key_file, new_context
-from kvstore.security import pem_files
 from kvstore.security.certificates import make_self_signed, pem, private_pem
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
-from kvstore.security.pem_files import BadFileError, LoadedKeyPair, RevokedSerials, read_pair
+from kvstore.security.pem_files import (
+    BadFileError,
+    LoadedKeyPair,
+    RevokedSerials,
+    key_warning,
+    read_listener_authorities,
+    read_pair,
+    read_revoked,
+)
 from kvstore.security.settings import SelfSignedSettings, TlsSettings
 
 _LOG = logging.getLogger(__name__)
@@ -167,15 +174,13 @@ class Credentials:
         authorities: tuple[x509.Certificate, ...] = ()
         if settings.authorities:
             flag = f"{settings.prefix}trusted-ca-file"
-            ca_pem, authorities, note = pem_files.read_listener_authorities(
-                settings.authorities, flag
-            )
+            ca_pem, authorities, note = read_listener_authorities(settings.authorities, flag)
             if note:
                 _LOG.warning("%s", note)
         revoked = RevokedSerials({})
         if settings.revoked:
             flag = f"{settings.prefix or 'client-'}crl-file"
-            revoked = pem_files.read_revoked(settings.revoked, flag, authorities)
+            revoked = read_revoked(settings.revoked, flag, authorities)
         previous = self.snapshot
         try:
             pair, client_pair = self._read_pairs()
@@ -194,12 +199,12 @@ class Credentials:
         if settings.self_signed is not None:
             pair = self_signed_pair(settings.self_signed)
             return pair, pair
-        pair = pem_files.read_pair(
+        pair = read_pair(
             settings.certificate, settings.key, f"{prefix}cert-file", f"{prefix}key-file"
         )
         client_pair = pair
         if settings.calling_certificate:
-            client_pair = pem_files.read_pair(
+            client_pair = read_pair(
                 settings.calling_certificate,
                 settings.calling_key,
                 f"{prefix}client-cert-file",
@@ -210,7 +215,7 @@ class Credentials:
                 (settings.key, "key-file"),
                 (settings.calling_key, "client-key-file"),
             ):
-                warning = pem_files.key_warning(key, f"{prefix}{flag}") if key else ""
+                warning = key_warning(key, f"{prefix}{flag}") if key else ""
                 if warning:
                     _LOG.warning("%s", warning)
             if prefix and settings.demands_certificates and not client_pair.allows_client_auth:

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-_ProtocolFactory = Callable[[], asyncio.Protocol]
+ProtocolFactory = Callable[[], asyncio.Protocol]
 
 
 class TlsWrapper(Protocol):
     """The interface of `security.tls_acceptor.TlsAcceptor`, for modules that should not import
     it."""
 
-    def wrap(self, factory: _ProtocolFactory, also_plain: bool = False) -> _ProtocolFactory:
+    def wrap(self, factory: ProtocolFactory, also_plain: bool = False) -> ProtocolFactory:
         """Wraps a listener's protocol factory with TLS."""
 
 

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import ssl
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from kvstore.security import certificate_names
@@ -20,14 +20,13 @@ from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, H
 from kvstore.security.handshake_errors import NO_TLS, describe_error
 from kvstore.security.limits import HANDSHAKE_TIMEOUT_S, HANDSHAKES_MAX, LOG_INTERVAL_S
 from kvstore.security.pem_files import BadFileError
-from kvstore.security.settings import TlsSettings
+from kvstore.security.settings import ProtocolFactory, TlsSettings
 from kvstore.security.stream import TlsStream
 
 _LOG = logging.getLogger(__name__)
 
 _TOO_MANY = "too many concurrent handshakes; dropped the oldest"
 
-ProtocolFactory = Callable[[], asyncio.Protocol]
 _HANDSHAKE = 0x16
 """The first byte of a TLS ClientHello. No HTTP, gRPC or peer frame starts with it."""
 

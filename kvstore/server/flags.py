@@ -7,7 +7,7 @@ without effect, because operators must find out when a protection that they requ
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from types import MappingProxyType
 
 from kvstore.base.extension import installed
@@ -782,14 +782,9 @@ GROUPS: Mapping[str, tuple[Flag, ...]] = MappingProxyType(
 FLAGS: tuple[Flag, ...] = tuple(flag for group in GROUPS.values() for flag in group)
 
 
-def _names() -> Iterator[tuple[str, Flag]]:
-    for flag in FLAGS:
-        yield flag.name, flag
-        for alias in flag.aliases:
-            yield alias, flag
-
-
-FLAGS_BY_NAME: Mapping[str, Flag] = MappingProxyType(dict(_names()))
+FLAGS_BY_NAME: Mapping[str, Flag] = MappingProxyType(
+    {name: flag for flag in FLAGS for name in (flag.name, *flag.aliases)}
+)
 """All flags by name and alias, without the leading dashes."""
 
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.base import go_values
-from kvstore.base.go_values import BadValueError, format_duration
+from kvstore.base.go_values import BadValueError, format_duration, parse_timestamp
 from kvstore.cli.exits import bad_args
 from kvstore.client.registry.instances import rfc3339
 
@@ -32,7 +31,7 @@ def clock(unix_ms: int) -> str:
 def parse_moment(text: str, now_ms: int) -> int:
     """Wraps `kvstore.base.go_values.parse_timestamp` to raise CliError."""
     try:
-        return go_values.parse_timestamp(text, now_ms)
+        return parse_timestamp(text, now_ms)
     except BadValueError as error:
         raise bad_args(str(error)) from None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -94,11 +94,9 @@ def _client_urls(entry: rpc_pb2.Member, *, secure: bool) -> list[str]:
     """Returns the usable URLs. If the user chose TLS, credentials are never sent without it."""
     urls = []
     for url in map(without_credentials, entry.clientURLs):
-        try:
+        with suppress(ValueError):
             if Endpoint.parse(url).secure or not secure:
                 urls.append(url)
-        except ValueError:
-            continue
     return urls
 
 

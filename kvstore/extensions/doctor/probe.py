@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from email.utils import parsedate_to_datetime
-from http.client import HTTPException
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.name_lookups import connect
@@ -71,7 +70,7 @@ class Probe:
     def _source(self, name: str) -> Iterator[None]:
         try:
             yield
-        except (EtcdError, OSError, HTTPException, ValueError) as error:
+        except (EtcdError, OSError, http.client.HTTPException, ValueError) as error:
             self.member.errors[name] = _reason(error)
 
     def read_status(self) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.agent.importer import limits
-from kvstore.agent.importer.source import SourceError, SourceSnapshot
+from kvstore.agent.importer.source import Source, SourceError, SourceSnapshot
 from kvstore.cli.import_sources import HttpSourceKind
 from kvstore.extensions.eureka.model import from_eureka, hash_code, records_in
 from kvstore.model.instances import Instance
@@ -21,7 +21,6 @@ from kvstore.model.names import ValidationError
 
 if TYPE_CHECKING:
     from kvstore.agent.importer.http_client import SourceClient
-    from kvstore.agent.importer.source import Source
     from kvstore.cli.service_output.import_report import ImportReporter
     from kvstore.client.aio import AsyncClient
 
