@@ -170,7 +170,8 @@ def _service(node: SourceNode) -> ServiceConfig:
     fields = Fields(node)
     if ("port" in fields) == ("ports" in fields):
         raise fields.error("set exactly one of port and ports")
-    ports = fields.take("ports", read_ports, {})
+    no_ports: dict[str, int] = {}
+    ports = fields.take("ports", read_ports, no_ports)
     config = ServiceConfig(
         service=fields.take("service", _label),
         ports=ports or {"main": fields.take("port", _port)},

@@ -51,6 +51,7 @@ SUPPORTED_LABELS: Final = (
 )
 """Supported labels without the prefix, in addition to `meta.NAME`."""
 _META: Final = "meta."
+_NO_PORTS: Final[dict[str, int]] = {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +115,7 @@ class _Labels:
         """Builds the service. Raises ConfigError, naming the invalid label."""
         self._reject_unknown()
         service = check_label(self._read("service", check_label, self._group))
-        container_ports = self._read("port", _ports, {}) or {
+        container_ports = self._read("port", _ports, _NO_PORTS) or {
             "main": _only_port(container, self._prefix)
         }
         address, ports = _reachable_address(container, container_ports, host)

@@ -28,6 +28,8 @@ from kvstore.pb import gateway_pb2 as pb
 
 KeyReader = Callable[[str, str], str]
 """Resolves a source (`file` or `env`) and a name to an API key. Raises `ValueError`."""
+_NOTHING: Final[dict[str, SourceNode]] = {}
+_NO_NAMES: Final[tuple[str, ...]] = ()
 _DIGEST: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
@@ -36,9 +38,9 @@ def read_callers(content: bytes, source: str, read_key: KeyReader) -> pb.ApplyRe
     found = pb.ApplyRequest()
     for resource in parse_yaml_stream(content, source):
         fields = Fields(resource)
-        for name, node in fields.take("plans", SourceNode.pairs, {}).items():
+        for name, node in fields.take("plans", SourceNode.pairs, _NOTHING).items():
             found.plans.append(node.read(partial(_plan, name)))
-        for name, node in fields.take("clients", SourceNode.pairs, {}).items():
+        for name, node in fields.take("clients", SourceNode.pairs, _NOTHING).items():
             found.clients.append(node.read(partial(_client, name, read_key)))
         fields.finish()
     return found
@@ -48,8 +50,8 @@ def _plan(name: str, node: SourceNode) -> pb.Plan:
     fields = Fields(node)
     calls = _calls_by_unit(fields)
     is_unlimited = fields.take("unlimited", SourceNode.flag, False)
-    services = fields.take("services", SourceNode.strings, ())
-    quotas = [_quota(*each) for each in fields.take("quotas", SourceNode.pairs, {}).items()]
+    services = fields.take("services", SourceNode.strings, _NO_NAMES)
+    quotas = [_quota(*each) for each in fields.take("quotas", SourceNode.pairs, _NOTHING).items()]
     fields.finish()
     if any(calls.values()) == is_unlimited:
         raise fields.error(
