@@ -11,9 +11,6 @@ from types import MappingProxyType
 
 from kvstore.base.extension import CommandEntry, installed
 
-__all__ = ("COMMANDS", "SERVER", "CommandEntry", "all_commands", "find_command")
-
-
 SERVER = "Server"
 _SERVICES = "Services"
 _KEYS = "Keys"

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
-from typing import Any, TypeVar
 
 import click
 
 from kvstore.cli.context import Session
-from kvstore.cli.options import DURATION, ClientCommand
-
-F = TypeVar("F", bound=Callable[..., Any])
+from kvstore.cli.options import DURATION, ClientCommand, with_options
 
 
 class LiveCommand(ClientCommand):
@@ -22,19 +18,20 @@ class LiveCommand(ClientCommand):
     unsupported_formats = ("fields", "protobuf")
 
 
-def text_options(command: F) -> F:
-    """Adds `--interval` and `--count`."""
-    count = click.option(
-        "--count", type=click.IntRange(1), help="Print this many text reports and exit."
+text_options = with_options(
+    (
+        click.option(
+            "--interval",
+            type=DURATION,
+            default="2s",
+            show_default=True,
+            help="Interval between text reports when not running interactively.",
+        ),
+        click.option(
+            "--count", type=click.IntRange(1), help="Print this many text reports and exit."
+        ),
     )
-    interval = click.option(
-        "--interval",
-        type=DURATION,
-        default="2s",
-        show_default=True,
-        help="Interval between text reports when not running interactively.",
-    )
-    return interval(count(command))
+)
 
 
 def is_live(session: Session, count: int | None) -> bool:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.store.peers.address import SnapshotRejectedError
 from kvstore.store.peers.connection import FramedConnection
+from kvstore.store.peers.dialer import OutboundConnection
 from kvstore.store.peers.limits import (
     CHUNK_BYTES,
     DIAL_TIMEOUT_S,
@@ -21,7 +22,6 @@ from kvstore.store.peers.limits import (
     HANDSHAKE_BYTES_MAX,
     SNAPSHOT_BYTES_PER_S,
 )
-from kvstore.store.peers.link import OutboundConnection
 from kvstore.store.peers.snapshot_transfer import (
     SnapshotReception,
     SnapshotSink,

@@ -55,7 +55,6 @@ from kvstore.model.addresses import is_wildcard
 if TYPE_CHECKING:
     from kvstore.client.aio import AsyncClient
 
-__all__ = ("agent", "containers")
 
 _ADDONS = addons()
 _SOURCES = [each for each in _ADDONS if each.source]

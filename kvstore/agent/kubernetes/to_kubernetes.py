@@ -17,14 +17,13 @@ from typing import Final, NamedTuple
 
 from kvstore.agent.kubernetes.from_kubernetes import MANAGED_BY, MANAGER, SERVICE_NAME
 from kvstore.agent.kubernetes.objects import Name, Object
-from kvstore.agent.kubernetes.ownership import OWNER_LABEL, is_managed, with_fields
+from kvstore.agent.kubernetes.ownership import OWNER_LABEL
 from kvstore.model.instances import Instance, Status
 from kvstore.model.routability import standby_rule
 
 ENDPOINTS: Final = 1_000
 """The API server's limit on endpoints per EndpointSlice."""
 
-__all__ = ("DesiredObjects", "is_managed", "desired_objects", "skipped_instances", "with_fields")
 
 _LABELS: Final = {OWNER_LABEL: MANAGER}
 _Ports = tuple[tuple[str, int], ...]

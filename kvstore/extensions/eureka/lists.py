@@ -47,7 +47,6 @@ CHUNK_BYTES: Final = 256 * 1024
 READY_WAIT_S: Final = 3.0
 """How long a request waits for a starting member to load the registry."""
 
-__all__ = ("ListBody", "ListCache", "Throttle", "ListVariant", "gzip_body")
 
 Body = bytes | bytearray
 Part = tuple[str, Iterable[ListedInstance | InstanceChange]]

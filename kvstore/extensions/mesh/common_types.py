@@ -17,6 +17,8 @@ TLS_MODE: Final = ("security.istio.io/tlsMode", "istio")
 """The metadata entry of an instance that accepts mutual TLS."""
 CREDENTIALS_LABEL: Final = ("credentials", "true")
 """The metadata entry of a gateway that can resolve a `credentialName`."""
+GATEWAY_SERVICE: Final = "gateway"
+"""The service name under which gateways register."""
 GATEWAY_LABELS: Final = {"istio": "ingressgateway"}
 """Labels that every gateway has, so that resources written for Istio select it."""
 GATEWAY_NAME: Final = "gateway.networking.k8s.io/gateway-name"

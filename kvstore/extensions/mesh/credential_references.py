@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.traffic import DestinationRule
 
-_WITHOUT_CREDENTIALS: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)
+MODES_WITHOUT_CREDENTIALS: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)
 
 
 class CredentialReference(NamedTuple):
@@ -63,7 +63,7 @@ def listener_references(
     """Yields a listener's certificates and CA bundle, and its Gateway's client certificate."""
     gateways = tuple(each for each in running if serves_listeners(each.labels, gateway))
     tls, namespace = server.tls, gateway.name.namespace
-    if tls and server.protocol.is_encrypted and tls.mode not in _WITHOUT_CREDENTIALS:
+    if tls and server.protocol.is_encrypted and tls.mode not in MODES_WITHOUT_CREDENTIALS:
         owner, field = server_field(gateway, server)
         for each in filter(
             None, (*tls.server_credentials(namespace), tls.ca_credential(namespace))

@@ -12,7 +12,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvstore.extensions.mesh.common_types import CREDENTIALS_LABEL, GATEWAY_LABELS, Labels
+from kvstore.extensions.mesh.common_types import (
+    CREDENTIALS_LABEL,
+    GATEWAY_LABELS,
+    GATEWAY_SERVICE,
+    Labels,
+)
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_selection import serves
 from kvstore.extensions.mesh.names import ResourceName
@@ -20,7 +25,6 @@ from kvstore.extensions.mesh.workloads import ServiceView
 
 REPORT_KEY: Final = "kvstore/gateway-report"
 """The metadata key of the report."""
-_SERVICE: Final = "gateway"
 _TABLES: Final = ("certificates", "cas", "files", "ports")
 
 
@@ -124,7 +128,7 @@ def running_gateways(services: Iterable[ServiceView]) -> tuple[RunningGateway, .
             GatewayReport.decode(each.labels.get(REPORT_KEY, "")),
         )
         for service in services
-        if service.name.service == _SERVICE
+        if service.name.service == GATEWAY_SERVICE
         for each in service.workloads
         if GATEWAY_LABELS.keys() <= each.labels.keys()  # an application can have this name, too
     )

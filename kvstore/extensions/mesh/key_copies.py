@@ -6,12 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.base.go_values import json_object
-from kvstore.extensions.mesh.quotas.names import (
-    CLIENTS_PREFIX,
-    PLANS_PREFIX,
-    QUOTAS_PREFIX,
-    USAGE_PREFIX,
-)
+from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, PLANS_PREFIX, QUOTAS_PREFIX
 from kvstore.model.key_copies import (
     AS_IS,
     LOCAL,
@@ -22,7 +17,7 @@ from kvstore.model.key_copies import (
     Row,
     Rule,
 )
-from kvstore.model.names import ADDRESSES_PREFIX, GATEWAY_PREFIX, MESH_PREFIX
+from kvstore.model.names import ADDRESSES_PREFIX, GATEWAY_PREFIX, MESH_PREFIX, USAGE_PREFIX
 from kvstore.pb.kv_pb2 import KeyValue
 
 _IDENTITY: Final = b"/kvstore/identity/"

@@ -22,25 +22,6 @@ from kvstore.model.names import (
     check_label,
 )
 
-__all__ = (
-    "DEFAULT_SCOPE",
-    "DOMAIN",
-    "MESH",
-    "MESH_PREFIX",
-    "ROOT_NAMESPACE",
-    "ResourceName",
-    "Host",
-    "Scope",
-    "check_resource_name",
-    "covers",
-    "resource_key",
-    "resource_of_key",
-    "host_of_service",
-    "identity_of",
-    "normalized_host",
-    "parse_host",
-)
-
 RESOURCE_NAME_CHARS_MAX: Final = 253
 HOST_CACHE_SIZE: Final = 65_536
 """Number of parsed host names to cache, at about 300 bytes each."""

@@ -15,20 +15,9 @@ from kvstore.extensions.mesh.common_types import (
     matches_labels,
     protocol_of,
 )
-from kvstore.extensions.mesh.names import identity_of
 from kvstore.extensions.mesh.registry_entries import NO_LOCALITY, Locality
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
-
-__all__ = (
-    "ServiceView",
-    "Workload",
-    "identity_of",
-    "labels_of",
-    "service_ports",
-    "service_view",
-    "workload_of",
-)
 
 _TRUE: Final = "true"
 

@@ -23,7 +23,7 @@ from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.store.node.member_checks import cluster_id_of
 from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, PeerRejectedError
 from kvstore.store.peers.channel import Channel
-from kvstore.store.peers.dialer import Dialer, OutboundConnection
+from kvstore.store.peers.dialer import Dialer
 from kvstore.store.peers.limits import (
     CALLS_PENDING_MAX,
     FIRST_MEMBER_RECONNECT_S,
@@ -38,8 +38,6 @@ from kvstore.store.peers.limits import (
 from kvstore.store.peers.window import Window
 from kvstore.store.peers.wire import FrameError, FrameKind, Purpose, frame
 from raft.messages import Append, ForwardConfChange, ForwardProposal, Message
-
-__all__ = ("Dialer", "Link", "OutboundConnection")
 
 _LOG = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.endpoint_slices import EndpointSlice, targets_of, u
 from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.names import Host
+from kvstore.extensions.mesh.names import Host, identity_of
 from kvstore.extensions.mesh.protocols import declares_protocol
 from kvstore.extensions.mesh.registry_entries import (
     Endpoint,
@@ -34,7 +34,6 @@ from kvstore.extensions.mesh.registry_entries import (
     lookup_of,
 )
 from kvstore.extensions.mesh.slice_endpoints import as_endpoints, slice_labels
-from kvstore.extensions.mesh.workloads import identity_of
 from kvstore.model.checks.addresses import is_ip
 from kvstore.model.instances import Instance, is_routable
 from kvstore.model.names import ServiceName

@@ -32,15 +32,13 @@ from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, Localit
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.common_types import Labels, matches_labels
+from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE, TLS_MODE, Labels, matches_labels
 from kvstore.extensions.mesh.envoy.backends import SOCKET_FILE, Backend, Port, is_address
 from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.extensions.mesh.envoy.messages import embedded, number, struct
 from kvstore.extensions.mesh.envoy.names import ClusterName
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.extensions.mesh.envoy.push_context import (
-    GATEWAY,
-    TLS_MODE,
     TranslationContext,
     accepts_mutual_tls,
 )
@@ -126,7 +124,7 @@ def _add_instances(
             weight = each.weight
             health = health_of[each.status]
             in_mesh = each.metadata.get(mark) == mode
-            if in_mesh and each.service == GATEWAY:
+            if in_mesh and each.service == GATEWAY_SERVICE:
                 in_mesh = accepts_mutual_tls(each)
             if in_mesh and may_disable_tls:
                 known_at = found.port.application_port(each)

@@ -66,26 +66,6 @@ from kvstore.extensions.mesh.names import Scope, parse_host
 from kvstore.extensions.mesh.policies import Caller
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
 
-__all__ = (
-    "Address",
-    "XdsClient",
-    "Upstream",
-    "Dialect",
-    "GatewaySettings",
-    "GATEWAY_LABELS",
-    "Inbound",
-    "ListenAddress",
-    "Network",
-    "InterceptionSettings",
-    "STDOUT",
-    "SYSTEM_CA_BUNDLE",
-    "SpanFormat",
-    "Tracing",
-    "client_of_node",
-    "with_announced_upstreams",
-    "settings_of",
-)
-
 CALLS_MAX: Final = 1_024
 """Maximum number of upstream hosts per sidecar."""
 INBOUND_MAX: Final = 32

@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 
 from kvstore.extensions.mesh.access import MutualTls
 from kvstore.extensions.mesh.common_types import (
+    GATEWAY_SERVICE,
     TLS_MODE,
     Labels,
     application_ports,
@@ -51,19 +52,6 @@ from kvstore.extensions.mesh.workloads import labels_of
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName, ValidationError
 
-__all__ = (
-    "GATEWAY",
-    "INSTANCE_ORDER",
-    "TLS_MODE",
-    "TranslationContext",
-    "RegisteredService",
-    "PushContext",
-    "is_in_mesh",
-    "accepts_mutual_tls",
-)
-
-GATEWAY: Final = "gateway"
-"""The service name under which gateways register."""
 INSTANCE_ORDER: Final = attrgetter("registered_ms", "service", "id")
 """The sort key that puts the oldest instance first.
 
@@ -90,7 +78,7 @@ def accepts_mutual_tls(instance: Instance) -> bool:
     A gateway uses its identity only for upstream connections. Its inbound TLS is configured by a
     Gateway resource, which selects it by the `istio` label, even for mesh clients.
     """
-    is_ingress_gateway = instance.service == GATEWAY and "istio" in instance.metadata
+    is_ingress_gateway = instance.service == GATEWAY_SERVICE and "istio" in instance.metadata
     return is_in_mesh(instance) and not is_ingress_gateway
 
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from kvstore.extensions.mesh.access import MutualTls
+from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
 from kvstore.extensions.mesh.envoy.backends import Backend, is_address
 from kvstore.extensions.mesh.envoy.gateway.host_routes import merged_routes
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort, gateway_ports_of
@@ -17,7 +18,7 @@ from kvstore.extensions.mesh.envoy.node_metadata import (
     ListenAddress,
     XdsClient,
 )
-from kvstore.extensions.mesh.envoy.push_context import GATEWAY, TranslationContext, is_in_mesh
+from kvstore.extensions.mesh.envoy.push_context import TranslationContext, is_in_mesh
 from kvstore.extensions.mesh.explain.access import ConnectionAnalysis
 from kvstore.extensions.mesh.explain.request import Request
 from kvstore.extensions.mesh.explain.rules import Attributes
@@ -62,7 +63,7 @@ class RequestCheck:
         return found or (Verdict(Outcome.UNKNOWN, "the host has no registered instance"),)
 
     def _verdict(self, instance: Instance, port: int, sidecars: Container[str]) -> Verdict:
-        if instance.service == GATEWAY and "istio" in instance.metadata:
+        if instance.service == GATEWAY_SERVICE and "istio" in instance.metadata:
             return self._at_gateway(instance, port or instance.port)
         if is_in_mesh(instance) or str(instance.name) in sidecars:
             return self._at_sidecar(instance)
@@ -152,7 +153,7 @@ def _gateway_client(instance: Instance) -> XdsClient:
     )
     labels = tuple(labels_of(instance).items())
     return XdsClient(
-        instance.namespace, GATEWAY, labels=labels, gateway=GatewaySettings(listen, "")
+        instance.namespace, GATEWAY_SERVICE, labels=labels, gateway=GatewaySettings(listen, "")
     )
 
 

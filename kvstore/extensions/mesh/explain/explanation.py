@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.access import Action
-from kvstore.extensions.mesh.common_types import APP_PORTS_KEY, protocol_of
+from kvstore.extensions.mesh.common_types import APP_PORTS_KEY, GATEWAY_SERVICE, protocol_of
 from kvstore.extensions.mesh.credential_references import backend_references, listener_references
 from kvstore.extensions.mesh.endpoint_slices import targets_of
 from kvstore.extensions.mesh.envoy.backends import Backend, backend_of, slice_port
@@ -24,7 +24,6 @@ from kvstore.extensions.mesh.envoy.detection import (
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.push_context import (
-    GATEWAY,
     PushContext,
     TranslationContext,
     is_in_mesh,
@@ -301,7 +300,7 @@ def gateways_of(push: PushContext) -> tuple[RunningGateway, ...]:
     return running_gateways(
         service_view(name, service.instances(), {})
         for name, service in push.services.items()
-        if name.service == GATEWAY
+        if name.service == GATEWAY_SERVICE
     )
 
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.quotas.names import usage_key
-from kvstore.extensions.mesh.quotas.records import DAY_MS
-from kvstore.extensions.mesh.quotas.usage import HOUR_MS, add, day_of
+from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
+from kvstore.extensions.mesh.quotas.usage import add, day_of
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.statemachine import (
     ABSENT,

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
 
 from kvstore.extensions.mesh.access import Action
 from kvstore.extensions.mesh.common_types import (
     CREDENTIALS_LABEL,
+    GATEWAY_LABELS,
+    GATEWAY_SERVICE,
     Labels,
     Match,
     Protocol,
     matches_labels,
 )
+from kvstore.extensions.mesh.credential_references import MODES_WITHOUT_CREDENTIALS
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
-from kvstore.extensions.mesh.envoy.node_metadata import GATEWAY_LABELS
 from kvstore.extensions.mesh.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
 from kvstore.extensions.mesh.gateway_selection import (
     DEDICATED_LABEL,
@@ -28,9 +29,6 @@ from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import hosts_of
 from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute, VirtualService
-
-_SERVICE: Final = "gateway"
-"""The service name under which gateways register."""
 
 
 def check_gateways(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
@@ -58,7 +56,7 @@ def running_gateways(directory: HostDirectory) -> list[tuple[str, Labels]]:
     return [
         (name.namespace, {**GATEWAY_LABELS, **workload.labels})
         for name, service in directory.services.items()
-        if name.service == _SERVICE
+        if name.service == GATEWAY_SERVICE
         for workload in service.workloads
     ]
 
@@ -74,15 +72,12 @@ def serving(gateway: MeshResource[Gateway], running: Sequence[Labels]) -> list[L
     return [each for each in running if serves_listeners(each, gateway)]
 
 
-_WITHOUT_NAMES: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)
-
-
 def why_no_credentials(selector: Labels, server: Server, running: Sequence[Labels]) -> str:
     """Returns a warning if a selected gateway cannot resolve a credential name, or an empty
     string."""
     tls = server.tls
     names = (*tls.credential_names, tls.ca_cert_credential_name) if tls else ()
-    if tls is None or not any(names) or tls.mode in _WITHOUT_NAMES:
+    if tls is None or not any(names) or tls.mode in MODES_WITHOUT_CREDENTIALS:
         return ""
     if all(CREDENTIALS_LABEL in each.items() for each in running if matches_labels(selector, each)):
         return ""

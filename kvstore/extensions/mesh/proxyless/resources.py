@@ -68,7 +68,7 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
 from kvstore.extensions.mesh.access import Action, MutualTls
-from kvstore.extensions.mesh.common_types import Labels, Match, StringMatch
+from kvstore.extensions.mesh.common_types import TLS_MODE, Labels, Match, StringMatch
 from kvstore.extensions.mesh.envoy.access import rules_of
 from kvstore.extensions.mesh.envoy.backends import Backend
 from kvstore.extensions.mesh.envoy.filters import http_filter
@@ -84,11 +84,7 @@ from kvstore.extensions.mesh.envoy.messages import (
 )
 from kvstore.extensions.mesh.envoy.names import INBOUND, ClusterName
 from kvstore.extensions.mesh.envoy.node_metadata import Address, Inbound
-from kvstore.extensions.mesh.envoy.push_context import (
-    TLS_MODE,
-    TranslationContext,
-    accepts_mutual_tls,
-)
+from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder, table
 from kvstore.extensions.mesh.envoy.tls import tls_socket
 from kvstore.extensions.mesh.envoy.traffic_policy import outlier_detection

@@ -14,20 +14,6 @@ from typing import Final
 
 from kvstore.model.names import GATEWAY_PREFIX, USAGE_PREFIX, ValidationError, check_label
 
-__all__ = (
-    "CLIENTS_PREFIX",
-    "PLANS_PREFIX",
-    "QUOTAS_PREFIX",
-    "USAGE_PREFIX",
-    "client_key",
-    "plan_key",
-    "quota_key",
-    "read_api_key",
-    "read_client_name",
-    "read_plan_name",
-    "usage_key",
-)
-
 CLIENT_CHARS_MAX: Final = 64
 KEY_CHARS_MIN: Final = 16
 """Minimum length of an imported key. The store holds its SHA-256 digest, from which a shorter key

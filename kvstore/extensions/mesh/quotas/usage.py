@@ -10,11 +10,9 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from kvstore.base.go_values import json_object
-from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX
 from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
+from kvstore.model.names import USAGE_PREFIX
 from kvstore.model.times import milliseconds, rfc3339
-
-__all__ = ("HOUR_MS", "UsageCount", "add", "counted", "day_of", "read_usage_key")
 
 _COUNT_MAX: Final = 10**15
 """Hourly counts above this are treated as corrupt."""

@@ -38,17 +38,6 @@ from kvstore.security.certificates import (
 from kvstore.security.pem_files import BadFileError, read_authorities
 from kvstore.security.pki_directory import signed_by
 
-__all__ = (
-    "Authorities",
-    "Authority",
-    "BadAuthorityError",
-    "check_dedicated",
-    "new_authority",
-    "pem",
-    "read_authority",
-    "unpack",
-)
-
 _ID_CHARS: Final = 32
 
 

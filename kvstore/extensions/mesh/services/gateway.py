@@ -23,7 +23,6 @@ from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import (
     CLIENTS_PREFIX,
     PLANS_PREFIX,
-    USAGE_PREFIX,
     client_key,
     plan_key,
     quota_key,
@@ -54,7 +53,7 @@ from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, exists, prefix_end, put_op, unchanged
 from kvstore.frontends.grpc.member_barrier import RESPONSE_TIMEOUT_S, MemberBarrier
 from kvstore.frontends.grpc.service import GrpcService, rpc
-from kvstore.model.names import ValidationError
+from kvstore.model.names import USAGE_PREFIX, ValidationError
 from kvstore.pb import gateway_pb2 as pb
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.security.tokens import digest_of, new_secret

@@ -215,7 +215,7 @@ def _check_local(call: Call) -> None:
 
 
 def _authorities_response(authorities: Authorities, now_s: float) -> pb.AuthoritiesResponse:
-    from kvstore.extensions.mesh.services.authorities import pem
+    from kvstore.security.certificates import pem
 
     response = pb.AuthoritiesResponse(
         certificates=authorities.anchors(now_s),

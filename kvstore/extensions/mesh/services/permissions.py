@@ -17,17 +17,17 @@ from kvstore.extensions.mesh.envoy.push_context import PushContext, RegisteredSe
 from kvstore.extensions.mesh.kinds import kind_of
 from kvstore.extensions.mesh.model import LATER_KINDS, AnyResource, Kind
 from kvstore.extensions.mesh.names import (
-    MESH_PREFIX,
     ResourceName,
     Scope,
+    identity_of,
     resource_key,
     resource_of_key,
 )
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.services.config import MeshConfigSource
-from kvstore.extensions.mesh.workloads import ServiceView, identity_of, service_view
+from kvstore.extensions.mesh.workloads import ServiceView, service_view
 from kvstore.model.instances import Instance
-from kvstore.model.names import ServiceName, ValidationError, service_prefix
+from kvstore.model.names import MESH_PREFIX, ServiceName, ValidationError, service_prefix
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import Principal, Users

@@ -9,7 +9,8 @@ import pytest
 
 from kvstore.agent.kubernetes.from_kubernetes import ServiceSelector, instances_of
 from kvstore.agent.kubernetes.objects import Name
-from kvstore.agent.kubernetes.to_kubernetes import desired_objects, with_fields
+from kvstore.agent.kubernetes.ownership import with_fields
+from kvstore.agent.kubernetes.to_kubernetes import desired_objects
 from kvstore.model.instances import Instance, Status
 
 NAME = Name("shop", "cart")

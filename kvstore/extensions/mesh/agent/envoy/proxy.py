@@ -31,13 +31,10 @@ from kvstore.extensions.mesh.agent.envoy.process import Envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import (
     BootstrapBuilder,
     ProxiedInstance,
-    UpdateRegistration,
     failed,
 )
 from kvstore.extensions.mesh.agent.envoy.runtime_directory import RuntimeDirectory
 from kvstore.extensions.mesh.agent.envoy.terminator import ConnectionTerminator
-
-__all__ = ("UpdateRegistration", "Proxy")
 
 _LOG = logging.getLogger(__name__)
 

@@ -36,12 +36,12 @@ from kvstore.cli.printers import emit
 from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options
 from kvstore.extensions.mesh.cli.gateway.group import gateway
+from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
 
 DRAIN_S = 30.0
 """Default drain time on shutdown."""
 
-_SERVICE = "gateway"
 _ANY_ADDRESS = ("0.0.0.0", "::")
 _TCP_PORTS = "20000-20999"
 
@@ -261,10 +261,10 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
         headers_kib=_headers_kib(options["max_headers"]),
     )
     return ServiceConfig(
-        service=_SERVICE,
+        service=GATEWAY_SERVICE,
         ports=ports,
         namespace=parse_flag("--namespace", check_label, options["namespace"]),
-        id=options["id"] or default_id(_SERVICE, socket.gethostname(), listen[0].port),
+        id=options["id"] or default_id(GATEWAY_SERVICE, socket.gethostname(), listen[0].port),
         is_id_derived=not options["id"],
         address=options["address"] or listen_ip or detect_local_address(session.endpoints),
         zone=options["zone"],

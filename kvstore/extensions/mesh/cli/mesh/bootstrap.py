@@ -18,8 +18,6 @@ from kvstore.cli.service_output.present import print_notes
 from kvstore.client.registry.values import DEFAULT_NAMESPACE
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 
-__all__ = ("bootstrap",)
-
 
 @mesh.command(
     examples=(
