@@ -236,7 +236,7 @@ def details(instance: Instance, now_ms: int) -> TableView:
         ["version", instance.version],
         ["weight", str(instance.weight)],
         ["tags", ",".join(instance.tags)],
-        *(["metadata", f"{name}={text}"] for name, text in instance.metadata.items()),
+        *_rows("metadata", (f"{name}={text}" for name, text in instance.metadata.items())),
         ["heartbeat", f"TTL {instance.ttl_s}s{grace}" if instance.ttl_s else "none"],
         *(row for each in instance.check_results for row in _check_rows(each)),
         ["registered", format_time(instance.registered_at_ms)],
@@ -244,6 +244,11 @@ def details(instance: Instance, now_ms: int) -> TableView:
         ["revision", str(instance.mod_revision)],
     ]
     return TableView(("field", "value"), rows)
+
+
+def _rows(field: str, values: Iterable[str]) -> Iterator[list[Cell | str]]:
+    for value in values:
+        yield [field, value]
 
 
 def _check_rows(result: CheckResult) -> Iterator[list[Cell | str]]:

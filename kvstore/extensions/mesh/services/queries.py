@@ -12,9 +12,10 @@ from typing import Any, Final
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.apply_plan import LoadResult, load, warnings
+from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
 from kvstore.extensions.mesh.config_cache import ConfigSnapshot
 from kvstore.extensions.mesh.envoy.names import INBOUND
-from kvstore.extensions.mesh.envoy.push_context import GATEWAY
+from kvstore.extensions.mesh.envoy.push_context import GATEWAY_SERVICE
 from kvstore.extensions.mesh.explain import ExplainFinding, Explanation, explain
 from kvstore.extensions.mesh.explain.descriptions import describe_subject
 from kvstore.extensions.mesh.gateway_api.schema import SCHEMA
@@ -366,7 +367,7 @@ class MeshStatus:
         return running_gateways(
             service_view(name, (it for it in service.instances() if is_routable(it.status)), {})
             for name, service in self._catalog.services.items()
-            if name.service == GATEWAY
+            if name.service == GATEWAY_SERVICE
         )
 
     def _fill(self, messages: Mapping[bytes, Any], context: StatusContext) -> None:
