@@ -15,7 +15,6 @@ from kvstore.extensions.mesh.apply_plan import LoadResult, load, warnings
 from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
 from kvstore.extensions.mesh.config_cache import ConfigSnapshot
 from kvstore.extensions.mesh.envoy.names import INBOUND
-from kvstore.extensions.mesh.envoy.push_context import GATEWAY_SERVICE
 from kvstore.extensions.mesh.explain import ExplainFinding, Explanation, explain
 from kvstore.extensions.mesh.explain.descriptions import describe_subject
 from kvstore.extensions.mesh.gateway_api.schema import SCHEMA
