@@ -17,6 +17,8 @@ TLS_MODE: Final = ("security.istio.io/tlsMode", "istio")
 """The metadata entry of an instance that accepts mutual TLS."""
 CREDENTIALS_LABEL: Final = ("credentials", "true")
 """The metadata entry of a gateway that can resolve a `credentialName`."""
+GATEWAY_SERVICE: Final = "gateway"
+"""The service name under which gateways register."""
 GATEWAY_LABELS: Final = {"istio": "ingressgateway"}
 """Labels that every gateway has, so that resources written for Istio select it."""
 GATEWAY_NAME: Final = "gateway.networking.k8s.io/gateway-name"
@@ -26,6 +28,8 @@ APP_PORTS_KEY: Final = "usual-ports"
 grpc=9090`. Callers and policies use these ports; the instance is registered with its sidecar's
 ports."""
 
+SCHEME_PORTS: Final = {"http": 80, "https": 443}
+"""The default port of each URL scheme."""
 ONE_MILLION: Final = 1_000_000
 """100% in parts per million. For example, 12.5% is 125,000."""
 

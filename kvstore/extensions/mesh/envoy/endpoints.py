@@ -32,15 +32,13 @@ from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, Localit
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.common_types import Labels, matches_labels
+from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE, TLS_MODE, Labels, matches_labels
 from kvstore.extensions.mesh.envoy.backends import SOCKET_FILE, Backend, Port, is_address
 from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.extensions.mesh.envoy.messages import embedded, number, struct
 from kvstore.extensions.mesh.envoy.names import ClusterName
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.extensions.mesh.envoy.push_context import (
-    GATEWAY,
-    TLS_MODE,
     TranslationContext,
     accepts_mutual_tls,
 )
@@ -110,12 +108,11 @@ def _add_instances(
     if labels:
         chosen = [each for each in chosen if matches_labels(labels, labels_of(each))]
     chosen = _drain_standby(chosen, found.port)
-    promote_degraded = context.client.dialect is Dialect.GRPC and not any(
-        EDS_HEALTH[each.status] in _USED and each.weight for each in chosen
-    )
     promote_degraded = (
-        promote_degraded and not found.endpoints
-    )  # configured endpoints are always healthy
+        context.client.dialect is Dialect.GRPC
+        and not found.endpoints  # configured endpoints are always healthy
+        and not any(EDS_HEALTH[each.status] in _USED and each.weight for each in chosen)
+    )
     port_at, group_of, health_of = found.port.at, groups.of, EDS_HEALTH
     mark, mode = TLS_MODE
     addresses = {each.address for each in chosen}
@@ -127,7 +124,7 @@ def _add_instances(
             weight = each.weight
             health = health_of[each.status]
             in_mesh = each.metadata.get(mark) == mode
-            if in_mesh and each.service == GATEWAY:
+            if in_mesh and each.service == GATEWAY_SERVICE:
                 in_mesh = accepts_mutual_tls(each)
             if in_mesh and may_disable_tls:
                 known_at = found.port.application_port(each)

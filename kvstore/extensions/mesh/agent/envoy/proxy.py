@@ -31,13 +31,10 @@ from kvstore.extensions.mesh.agent.envoy.process import Envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import (
     BootstrapBuilder,
     ProxiedInstance,
-    UpdateRegistration,
     failed,
 )
 from kvstore.extensions.mesh.agent.envoy.runtime_directory import RuntimeDirectory
 from kvstore.extensions.mesh.agent.envoy.terminator import ConnectionTerminator
-
-__all__ = ("UpdateRegistration", "Proxy")
 
 _LOG = logging.getLogger(__name__)
 
@@ -194,7 +191,7 @@ class Proxy(ProxiedInstance):
     # ---- shutdown ------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        await self._cancel_tasks()
+        await super().close()
         await asyncio.gather(*(each.stop() for each in (self.envoy, *self._others)))
         self.reserved.close()
         await asyncio.to_thread(self._runtime_directory.close)
