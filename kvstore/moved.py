@@ -2,6 +2,8 @@
 
 The aliases are listed in moved.txt. An old name resolves to the same object as the new one. A
 second copy of a module would define its own classes, and `except` would miss their instances.
+
+An application that imports only the client's current names does not read the file.
 """
 
 from __future__ import annotations
@@ -9,23 +11,32 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 from typing import Any
 
+_CLIENT_PACKAGES = tuple(
+    f"kvstore.{name}" for name in ("client", "integrations", "errors", "pb", "model", "base")
+)
+"""The packages of kvstore-client. Importing their modules does not read moved.txt."""
 
-def _read_aliases() -> tuple[dict[str, str], dict[str, str]]:
-    modules, names = {}, {}
+
+@cache
+def _aliases() -> tuple[dict[str, str], dict[str, str]]:
+    """Returns the current path of each moved module, and each module's unparsed renamed names."""
     with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="ascii") as file:
-        _header, *sections = file.read().split("\n[")
-    for section in sections:
-        title, _, body = section.partition("]\n")
-        if title == "modules":
-            modules = _pairs(body)
-        else:
-            names[title] = body
-    return modules, names
+        sections = dict(each.split("]\n", 1) for each in file.read().split("\n[")[1:])
+    return _pairs(sections.pop("modules")), sections
+
+
+def __getattr__(name: str) -> dict[str, str]:
+    """Provides the two tables as `MODULES` and `NAMES`."""
+    if name not in ("MODULES", "NAMES"):
+        raise AttributeError(name)
+    return _aliases()[name == "NAMES"]
 
 
 def _pairs(section: str) -> dict[str, str]:
@@ -33,21 +44,17 @@ def _pairs(section: str) -> dict[str, str]:
     return dict(zip(words[::3], words[2::3], strict=True))
 
 
-_ALIASES = _read_aliases()
-MODULES = _ALIASES[0]
-"""The current path of each moved module."""
-NAMES = _ALIASES[1]
-"""Each module's section of renamed names.
-
-A section is parsed only when an old name is used, to keep process startup fast.
-"""
+def _may_have_aliases(module: str) -> bool:
+    """Only such a module gets a `__getattr__`, which slows down access to its other attributes."""
+    is_unread = not _aliases.cache_info().currsize
+    return (is_unread and module.startswith(_CLIENT_PACKAGES)) or module in _aliases()[1]
 
 
 def current_name(module: str) -> str:
     """Returns the current path of a module, which is `module` itself unless it has moved."""
     package, dot, name = module.rpartition(".")
     module = current_name(package) + dot + name if package else name
-    return MODULES.get(module, module)
+    return _aliases()[0].get(module, module)
 
 
 class AliasFinder:
@@ -62,20 +69,21 @@ class AliasFinder:
     ) -> ModuleSpec | None:
         if not name.startswith("kvstore."):
             return None
-        current = current_name(name)
-        if current != name:
-            return _spec(name, _ModuleAlias(current)) if _exists(current) else None
-        spec = PathFinder.find_spec(name, path, target)
+        package = name.rpartition(".")[0]
+        is_in_old_package = getattr(sys.modules.get(package), "__name__", package) != package
+        spec = None if is_in_old_package else PathFinder.find_spec(name, path, target)
         if spec is None or spec.loader is None:
+            if (current := current_name(name)) != name:
+                return _spec(name, _ModuleAlias(current)) if _exists(current) else None
             return _spec(name, _RemovedModule()) if _was_removed(name) else None
-        if name in NAMES or isinstance(spec.loader, ExtensionFileLoader):
+        if _may_have_aliases(name) or isinstance(spec.loader, ExtensionFileLoader):
             spec.loader = _LoaderWithAliases(spec.loader)  # type: ignore[assignment]
         return spec
 
 
 def _was_removed(module: str) -> bool:
     """Tells a dissolved module from one that is not installed, as in kvstore-client."""
-    homes = [target.rpartition(".")[0] for target in _pairs(NAMES.get(module, "")).values()]
+    homes = [target.rpartition(".")[0] for target in _pairs(_aliases()[1].get(module, "")).values()]
     return bool(homes) and all(homes) and _exists(homes[0])
 
 
@@ -134,12 +142,12 @@ class _LoaderWithAliases:
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        if module.__name__ in NAMES:
+        if _may_have_aliases(module.__name__):
             _add_aliases(module)
         if isinstance(self._loader, ExtensionFileLoader):
             # Compiled modules import each other directly, without consulting any finder.
-            for name in NAMES:
-                loaded = sys.modules.get(name)
+            for name in _aliases()[1] if _aliases.cache_info().currsize else list(sys.modules):
+                loaded = sys.modules.get(name) if name.startswith("kvstore.") else None
                 if loaded is not None and "__getattr__" not in vars(loaded):
                     _add_aliases(loaded)
 
@@ -148,13 +156,17 @@ def _add_aliases(module: ModuleType) -> None:
     own_getattr = vars(module).get("__getattr__")
 
     def resolve(name: str) -> Any:
-        target = None if name.startswith("__") else _pairs(NAMES[module.__name__]).get(name)
-        if target is not None:
-            home, _, new_name = target.rpartition(".")
-            return getattr(import_module(home) if home else module, new_name)
         if own_getattr is not None:
-            return own_getattr(name)
-        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+            with suppress(AttributeError):
+                return own_getattr(name)
+        # `from package import module` tries the attribute before it imports the module.
+        spec = PathFinder.find_spec(name, vars(module).get("__path__", ()))
+        is_current = name.startswith("__") or (spec and spec.loader)
+        target = None if is_current else _pairs(_aliases()[1].get(module.__name__, "")).get(name)
+        if target is None:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+        home, _, new_name = target.rpartition(".")
+        return getattr(import_module(home) if home else module, new_name)
 
     vars(module)["__getattr__"] = resolve
 

@@ -2,6 +2,7 @@
 
 import ast
 import re
+import subprocess
 import sys
 from importlib import import_module
 from importlib.util import find_spec, module_from_spec
@@ -16,7 +17,7 @@ from kvstore.moved import MODULES, NAMES, current_name
 from raft.node import Config, RaftNode
 from raft.types import ConfState, Filed, HardState, Role
 from tests.support import commits
-from tests.support.builds import ROOT
+from tests.support.builds import ROOT, environment
 
 EARLIER = (commits.FORMAT_1, commits.BEFORE_BOOTSTRAP_CHECK)
 GONE = {
@@ -163,6 +164,35 @@ def test_placeholder_of_an_old_path_forwards_to_the_current_module(monkeypatch):
     spec.loader.exec_module(placeholder)
     assert placeholder.Place is current.Place
     assert placeholder.annotations is current.annotations
+
+
+CLIENT_APPLICATION = """
+import sys
+opened = []
+sys.addaudithook(lambda event, args: event == "open" and opened.append(str(args[0])))
+from kvstore.client import AsyncClient, Client, Lock, operations
+from kvstore.client.registry import Registry
+from kvstore.integrations import wsgi
+import kvstore.model.names
+Client("localhost").get
+assert not any(path.endswith("moved.txt") for path in opened)
+{statement}
+assert old is {current}
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("statement", "current"),
+    [
+        ("import kvstore.client.leaving as old", "kvstore.client.errors"),
+        ("from kvstore.client.recipes import Idle as old", "kvstore.client.recipes.Sleep"),
+        ("from kvstore.model.names import Invalid as old", "kvstore.model.names.ValidationError"),
+    ],
+)
+def test_client_reads_the_aliases_only_for_an_old_name(statement, current):
+    code = CLIENT_APPLICATION.format(statement=statement, current=current)
+    subprocess.run([sys.executable, "-c", code], check=True, env=environment())
 
 
 def test_unknown_module_and_name_raise():
