@@ -53,7 +53,7 @@ COMPILED = {
     "kvstore/extensions/consul/acl": "__init__",
     "kvstore/frontends/http": "authentication connection fast_path messages replays",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
-    "kvstore/extensions/consul/model": "keys services",
+    "kvstore/extensions/consul/model": "instance_data keys services",
     "kvstore/model": "foreign_names instances names registration times",
     "kvstore/registry": "catalog catalog_entries changes expiry feeds self_preservation heartbeats "
     "lifecycle liveness lookups response_cache selection service write_path",

@@ -1,15 +1,17 @@
 """The interface between the core and its extensions.
 
 An extension is a package in `kvstore.extensions` whose `EXTENSION` declares what it adds. The core
-reads these declarations and never names an extension. A declaration is cheap to import, because it
-refers to its code as "module:attribute", relative to its package, and the core imports that code
+reads these declarations and imports no extension by name. A declaration is cheap to import, because
+it refers to its code as "module:attribute", relative to its package, and the core imports that code
 only when it needs it. The interface is internal.
+
+ARCHITECTURE.md lists what an extension may import, and what the core knows about single extensions.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
@@ -45,6 +47,17 @@ class LocalPort(NamedTuple):
     """Whether the cluster starts without the listener if the port is in use."""
 
 
+class InstanceRules(NamedTuple):
+    """How an extension's data in `Instance.extra` affects an instance, whichever API writes it."""
+
+    merge: Callable[[Any, Any], Any]
+    """Returns a requested instance with what it retains of the stored one."""
+    is_portless: bool
+    """Whether an instance needs no port."""
+    trusts_first_result: Callable[[Any], bool]
+    """Returns whether the first success of an instance's checks bypasses their threshold."""
+
+
 class Extension(NamedTuple):
     """Everything that one extension adds to the core."""
 
@@ -69,13 +82,16 @@ class Extension(NamedTuple):
     tables: str = ""
     """The key prefixes that every member's catalog keeps in memory, even if the component is off:
     a tuple of `kvstore.registry.catalog_tables.TableSpec`."""
+    instance_rules: str = ""
+    """The `InstanceRules` for instances that have `extra[name]`, even if the component is off."""
+    health_fields: tuple[str, ...] = ()
+    """The fields of `Instance.extra[name]` that change with the status, even in a full store."""
     routes: str = ""
     """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
     api_handlers: str = ""
     """Its part of the HTTP API that the web UI uses: handler classes that list their `routes`."""
     dns_names: str = ""
-    """Its sources of names that the DNS server parses, even if the component is off: a
-    `kvstore.server.dns.Names`."""
+    """Its DNS names, even if the component is off: a `kvstore.server.dns.Names`."""
     audit_rules: str = ""
     """What to record about its RPCs and routes: a `kvstore.base.audit_events.AuditRules`."""
     secret_paths: tuple[str, ...] = ()
@@ -123,6 +139,12 @@ def installed() -> tuple[Extension, ...]:
 def declared(field: str) -> list[Any]:
     """Imports and returns what the extensions refer to in one field of their declarations."""
     return [each.load(getattr(each, field)) for each in installed() if getattr(each, field)]
+
+
+def instance_rules(extra: Mapping[str, Any]) -> list[InstanceRules]:
+    """Returns the rules of the extensions that have data in an instance's `extra`."""
+    owners = (each for each in installed() if each.instance_rules and each.name in extra)
+    return [each.load(each.instance_rules) for each in owners] if extra else []
 
 
 def without_secret_path(path: str) -> str:

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from kvstore.base import fast_json
 from kvstore.model import fields, limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
-from kvstore.model.checks.addresses import is_host, is_ip
+from kvstore.model.checks.addresses import is_host
 from kvstore.model.checks.limits import CHECKS_MAX
 from kvstore.model.checks.spec import BadCheckError, Check, check_from_json, distinct, validate
 from kvstore.model.checks.spec import to_json as check_to_json
@@ -48,11 +48,9 @@ __all__ = (
     "Reason",
     "Status",
     "check",
-    "consul_status",
     "decode",
     "encode",
     "encode_stored",
-    "eureka_status",
     "is_routable",
     "ports_in_order",
     "results_of",
@@ -72,23 +70,10 @@ EDS_HEALTH: Final[Mapping[Status, int]] = {
 }
 """`envoy.config.core.v3.HealthStatus`: UNHEALTHY 2, HEALTHY 1, DEGRADED 5, DRAINING 3."""
 
-_EUREKA = {Status.DEGRADED: "UP", Status.DRAINING: "OUT_OF_SERVICE"}
-_CONSUL = {Status.UP: "passing", Status.DEGRADED: "warning", Status.UNKNOWN: ""}
-
 
 def is_routable(status: Status, *, unknown: bool = False) -> bool:
     """Returns whether an instance with this status may receive new requests."""
     return status in ROUTABLE or (unknown and status is Status.UNKNOWN)
-
-
-def eureka_status(status: Status) -> str:
-    """Maps a status to the closest Eureka status."""
-    return _EUREKA.get(status, str(status))
-
-
-def consul_status(status: Status) -> str:
-    """Maps a status to a Consul check status. "" means that there is no check."""
-    return _CONSUL.get(status, "critical")
 
 
 class Reason(NamedTuple):
@@ -599,46 +584,3 @@ def _no_host(address: str) -> ValidationError:
 def check_length(what: str, text: str, limit: int) -> None:
     if len(text) > limit:
         raise ValidationError(f"{what} is too long: {len(text)} characters (limit {limit})")
-
-
-# ---- fields of Consul services -------------------------------------------------------------------
-# These are part of the stored format, so registration, health checks and DNS apply them even on a
-# member that does not serve Consul's API.
-
-CONSUL_KEY: Final = "consul"
-"""Key of the Consul-specific data in an instance's `extra`."""
-AGENT_MANAGED: Final = "agent"
-"""Key in that data that marks a service from a definition file, whose heartbeats an agent sends."""
-MAINTENANCE_FIELDS: Final = ("maintenance", "of_node")
-"""Keys in that data that are stored while the instance is in maintenance mode."""
-
-
-def consul_data(instance: Instance) -> Mapping[str, Any]:
-    """Returns the instance's Consul-specific data. The content is untrusted."""
-    data = instance.extra.get(CONSUL_KEY)
-    return data if isinstance(data, dict) else {}
-
-
-def is_agent_managed(instance: Instance) -> bool:
-    """Returns whether `kvstore agent run` registered the service from a definition file."""
-    return bool(consul_data(instance).get(AGENT_MANAGED))
-
-
-def node_of(instance: Instance) -> str:
-    """Returns the name of the instance's node."""
-    return consul_string(instance, "node") or instance.address
-
-
-def node_address_of(instance: Instance) -> str:
-    """Returns the address of the instance's node, as recorded in the instance."""
-    data = consul_data(instance)
-    if data.get("own") is False:
-        return instance.address
-    node = node_of(instance)
-    return consul_string(instance, "at") or (node if is_ip(node) else instance.address)
-
-
-def consul_string(instance: Instance, field: str) -> str:
-    """Returns a string in the Consul-specific data, or "" if it is missing or has another type."""
-    text = consul_data(instance).get(field)
-    return text if isinstance(text, str) else ""

@@ -32,7 +32,6 @@ __all__ = (
     "CONSUL_CATALOG_PREFIX",
     "DEFAULT_NAMESPACE",
     "EXTENDED_CHECKERS_PREFIX",
-    "GATEWAY_PREFIX",
     "MESH_PREFIX",
     "NAMESPACES_PREFIX",
     "NODES_PREFIX",
@@ -40,7 +39,6 @@ __all__ = (
     "SERVICES_PREFIX",
     "SETTINGS_PREFIX",
     "TLS_CHECKERS_PREFIX",
-    "USAGE_PREFIX",
     "InstanceName",
     "ServiceName",
     "ValidationError",
@@ -72,9 +70,6 @@ EXTENDED_CHECKERS_PREFIX: Final = b"/kvstore/extended-checkers/"
 """Members of older versions lack this key, or both this key and the previous one."""
 MESH_PREFIX: Final = b"/kvstore/mesh/"
 ADDRESSES_PREFIX: Final = b"/kvstore/addresses/"
-GATEWAY_PREFIX: Final = b"/kvstore/gateway/"
-USAGE_PREFIX: Final = b"/kvstore/gateway/usage/"
-"""Usage counters. There can be 100,000 of them, and they are not needed in memory."""
 CONSUL_CATALOG_PREFIX: Final = b"/kvstore/consul/catalog/"
 NODES_PREFIX: Final = b"/kvstore/consul/catalog/nodes/"
 

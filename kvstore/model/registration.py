@@ -2,16 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.model.instances import (
-    CONSUL_KEY,
-    MAINTENANCE_FIELDS,
-    REGISTERED,
-    Instance,
-    Reason,
-    Status,
-    consul_data,
-    is_agent_managed,
-)
+from kvstore.base.extension import instance_rules
+from kvstore.model.instances import REGISTERED, Instance, Reason, Status
 
 
 def after_register(requested: Instance, before: Instance | None, now_ms: int) -> Instance:
@@ -30,15 +22,8 @@ def after_register(requested: Instance, before: Instance | None, now_ms: int) ->
             stale=False,
             override=None,
         )
-    if is_agent_managed(requested):
-        # The override is preserved, and so are its reason and whether it belongs to the node.
-        stored = consul_data(before)
-        kept = {name: stored[name] for name in MAINTENANCE_FIELDS if name in stored}
-        data = {**consul_data(requested), **kept}
-        if "tags" in stored and stored.get("file_tags", False) == data.get("file_tags"):
-            # Overridden tags remain until the definition file's tags change.
-            requested, data["tags"] = requested._replace(tags=before.tags), stored["tags"]
-        requested = requested._replace(extra={**requested.extra, CONSUL_KEY: data})
+    for rules in instance_rules(requested.extra):
+        requested = rules.merge(requested, before)
     # Results of server-side checks are retained while the checks are unchanged. Other results
     # become obsolete when the reported status changes. Results included in the registration replace
     # both.

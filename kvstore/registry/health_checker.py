@@ -31,6 +31,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
+from kvstore.base.extension import instance_rules
 from kvstore.base.listeners import outgoing_connection_limit
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError
@@ -40,7 +41,7 @@ from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.spec import Check, distinct, explicit_address
 from kvstore.model.checks.target_policy import Network, TargetPolicy, is_loopback
 from kvstore.model.checks.thresholds import CheckStatus, ProbeResult, ThresholdState
-from kvstore.model.instances import Instance, Status, consul_data, results_of
+from kvstore.model.instances import Instance, Status, results_of
 from kvstore.model.limits import REASON_CHARS_MAX
 from kvstore.model.names import (
     CHECKERS_PREFIX,
@@ -99,8 +100,7 @@ class _Assignment:
             ThresholdState(_check_status(stored.get(check.title, reported)[0]))
             for check in self.checks
         ]
-        if consul_data(instance).get("checks"):
-            # In Consul, the success threshold does not apply to a check's first result.
+        if any(rules.trusts_first_result(instance) for rules in instance_rules(instance.extra)):
             self.states = [
                 state
                 if check.title in stored

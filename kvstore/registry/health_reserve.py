@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.extension import installed
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, PERMISSION_DENIED, EtcdError, detach
 from kvstore.model.instances import Instance, results_of
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
@@ -53,8 +54,6 @@ _CLIENT_PERCENT: Final = 75
 """The part of the reserve that client requests can use."""
 _QUERY_TIMEOUT_S: Final = 1.0
 """An unreachable member must not delay the removals that wait behind a health change."""
-_HEALTH_EXTRAS: Final = {"consul": ("maintenance", "of_node"), "eureka": ("lastDirtyTimestamp",)}
-"""The fields of `Instance.extra` that change together with the status."""
 
 
 async def submit_health(
@@ -188,8 +187,10 @@ def _registration(instance: Instance) -> dict[str, Any]:
     for name in ("reported", "override", "silent", "stale", "changed_ms", "reason", "check"):
         del fields[name]
     extra = fields["extra"] = dict(instance.extra)
-    for api, names in _HEALTH_EXTRAS.items():
-        section = extra.get(api, {})
+    for owner in (each for each in installed() if each.health_fields):
+        section = extra.get(owner.name, {})
         if isinstance(section, Mapping):
-            extra[api] = {name: value for name, value in section.items() if name not in names}
+            extra[owner.name] = {
+                name: value for name, value in section.items() if name not in owner.health_fields
+            }
     return fields

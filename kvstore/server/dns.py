@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 _FLAG = "listen-dns"
 
 Names = Callable[["DnsServer", ComponentContext], AbstractAsyncContextManager[None]]
-"""Adds `kvstore.frontends.dns.name_sources` to a server that is about to start. The context manager
-is exited once the server has stopped."""
+"""Adds zones, an answer builder or `kvstore.frontends.dns.name_sources` to the responder of a
+server that is about to start. The context manager is exited once the server has stopped."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -315,14 +315,14 @@ def test_functions_have_limited_length() -> None:
 PURE = ("raft", "kvstore/store/statemachine", "kvstore/store/watch", "kvstore/extensions/mesh")
 MESH_WITH_IO = {"agent", "cli", "component.py", "ext_authz", "services", "ui", "xds"}
 PURE_MODULES = {
-    "kvstore/model": "gateway_hostnames instances limits names times foreign_names",
+    "kvstore/model": "instances limits names times foreign_names",
     "kvstore/model/checks": "limits spec thresholds",
     "kvstore/registry": "lifecycle liveness self_preservation",
-    "kvstore/frontends/dns": "answers limits records settings wire",
+    "kvstore/frontends/dns": "answers consul_zone limits records settings wire",
     "kvstore/extensions/zookeeper": "jute messages",
     "kvstore/extensions/eureka": "model",
     "kvstore/extensions/consul": "body_fields check_definitions check_states filtering limits "
-    "nodes rows model/services model/prepared_queries",
+    "nodes rows dns/answers model/instance_data model/services model/prepared_queries",
 }
 IMPURE_IMPORTS = {"time", "random", "secrets", "uuid", "asyncio", "threading", "socket", "datetime"}
 CALENDAR_ONLY = ROOT / "kvstore/model/times.py"

@@ -2,9 +2,9 @@
 
 Start with the routes in `app`, and with `view`, which presents the catalog as Consul's nodes,
 services and checks. `model` defines how Consul's records are stored. `federation` queries other
-datacenters, and `dns` adds them and prepared queries to the DNS server. `component` validates the
-flags. `importer` and `config_files` read an existing Consul deployment, and `local_agent` replaces
-the Consul agent on a host.
+datacenters, and `dns` adds them, nodes and prepared queries to the DNS server. `component`
+validates the flags. `importer` and `config_files` read an existing Consul deployment, and
+`local_agent` replaces the Consul agent on a host.
 """
 
 from kvstore.base.extension import Extension, LocalPort
@@ -14,6 +14,8 @@ EXTENSION = Extension(
     __name__,
     flags={"Consul API and remote datacenters": CONSUL_FLAGS},
     tables="declarations:TABLES",
+    instance_rules="model.instance_data:INSTANCE_RULES",
+    health_fields=("maintenance", "of_node"),
     agent="config_files:ADDON",
     listeners=("listen-consul",),
     local_port=LocalPort("Consul", 8500),

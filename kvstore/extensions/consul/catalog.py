@@ -19,6 +19,7 @@ from kvstore.extensions.consul.check_definitions import CheckRequest, parse_cata
 from kvstore.extensions.consul.check_states import has_result
 from kvstore.extensions.consul.forwarding import WrongDatacenterError
 from kvstore.extensions.consul.lookups import EVERYTHING, ServiceReader, by_id, joined, rows_of
+from kvstore.extensions.consul.model.instance_data import is_agent_managed
 from kvstore.extensions.consul.model.services import instance_of, tags_of
 from kvstore.extensions.consul.nodes import (
     ALIVE,
@@ -38,7 +39,7 @@ from kvstore.extensions.consul.view import NODES, SERVICES, topic_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 from kvstore.model.addresses import is_wildcard, wildcard_message
-from kvstore.model.instances import Instance, is_agent_managed
+from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
 from kvstore.registry.authorization import may_read
 

@@ -19,6 +19,12 @@ from kvstore.extensions.consul.check_states import (
     without_check,
 )
 from kvstore.extensions.consul.kv_operations import InvalidOperationError, PreconditionError
+from kvstore.extensions.consul.model.instance_data import (
+    consul_data,
+    is_agent_managed,
+    node_address_of,
+    node_of,
+)
 from kvstore.extensions.consul.model.services import (
     instance_of,
     service_id_of,
@@ -29,15 +35,7 @@ from kvstore.extensions.consul.rows import node_checks, node_row, node_service, 
 from kvstore.extensions.consul.view import precedence
 from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
 from kvstore.model.addresses import is_wildcard, wildcard_message
-from kvstore.model.instances import (
-    Instance,
-    check,
-    consul_data,
-    encode,
-    is_agent_managed,
-    node_address_of,
-    node_of,
-)
+from kvstore.model.instances import Instance, check, encode
 from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
 from kvstore.model.registration import after_register
 from kvstore.pb.rpc_pb2 import TxnRequest

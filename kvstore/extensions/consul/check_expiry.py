@@ -30,6 +30,7 @@ from kvstore.extensions.consul.check_states import (
     definitions_of,
     leased_checks,
 )
+from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.nodes import AGENT_FAILED, ALIVE, ConsulNode
 from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.session_checks import SessionChecks
@@ -37,7 +38,7 @@ from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import Instance, node_of
+from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import CatalogEntry

@@ -27,20 +27,17 @@ from kvstore.extensions.consul.check_definitions import (
     CheckRequest,
     registry_check_name,
 )
-from kvstore.extensions.consul.model.services import service_id_of, service_name_of, status_of
-from kvstore.model.checks.limits import CHECKS_MAX
-from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
-from kvstore.model.instances import (
+from kvstore.extensions.consul.model.instance_data import (
     CONSUL_KEY,
     MAINTENANCE_FIELDS,
-    Instance,
-    Reason,
-    Status,
-    ValidationError,
     consul_data,
     consul_status,
     is_agent_managed,
 )
+from kvstore.extensions.consul.model.services import service_id_of, service_name_of, status_of
+from kvstore.model.checks.limits import CHECKS_MAX
+from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
+from kvstore.model.instances import Instance, Reason, Status, ValidationError
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DURATION_MAX_S, REASON_CHARS_MAX
 from kvstore.model.times import milliseconds, rfc3339
 

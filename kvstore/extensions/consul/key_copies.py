@@ -11,6 +11,7 @@ from typing import Final
 
 from kvstore.extensions.consul.check_definitions import CheckDefinition
 from kvstore.extensions.consul.check_states import definitions_of, leased_checks
+from kvstore.extensions.consul.model.instance_data import consul_data, node_of
 from kvstore.extensions.consul.model.keys import (
     DELAYS,
     EVENTS,
@@ -27,7 +28,7 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.extensions.consul.model.prepared_queries import lookup_name
 from kvstore.extensions.consul.nodes import ALIVE, TTL_PREFIX, ConsulNode, ttl_key
-from kvstore.model.instances import Instance, consul_data, node_of
+from kvstore.model.instances import Instance
 from kvstore.model.key_copies import (
     Copy,
     Excluded,

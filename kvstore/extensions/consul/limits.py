@@ -190,3 +190,43 @@ MEASURE_INTERVAL_S: Final = 60.0
 """Minimum interval between round-trip time measurements, which run on demand."""
 MEASURE_TIMEOUT_S: Final = 1.0
 """Timeout of a measurement. The first request waits for it."""
+
+# ---- DNS lookups in other datacenters ------------------------------------------------------------
+
+REMOTE_FIRST_WAIT_S: Final = 3.0
+"""How long a query waits for the first response from a remote datacenter. Resolvers retry after 5
+s."""
+REMOTE_TIMEOUT_S: Final = 10.0
+"""Timeout of a request to a remote datacenter. A late response still serves subsequent queries."""
+REMOTE_WAITING_MAX: Final = 1_000
+"""Maximum number of queries waiting for remote datacenters. Further ones get SERVFAIL
+immediately."""
+REMOTE_BLOCKING_WAIT_S: Final = 60
+"""Wait time of each blocking query."""
+REMOTE_POLL_DELAY_S: Final = 0.25
+"""Delay between blocking queries, which limits the cost of a service that changes constantly."""
+REMOTE_IDLE_S: Final = 120.0
+"""A remote service is evicted after this long without a query."""
+REMOTE_RETRY_S: Final = 2.0
+"""Delay before retrying an unreachable datacenter."""
+REMOTE_MAX_STALE_S: Final = 300.0
+"""How long stale data is served while a datacenter is unreachable."""
+REMOTE_STALE_TTL_S: Final = 1
+"""TTL of answers built from stale data."""
+REMOTE_UNWATCHED_S: Final = 5.0
+"""Cache lifetime of a remote service without instances, which is not watched. Also the polling
+interval of remote prepared queries."""
+REMOTE_UNWATCHED_MAX: Final = 1_000
+"""Maximum number of cached remote services that are not watched."""
+REMOTE_WATCHED_MAX: Final = 100
+"""Maximum number of watched services per datacenter, each with its own connection. Consul servers
+accept 200 connections per client address."""
+REMOTE_WATCHED_INSTANCES_MAX: Final = 20_000
+"""Maximum total number of instances in watched services. Each takes about 1 KB."""
+REMOTE_INSTANCES_MAX: Final = 10_000
+"""Maximum number of cached instances per service. Real responses reach `REMOTE_BYTES_MAX` first."""
+REMOTE_BYTES_MAX: Final = 4 * 1024**2
+"""Maximum size of the JSON response for one service."""
+REMOTE_LOOKUP_COST_S: Final = 0.000_5
+"""Time charged to the DNS budget for each new remote lookup, so that a client that keeps querying
+new names cannot exceed the budget."""

@@ -22,6 +22,7 @@ from kvstore.extensions.consul.acl import (
 )
 from kvstore.extensions.consul.change_index import Topic
 from kvstore.extensions.consul.filtering import Predicate
+from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.services import service_id_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
@@ -50,7 +51,7 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
-from kvstore.model.instances import Instance, node_of
+from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.registry.authorization import may_read

@@ -38,6 +38,7 @@ from kvstore.extensions.consul.check_states import (
     with_maintenance,
     without_check,
 )
+from kvstore.extensions.consul.model.instance_data import consul_data, node_of
 from kvstore.extensions.consul.model.services import (
     service_id_of,
     service_name_of,
@@ -49,7 +50,7 @@ from kvstore.extensions.consul.nodes import ALIVE, ALIVE_AGENT, MAINTENANCE, Con
 from kvstore.extensions.consul.snapshot_state import is_consul_copy, is_consul_registration
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.context import ServerContext
-from kvstore.model.instances import Instance, check, consul_data, node_of
+from kvstore.model.instances import Instance, check
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
 from kvstore.registry.authorization import PRINCIPAL, permit_key

@@ -13,12 +13,13 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     is_instance_visible,
 )
+from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.services import service_id_of, tags_of
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.response import json_body
 from kvstore.extensions.consul.rows import health_row, service_row
 from kvstore.extensions.consul.view import ConsulView
-from kvstore.model.instances import Instance, node_of
+from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 from kvstore.model.routability import standby_rule
 from kvstore.registry.catalog import Catalog, CatalogEntry

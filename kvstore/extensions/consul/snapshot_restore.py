@@ -20,6 +20,7 @@ from kvstore.extensions.consul.check_states import (
     heartbeat_check,
     leased_checks,
 )
+from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import LOCKS, NOTES, ConsulEntry, key_text, note_of
 from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.extensions.consul.node_keys import NodeKeys
@@ -35,7 +36,7 @@ from kvstore.extensions.consul.storage import kv_prefix, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import Instance, Reason, encode_stored, node_of
+from kvstore.model.instances import Instance, Reason, encode_stored
 from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.registry.authorization import PRINCIPAL

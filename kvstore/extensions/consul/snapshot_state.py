@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.check_definitions import CheckDefinition
 from kvstore.extensions.consul.check_states import definitions_of
+from kvstore.extensions.consul.model.instance_data import AGENT_MANAGED, consul_data
 from kvstore.extensions.consul.model.keys import (
     LOCKS,
     NOTES,
@@ -23,7 +24,7 @@ from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.snapshot_archive import KEY, NODE, QUERY, SERVICE, Record
 from kvstore.extensions.consul.storage import read_pages
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import AGENT_MANAGED, Instance, consul_data, decode
+from kvstore.model.instances import Instance, decode
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     NODES_PREFIX,

@@ -25,6 +25,12 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.change_index import ChangeIndex, Topic
 from kvstore.extensions.consul.check_definitions import STATUSES
 from kvstore.extensions.consul.check_states import CheckState, checks_of, definitions_of
+from kvstore.extensions.consul.model.instance_data import (
+    consul_data,
+    is_agent_managed,
+    node_address_of,
+    node_of,
+)
 from kvstore.extensions.consul.model.services import (
     service_id_of,
     service_name_of,
@@ -33,13 +39,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.nodes import ConsulNode
-from kvstore.model.instances import (
-    Instance,
-    consul_data,
-    is_agent_managed,
-    node_address_of,
-    node_of,
-)
+from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, Subscription
 from kvstore.store.node.node import Node as Member

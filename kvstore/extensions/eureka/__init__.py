@@ -27,6 +27,7 @@ EXTENSION = Extension(
     listeners=("listen-eureka",),
     local_port=LocalPort("Eureka", 8761),
     component="component:configure_eureka",
+    health_fields=("lastDirtyTimestamp",),
     audit_rules="component:AUDIT_RULES",
     import_source="importer:EurekaSourceKind",
 )

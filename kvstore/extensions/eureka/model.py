@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from kvstore.model.foreign_names import id_of, label_of
-from kvstore.model.instances import Instance, Status, eureka_status
+from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import DURATION_MAX_S, TEXT_CHARS_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
 
@@ -34,6 +34,7 @@ _NOT_METADATA: Final = "@class"
 """The key with which Eureka's JSON records the Java type of a map."""
 _OUR_STATUS: Final = "kvstore-status"
 """Metadata key that carries a status with no Eureka equivalent."""
+_CLOSEST_STATUSES: Final = {Status.DEGRADED: "UP", Status.DRAINING: "OUT_OF_SERVICE"}
 
 
 class MalformedRecordError(ValidationError):
@@ -45,6 +46,11 @@ class MissingFieldError(ValidationError):
 
 
 # ---- from Eureka ---------------------------------------------------------------------------------
+
+
+def eureka_status(status: Status) -> str:
+    """Maps a status to the closest Eureka status."""
+    return _CLOSEST_STATUSES.get(status, str(status))
 
 
 def from_eureka(raw: Mapping[str, Any]) -> Instance:

@@ -21,9 +21,9 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore.extensions.eureka.formats import OutputFormat
-from kvstore.extensions.eureka.model import app_of, to_eureka, vips_of
+from kvstore.extensions.eureka.model import app_of, eureka_status, to_eureka, vips_of
 from kvstore.frontends.http.time_slicing import TimeSlice
-from kvstore.model.instances import Instance, eureka_status
+from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import StandbyRule
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta

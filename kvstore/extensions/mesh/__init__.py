@@ -11,6 +11,7 @@ These subpackages connect them to the rest of kvstore:
 - `services`: the RPCs for resources, API keys and workload certificates
 - `xds`: the server from which Envoy and gRPC get their configuration
 - `ext_authz`: checks API keys and quotas for gateways
+- `dns`: the names of sidecars and gateways
 - `agent`: runs Envoy as a sidecar or a gateway
 - `cli`, `ui`: the `mesh` and `gateway` commands, and the web UI's endpoints
 """
@@ -41,6 +42,7 @@ EXTENSION = Extension(
             "checked": "StreamAggregatedResources DeltaAggregatedResources"
         },
     },
+    dns_names="dns:serving_names",
     api_handlers="ui.mesh:HANDLERS",
     agent="agent.addon:ADDON",
     commands={

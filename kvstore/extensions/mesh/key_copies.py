@@ -8,6 +8,7 @@ from typing import Final
 from kvstore.base.go_values import json_object
 from kvstore.extensions.mesh.quotas.names import (
     CLIENTS_PREFIX,
+    GATEWAY_PREFIX,
     PLANS_PREFIX,
     QUOTAS_PREFIX,
     USAGE_PREFIX,
@@ -22,7 +23,7 @@ from kvstore.model.key_copies import (
     Row,
     Rule,
 )
-from kvstore.model.names import ADDRESSES_PREFIX, GATEWAY_PREFIX, MESH_PREFIX
+from kvstore.model.names import ADDRESSES_PREFIX, MESH_PREFIX
 from kvstore.pb.kv_pb2 import KeyValue
 
 _IDENTITY: Final = b"/kvstore/identity/"

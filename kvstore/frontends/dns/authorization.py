@@ -8,16 +8,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from ipaddress import ip_address
 from typing import Any, Protocol
 
-from kvstore.base.go_values import json_object
-from kvstore.model.gateway_hostnames import definition_key, fixed_port_key, ports_in
 from kvstore.model.names import (
-    ADDRESSES_PREFIX,
     DEFAULT_NAMESPACE,
-    MESH_PREFIX,
-    NODES_PREFIX,
     InstanceName,
     ServiceName,
     namespace_key,
@@ -84,51 +78,18 @@ class AuthorizedCatalog:
     def entry(self, name: InstanceName) -> CatalogEntry | None:
         return self._catalog.entry(name) if self.may_read(name.of) else None
 
-    def sidecar_address(self, name: ServiceName) -> str:
-        """Returns the address at which sidecars accept traffic for a service, or "" if it has none
-        yet."""
-        _, address = self._catalog.table(ADDRESSES_PREFIX).by_name.get(name, (b"", b""))
-        return address.decode("ascii", "replace") if self.may_read(name) else ""
+    def records(self, prefix: bytes) -> Mapping[Any, tuple[bytes, bytes]]:
+        """Returns the keys and values of a table by name, unfiltered."""
+        return self._catalog.table(prefix).by_name
 
-    def is_defined(self, name: ServiceName) -> bool:
-        """Returns whether a service is registered or is defined by a mesh resource."""
-        catalog = self._catalog
-        return self.may_read(name) and (
-            catalog.service(name) is not None
-            or definition_key(name) in catalog.table(MESH_PREFIX).by_key
-        )
-
-    def fixed_port(self, name: ServiceName) -> int:
-        """Returns the gateway port of a non-HTTP service, or 0."""
-        found = self._catalog.table(MESH_PREFIX).by_key.get(fixed_port_key(name))
-        return next(ports_in(found.value), 0) if found else 0
-
-    def node(self, name: str) -> Mapping[str, Any]:
-        """Returns the Consul record of a node, given its lowercase name."""
-        key, value = self._catalog.table(NODES_PREFIX).by_name.get(name, (b"", b"{}"))
-        if self._permissions is not None and not self._permissions.readable.covers(key, b""):
-            return {}
-        return json_object(value)
-
-    def nodes_at(self, address: bytes) -> list[str]:
-        """Returns the lowercase names of the Consul nodes that have this binary address."""
-        text = str(ip_address(address))
-        # Searching the stored JSON is much faster than parsing every node.
-        quoted = f'"{text}"'.encode()
-        names = [
-            name
-            for name, (_, value) in self._catalog.table(NODES_PREFIX).by_name.items()
-            if quoted in value
-        ]
-        return sorted(name for name in names if self.node(name).get("address") == text)
+    def may_read_key(self, key: bytes) -> bool:
+        return self._permissions is None or self._permissions.readable.covers(key, b"")
 
     def knows_namespace(self, namespace: str) -> bool:
         """Returns whether a namespace is declared or contains a service."""
-        catalog, permissions = self._catalog, self._permissions
-        if permissions is None or namespace == DEFAULT_NAMESPACE:
+        catalog = self._catalog
+        if self._permissions is None or namespace == DEFAULT_NAMESPACE:
             return catalog.knows_namespace(namespace)
-        if catalog.has_namespace(namespace) and permissions.readable.covers(
-            namespace_key(namespace), b""
-        ):
+        if catalog.has_namespace(namespace) and self.may_read_key(namespace_key(namespace)):
             return True
         return any(map(self.may_read, catalog.service_names(namespace)))

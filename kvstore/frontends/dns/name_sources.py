@@ -1,4 +1,4 @@
-"""What an extension can add to the DNS server: prepared queries and other datacenters.
+"""The sources of prepared queries and other datacenters, which an extension provides.
 
 The server parses these names itself. Without a source, they do not exist.
 """
@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple, Protocol
 
 from kvstore.frontends.dns.answers import DnsAnswer, Instances
-from kvstore.frontends.dns.dependencies import ExternalDependency
 from kvstore.frontends.dns.names import ParsedName
 from kvstore.model.names import ServiceName
 
@@ -22,12 +21,15 @@ class Deferred(NamedTuple):
     """For a remote service, registers the callback that retries the query."""
 
 
-class QuerySource(ExternalDependency, Protocol):
+class QuerySource(Protocol):
     """The prepared queries of this datacenter."""
 
     def resolve(self, parsed: ParsedName, client: str) -> ParsedName | None:
         """Returns `parsed` with the service that its query selects for the address `client`, or
         unchanged if there is no such query. Returns None until the queries have been loaded."""
+
+    def add_dependencies(self, answer: DnsAnswer, parsed: ParsedName) -> None:
+        """Sets the cache dependencies of the answer to a name that `resolve` returned."""
 
 
 class RemoteSource(Protocol):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import getrandbits
 from time import monotonic
 from typing import Any, Final, NamedTuple
@@ -86,9 +86,9 @@ class Responder:
         self._counts = counts
         self._reverse = ReverseIndex(catalog, run)
         self.authorized_catalog = AuthorizedCatalog(catalog, settings.user)
-        self._answers = AnswerBuilder(
-            settings, self.authorized_catalog, self._reverse.find, getrandbits
-        )
+        self.use_builder(AnswerBuilder)
+        self.zones = dict(settings.zones)
+        """The zones by name in wire format. An extension may replace one before the first query."""
         self._cache = ResponseCache()
         self._negative_cache = ResponseCache()
         """Separate cache for negative responses, so that a flood of nonexistent names cannot evict
@@ -107,9 +107,16 @@ class Responder:
         """Called with the client's address for each query that the DNS user may not make. The
         service is None if all queries are denied."""
 
+    def use_builder(self, builder: type[AnswerBuilder]) -> None:
+        """Sets the class that builds answers. Call it before the first query."""
+        self._answers = builder(
+            self._settings, self.authorized_catalog, self._reverse.find, getrandbits
+        )
+
     def enable_remote(self, remote: RemoteSource) -> None:
         """Enables lookups in other datacenters. Call it before the first query."""
-        self._settings = self._settings.with_datacenters(remote.datacenters)
+        if zone := self._settings.consul:
+            self.zones[zone.wire] = replace(zone, others=frozenset(remote.datacenters))
         self._remote = remote
 
     def start(self) -> None:
@@ -295,7 +302,7 @@ class Responder:
             report(client, named)
             answer.uncacheable = True  # so that the next denial is reported too
         if answer is not None and queries is not None:
-            _depend_on_query(answer, parsed, queries)
+            queries.add_dependencies(answer, parsed)
         return answer
 
     def _follow_aliases(
@@ -344,9 +351,8 @@ class Responder:
         """Parses a name. Returns None if it is outside this server's zones."""
         labels: list[bytes] = []
         at = 0
-        zones = self._settings.zones
         while True:
-            zone = zones.get(name[at:])
+            zone = self.zones.get(name[at:])
             if zone is not None:
                 return read_name(zone, labels, name)
             length = name[at]
@@ -388,16 +394,6 @@ class Responder:
             self._waiters -= 1
             callback()
             yield
-
-
-def _depend_on_query(answer: DnsAnswer, parsed: ParsedName, queries: QuerySource) -> None:
-    """Sets the cache dependencies of an answer to a prepared query."""
-    if parsed.query is None:
-        answer.basis = queries
-        return
-    combine = NodesDependency if parsed.query.depends_on_nodes else CombinedDependency
-    answer.basis = combine(queries, answer.basis)
-    answer.uncacheable = answer.uncacheable or parsed.query.is_for_client
 
 
 # ---- cache --------------------------------------------------------------------------------------

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
+from kvstore.frontends.dns.consul_zone import ConsulZone
 from kvstore.frontends.dns.limits import ZONE_BYTES_MAX
 from kvstore.frontends.dns.names import Zone, ZoneKind, host_wire
 
@@ -31,7 +32,7 @@ class DnsSettings:
     """Zones by name in wire format."""
     main: Zone
     """The zone in which every service has a name."""
-    consul: Zone | None
+    consul: ConsulZone | None
     """The zone with Consul-style names, if any."""
     ttl_s: int
     """Maximum TTL of an answer."""
@@ -46,13 +47,6 @@ class DnsSettings:
     sets_tc: bool = True
     """Whether to set TC on UDP responses that omit records. Some clients then retry over TCP, while
     others discard the response."""
-
-    def with_datacenters(self, others: Iterable[str]) -> DnsSettings:
-        """Returns a copy in which Consul-style names may specify these remote datacenters."""
-        if self.consul is None:
-            return self
-        consul = self.consul._replace(others=frozenset(others))
-        return replace(self, zones={**self.zones, consul.wire: consul}, consul=consul)
 
 
 def make_settings(
@@ -74,7 +68,7 @@ def make_settings(
         own = datacenter.lower()
         if not _DATACENTER.fullmatch(own):
             raise BadZoneError(f"invalid datacenter {datacenter!r}: must be a single DNS label")
-        consul = Zone(_zone_wire(consul_domain), ZoneKind.CONSUL, own)
+        consul = ConsulZone(_zone_wire(consul_domain), ZoneKind.SERVICES, own)
         if consul.wire in zones:
             raise BadZoneError(
                 f"the zone and the Consul domain are both {zone!r}; choose another Consul domain, "

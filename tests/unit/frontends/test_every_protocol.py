@@ -20,7 +20,9 @@ import dns.rdatatype
 import pytest
 
 from kvstore.extensions.consul.app import make_app as consul
+from kvstore.extensions.consul.model.instance_data import consul_status
 from kvstore.extensions.eureka.app import make_app as eureka
+from kvstore.extensions.eureka.model import eureka_status
 from kvstore.extensions.ui.mount import WebUiMount
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
@@ -29,7 +31,7 @@ from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
-from kvstore.model.instances import Status, consul_status, eureka_status
+from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName
 from kvstore.pb import registry_pb2 as registry
 from kvstore.pb import rpc_pb2 as etcd

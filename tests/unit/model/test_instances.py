@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from hypothesis import strategies as st
 
+from kvstore.extensions.consul.model.instance_data import consul_status
+from kvstore.extensions.eureka.model import eureka_status
 from kvstore.model import limits
 from kvstore.model.checks.spec import Check, distinct, is_extended, sets_tls
 from kvstore.model.checks.stored import CHECK_TIMEOUTS, EXTENDED_CHECKS
@@ -23,10 +25,8 @@ from kvstore.model.instances import (
     Status,
     ValidationError,
     check,
-    consul_status,
     decode,
     encode,
-    eureka_status,
     is_routable,
     to_json,
 )

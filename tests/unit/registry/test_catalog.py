@@ -9,12 +9,11 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.errors import EtcdError
+from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, USAGE_PREFIX
 from kvstore.model.instances import Status
 from kvstore.model.names import (
     ADDRESSES_PREFIX,
-    GATEWAY_PREFIX,
     MESH_PREFIX,
-    USAGE_PREFIX,
     InstanceName,
     ServiceName,
     address_key,

@@ -15,11 +15,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvstore.errors import INVALID_AUTH_TOKEN, REQUEST_TOO_LARGE, Code, EtcdError
+from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import ROOT, key_text, prefix_end
 from kvstore.extensions.consul.model.services import service_name_of, service_of
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.context import ServerContext
-from kvstore.model.instances import Instance, node_of
+from kvstore.model.instances import Instance
 from kvstore.model.names import DEFAULT_NAMESPACE, SERVICES_PREFIX
 from kvstore.registry.authorization import PRINCIPAL, may_read
 from kvstore.store.node.users import AuthMethod, Principal, UserPermissions

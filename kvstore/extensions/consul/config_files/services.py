@@ -27,11 +27,11 @@ from kvstore.extensions.consul.config_files.files import (
     objects_of,
 )
 from kvstore.extensions.consul.limits import FAILED_AGENT_S
+from kvstore.extensions.consul.model.instance_data import AGENT_MANAGED, CONSUL_KEY, consul_data
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.spec import CommandProbe, validate
-from kvstore.model.instances import AGENT_MANAGED, CONSUL_KEY, consul_data
 from kvstore.model.instances import check as check_instance
 
 _SCRIPT_TIMEOUT_S: Final = 30.0

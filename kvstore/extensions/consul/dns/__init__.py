@@ -1,4 +1,4 @@
-"""The DNS names that need Consul's prepared queries or other datacenters.
+"""The DNS names that need Consul's nodes, prepared queries or other datacenters.
 
 Every member with --listen-dns serves them, even without Consul's API.
 """
@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from kvstore.base.tasks import in_background
+from kvstore.extensions.consul.dns.answers import ConsulAnswerBuilder
 from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache
@@ -21,6 +22,7 @@ from kvstore.server.component import ComponentContext
 async def serving_names(server: DnsServer, context: ComponentContext) -> AsyncIterator[None]:
     """Adds the sources of these names to a DNS server, and keeps them up to date."""
     responder = server.responder
+    responder.use_builder(ConsulAnswerBuilder)
     responder.queries = queries = PreparedQueries(
         context.node, context.registry.catalog, context.host
     )

@@ -19,13 +19,15 @@ from typing import Final
 
 from dns.rcode import Rcode
 
+from kvstore.extensions.consul.dns.answers import ConsulAnswerBuilder
 from kvstore.extensions.consul.dns.prepared_queries import QueryExecution
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache, RemoteService
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
-from kvstore.frontends.dns.answers import AnswerBuilder, DnsAnswer, Instances, Services
+from kvstore.extensions.consul.limits import REMOTE_STALE_TTL_S
+from kvstore.frontends.dns.answers import DnsAnswer, Instances, Services
+from kvstore.frontends.dns.consul_zone import ConsulZone
 from kvstore.frontends.dns.dependencies import CombinedDependency
-from kvstore.frontends.dns.limits import REMOTE_STALE_TTL_S
 from kvstore.frontends.dns.name_sources import Deferred
 from kvstore.frontends.dns.names import NameKind, ParsedName, address_of_label
 from kvstore.frontends.dns.settings import DnsSettings
@@ -150,8 +152,9 @@ class RemoteAnswerBuilder:
             if entry.waiters is not None:
                 pending = pending or entry
                 continue
-            remote_name = parsed.in_datacenter(remote.name.lower())
-            answer = self._build(entry, remote_name, owner, kind, local_answer.page_seed)
+            if isinstance(parsed.zone, ConsulZone):  # its SRV targets name the datacenter
+                parsed = parsed._replace(domain=parsed.zone.addresses_domain(remote.name.lower()))
+            answer = self._build(entry, parsed, owner, kind, local_answer.page_seed)
             if answer is None or answer.rcode is not Rcode.NOERROR:
                 continue
             if entry.is_fresh:
@@ -181,7 +184,7 @@ class RemoteAnswerBuilder:
         ):
             settings = replace(settings, ttl_s=entry.query_result.ttl_s)
         catalog = _SingleServiceCatalog(entry.instances, entry.version)
-        answer = AnswerBuilder(settings, catalog, lambda _: (), getrandbits).answer(
+        answer = ConsulAnswerBuilder(settings, catalog, lambda _: (), getrandbits).answer(
             parsed, owner, kind, page_seed
         )
         answer.service = None  # a local service may have the same name

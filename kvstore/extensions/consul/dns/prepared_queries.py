@@ -14,6 +14,7 @@ from kvstore.extensions.consul.check_states import checks_of
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.key_cache import sync_keys
+from kvstore.extensions.consul.model.instance_data import consul_data, consul_status, node_of
 from kvstore.extensions.consul.model.prepared_queries import (
     CLIENT_NODE_ALIASES,
     QUERIES,
@@ -27,11 +28,13 @@ from kvstore.extensions.consul.model.prepared_queries import (
 )
 from kvstore.extensions.consul.model.services import service_of
 from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.frontends.dns.answers import DnsAnswer
+from kvstore.frontends.dns.dependencies import CombinedDependency, NodesDependency
 from kvstore.frontends.dns.names import ParsedName
 from kvstore.frontends.http.cross_origin import address_of
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.foreign_names import label_of
-from kvstore.model.instances import Instance, consul_data, consul_status, node_of
+from kvstore.model.instances import Instance
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     NODES_PREFIX,
@@ -102,6 +105,14 @@ class PreparedQueries:
             query=QueryExecution(query, near, self._catalog.table(NODES_PREFIX).by_name),
         )
 
+    def add_dependencies(self, answer: DnsAnswer, parsed: ParsedName) -> None:
+        if parsed.query is None:
+            answer.basis = self
+        else:
+            combine = NodesDependency if parsed.query.depends_on_nodes else CombinedDependency
+            answer.basis = combine(self, answer.basis)
+            answer.uncacheable = answer.uncacheable or parsed.query.is_for_client
+
 
 # ---- selection of instances ----------------------------------------------------------------------
 
@@ -111,7 +122,7 @@ NODE_META: Final = "node_meta"
 
 
 class QueryExecution:
-    """A prepared query being executed. It is DNS's `QuerySelection`."""
+    """A prepared query being executed."""
 
     def __init__(self, query: Query, near: str, nodes: Mapping[str, tuple[bytes, bytes]]) -> None:
         service = self._service = query["Service"]

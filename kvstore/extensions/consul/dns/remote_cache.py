@@ -36,11 +36,12 @@ from urllib.parse import quote
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.dns.prepared_queries import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
+from kvstore.extensions.consul.limits import REMOTE_INSTANCES_MAX
 from kvstore.extensions.consul.model.prepared_queries import ttl_s_of
-from kvstore.frontends.dns import limits
-from kvstore.frontends.dns.limits import REMOTE_INSTANCES_MAX
+from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX
 from kvstore.frontends.dns.reverse import Run
 from kvstore.model.instances import Instance, Status
 from kvstore.model.limits import WEIGHT_MAX
@@ -274,7 +275,7 @@ class RemoteCache(Collector):
         """
         name = quote(entry.name.service, safe="")
         if entry.query_result is not None:
-            path = f"query/{name}/execute?limit={limits.ANSWER_INSTANCES_MAX}&"
+            path = f"query/{name}/execute?limit={ANSWER_INSTANCES_MAX}&"
             try:
                 _, body = await self._get(entry.remote, path, limits.REMOTE_TIMEOUT_S)
             except _RemoteStatusError as error:

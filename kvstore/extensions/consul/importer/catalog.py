@@ -21,6 +21,7 @@ from kvstore.agent.importer.source import SourceError, SourceSnapshot
 from kvstore.base.tasks import running
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
+from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import SESSIONS, ConsulEntry, Session
 from kvstore.extensions.consul.model.services import (
     instance_id,
@@ -29,7 +30,7 @@ from kvstore.extensions.consul.model.services import (
     status_of,
 )
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
-from kvstore.model.instances import Instance, Status, node_of
+from kvstore.model.instances import Instance, Status
 from kvstore.model.names import NODES_PREFIX, ValidationError, node_key, node_of_key
 
 _CATALOG: Final = "/v1/catalog/services"

@@ -23,6 +23,7 @@ from kvstore.extensions.mesh.explain.request import Request
 from kvstore.extensions.mesh.explain.rules import Attributes
 from kvstore.extensions.mesh.explain.verdicts import Enforcer, Outcome, Verdict, decide, grouped
 from kvstore.extensions.mesh.gateway import ServerTlsMode
+from kvstore.extensions.mesh.gateway_hostnames import OPEN_LABEL
 from kvstore.extensions.mesh.names import covers
 from kvstore.extensions.mesh.precedence import (
     authorization_policies_of,
@@ -30,7 +31,6 @@ from kvstore.extensions.mesh.precedence import (
     mutual_tls_of,
 )
 from kvstore.extensions.mesh.workloads import labels_of
-from kvstore.model.gateway_hostnames import OPEN_LABEL
 from kvstore.model.instances import Instance
 
 _NEEDS_CERTIFICATE: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL)

@@ -12,8 +12,7 @@ from kvstore.extensions.mesh.ext_authz.grant_client import GrantClient
 from kvstore.extensions.mesh.ext_authz.grant_server import GrantServer
 from kvstore.extensions.mesh.ext_authz.usage_recorder import UsageRecorder
 from kvstore.extensions.mesh.quotas.index import PlanIndex
-from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, PLANS_PREFIX
-from kvstore.model.names import GATEWAY_PREFIX
+from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, GATEWAY_PREFIX, PLANS_PREFIX
 
 if TYPE_CHECKING:
     from kvstore.registry.catalog import Catalog

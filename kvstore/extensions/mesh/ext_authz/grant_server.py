@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
-from kvstore.extensions.mesh.quotas.names import client_key, quota_key
+from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
-from kvstore.model.names import GATEWAY_PREFIX
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 

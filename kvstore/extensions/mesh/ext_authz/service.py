@@ -16,11 +16,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from kvstore.base.async_import import load
+from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX
 from kvstore.extensions.mesh.services.gateway import GatewayService
 from kvstore.frontends.grpc.call import Call, UnaryResult
 from kvstore.frontends.grpc.delayed_calls import await_handler
 from kvstore.frontends.grpc.services.method_table import GrpcApi
-from kvstore.model.names import GATEWAY_PREFIX
 from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvstore.model.names import GATEWAY_PREFIX, USAGE_PREFIX, ValidationError, check_label
+from kvstore.model.names import ValidationError, check_label
 
 __all__ = (
     "CLIENTS_PREFIX",
@@ -34,6 +34,9 @@ KEY_CHARS_MIN: Final = 16
 could be brute-forced."""
 KEY_CHARS_MAX: Final = 1_000
 
+GATEWAY_PREFIX: Final = b"/kvstore/gateway/"
+USAGE_PREFIX: Final = GATEWAY_PREFIX + b"usage/"
+"""Usage counters. There can be 100,000 of them, and they are not needed in memory."""
 PLANS_PREFIX: Final = GATEWAY_PREFIX + b"plans/"
 CLIENTS_PREFIX: Final = GATEWAY_PREFIX + b"clients/"
 QUOTAS_PREFIX: Final = GATEWAY_PREFIX + b"quotas/"

@@ -12,13 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.base.async_import import load
 from kvstore.extensions.mesh.names import DOMAIN, Scope
-from kvstore.model.names import (
-    ADDRESSES_PREFIX,
-    GATEWAY_PREFIX,
-    MESH_PREFIX,
-    USAGE_PREFIX,
-    service_of_key,
-)
+from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, USAGE_PREFIX
+from kvstore.model.names import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_tables import TableSpec
 

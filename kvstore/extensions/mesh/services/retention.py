@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
 from kvstore.base.go_values import json_object
+from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX
 from kvstore.extensions.mesh.quotas.records import DAY_MS, USAGE_DAYS
 from kvstore.extensions.mesh.quotas.usage import day_of
 from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
-from kvstore.model.names import USAGE_PREFIX
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
 from kvstore.store.node.cleanup import earliest_clock_ms
 from kvstore.store.node.node import Node

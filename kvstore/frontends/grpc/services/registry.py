@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
+from kvstore.base.extension import instance_rules
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import Call, MethodTable
@@ -24,7 +25,7 @@ from kvstore.frontends.grpc.services.registry_permissions import (
     watch_range,
 )
 from kvstore.model.checks.addresses import BadAddressError, split_address
-from kvstore.model.instances import CONSUL_KEY, ValidationError
+from kvstore.model.instances import ValidationError
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     InstanceName,
@@ -127,7 +128,7 @@ class RegistryApi(GrpcService):
         done = await self._registry.register(
             instance,
             persistent=request.instance.lasting,
-            portless=CONSUL_KEY in instance.extra,  # Consul services need no port
+            portless=any(rules.is_portless for rules in instance_rules(instance.extra)),
             owner=_owner(request),
         )
         # The encoded instance is cached and reused for watchers and later responses.

@@ -4,17 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.extensions.consul.model.instance_data import node_address_of, node_of
 from kvstore.extensions.consul.model.services import instance_of, service_of, status_of
-from kvstore.model.instances import (
-    Instance,
-    Status,
-    ValidationError,
-    check,
-    decode,
-    encode,
-    node_address_of,
-    node_of,
-)
+from kvstore.model.instances import Instance, Status, ValidationError, check, decode, encode
 
 SHOWN = {
     "ID": "web-1",

@@ -16,6 +16,7 @@ import pytest
 
 from kvstore.errors import TIMEOUT
 from kvstore.extensions.consul import limits, snapshot_restore
+from kvstore.extensions.consul.model.instance_data import AGENT_MANAGED, consul_data
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.consul.snapshot_archive import (
     KEY,
@@ -31,7 +32,7 @@ from kvstore.extensions.consul.snapshot_archive import (
 from kvstore.extensions.consul.snapshot_state import StateReader
 from kvstore.extensions.consul.storage import read_ranges, write
 from kvstore.frontends.grpc.keys import put_op
-from kvstore.model.instances import AGENT_MANAGED, Instance, consul_data, encode
+from kvstore.model.instances import Instance, encode
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.store.node.node import Node
 from tests.support.event_loops import on_loop

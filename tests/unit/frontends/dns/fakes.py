@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import dns.message
 import dns.rrset
 
+from kvstore.extensions.consul.dns.answers import ConsulAnswerBuilder
+from kvstore.extensions.mesh.dns import serving_names
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.name_sources import Deferred
 from kvstore.frontends.dns.responder import Responder
@@ -130,7 +133,8 @@ class FakeCatalog:
 
 
 class ResponderHarness:
-    """A responder backed by a fake catalog. Background jobs run only on request."""
+    """A responder with Consul's and the mesh's names, backed by a fake catalog. Background jobs run
+    only on request."""
 
     def __init__(self, catalog: FakeCatalog, **settings: Any) -> None:
         self.catalog = catalog
@@ -141,6 +145,10 @@ class ResponderHarness:
             more.get("zone", "kv.local"), **{k: more[k] for k in more if k != "zone"}
         )
         self.responder = Responder(created, catalog, self.jobs.append, self.counts)  # type: ignore[arg-type]
+        self.responder.use_builder(ConsulAnswerBuilder)
+        server: Any = SimpleNamespace(settings=created, responder=self.responder)
+        context: Any = SimpleNamespace(registry=SimpleNamespace(catalog=catalog))
+        serving_names(server, context)
         self.responder.start()
         self.work()
 

@@ -7,7 +7,7 @@ from textwrap import dedent
 import pytest
 
 from kvstore.extensions.mesh.agent.gateway.ports import resources
-from kvstore.model.gateway_hostnames import OPEN_LABEL, TCP_LABEL
+from kvstore.extensions.mesh.gateway_hostnames import OPEN_LABEL, TCP_LABEL
 from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.registry.catalog_tables import StoredKey

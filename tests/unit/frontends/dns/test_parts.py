@@ -150,8 +150,9 @@ def test_settings() -> None:
         ZoneKind.REVERSE_V4,
         ZoneKind.REVERSE_V6,
         ZoneKind.SERVICES,
-        ZoneKind.CONSUL,
+        ZoneKind.SERVICES,
     ]
+    assert created.zones[b"\6consul\0"] is created.consul
     assert len(make_settings("kv", ttl_s=0).zones) == 3
 
 

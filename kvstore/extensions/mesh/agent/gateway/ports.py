@@ -22,14 +22,14 @@ from kvstore.client.errors import KvError, WatchCompacted
 from kvstore.client.txn import ModRevision, Put
 from kvstore.client.values import KeyValue
 from kvstore.extensions.mesh.common_types import Protocol, application_ports, protocol_of
-from kvstore.extensions.mesh.names import ResourceName, resource_key
-from kvstore.model.gateway_hostnames import (
+from kvstore.extensions.mesh.gateway_hostnames import (
     GATEWAYS_PREFIX,
     TCP_LABEL,
     fixed_port_key,
     ports_in,
     resource_name,
 )
+from kvstore.extensions.mesh.names import ResourceName, resource_key
 from kvstore.model.names import (
     SERVICES_PREFIX,
     ServiceName,

@@ -12,11 +12,11 @@ import dns.rcode
 import pytest
 from aiohttp import web
 
+from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.extensions.consul.limits import PROBE_INTERVAL_S
-from kvstore.frontends.dns import limits
 from kvstore.frontends.dns.name_sources import Deferred
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.server import DnsServer

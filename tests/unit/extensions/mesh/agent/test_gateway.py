@@ -45,9 +45,9 @@ from kvstore.extensions.mesh.agent.gateway.ports import (
     main_port,
     resources,
 )
+from kvstore.extensions.mesh.gateway_hostnames import fixed_port_key, ports_in
 from kvstore.extensions.mesh.manifest_parser import decode
 from kvstore.extensions.mesh.model import Kind
-from kvstore.model.gateway_hostnames import fixed_port_key, ports_in
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import on_loop

@@ -15,12 +15,9 @@ from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.ext_authz import grant_client
 from kvstore.extensions.mesh.ext_authz.account import Account
 from kvstore.extensions.mesh.quotas.ledger import Grant
-from kvstore.extensions.mesh.quotas.names import client_key
+from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, client_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS, make_plan
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.model.names import (
-    GATEWAY_PREFIX,
-)
 from kvstore.pb import authorization_pb2, rpc_pb2
 from tests.support import token_kinds
 from tests.support.event_loops import on_loop

@@ -12,6 +12,8 @@ from typing import Final
 
 from kvstore.model.names import MESH_PREFIX, ServiceName
 
+GATEWAY: Final = "gateway"
+"""Name of the service under which gateways register."""
 OPEN_LABEL: Final = ("open", "true")
 """Metadata of gateways that require no API key."""
 TCP_LABEL: Final = ("tcp-ports", "true")
