@@ -40,11 +40,3 @@ FILE_BYTES_MAX: Final = 64 * 1024**2
 EXPIRY_WARNING_DAYS: Final = 30
 EXPIRY_CHECK_S: Final = 86_400.0
 """How far ahead to warn about expiring certificates, and how often to check."""
-
-REQUEST_BYTES_MAX: Final = 16 * 1024
-"""The maximum size of a certificate signing request. Typical ones are under 3 KiB."""
-
-RSA_BITS_MIN: Final = 2048
-RSA_BITS_MAX: Final = 4096
-"""The allowed RSA key sizes in signing requests. Shorter keys are insecure, longer ones too
-slow."""

@@ -18,13 +18,13 @@ from kvstore.base.go_values import (
     parse_int,
     parse_list,
 )
-from kvstore.base.hcl import HclError, parse_hcl
 from kvstore.base.text_files import parse_credential
 from kvstore.cli.options import DURATION
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 from kvstore.extensions.consul.acl.rules import parse_rules
 from kvstore.extensions.consul.config_files.files import Definitions, parse_definitions
 from kvstore.extensions.consul.config_files.services import services_of
+from kvstore.extensions.consul.hcl import HclError, parse_hcl
 from kvstore.extensions.consul.local_agent import SETTINGS
 from kvstore.extensions.consul.local_agent.state import parse_state
 from kvstore.frontends.grpc.address import ListenError, _split

@@ -12,7 +12,6 @@ from http.client import HTTPException
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.name_lookups import connect
-from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.base.tls_contexts import member_context
 from kvstore.cli.context import Session
 from kvstore.cli.exits import describe_error
@@ -33,6 +32,7 @@ from kvstore.extensions.doctor.observations import (
     MetricSamples,
     PrefixSize,
 )
+from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
 from kvstore.pb import diagnostics_pb2, rpc_pb2
 from kvstore.pb.names import alarm_name
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from kvstore.base.audit_events import AuditRules, service_rules
 from kvstore.base.extension import installed, prefix_flags
-from kvstore.base.prefix_sizes import PrefixSizes
 from kvstore.base.sanitize import without_credentials
 from kvstore.base.versions import build_id
 from kvstore.errors import Code, EtcdError
+from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.service import GrpcService, rpc

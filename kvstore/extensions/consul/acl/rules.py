@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.hcl import parse_hcl
+from kvstore.extensions.consul.hcl import parse_hcl
 from kvstore.store.statemachine.auth.acl import Access, Rule
 
 NAMED: Final = ("agent", "event", "key", "node", "query", "service", "session")

@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.agent import limits
 from kvstore.agent.config import ConfigError
-from kvstore.base.hcl import parse_hcl
 from kvstore.base.strict_yaml import decode_text
+from kvstore.extensions.consul.hcl import parse_hcl
 
 _SUFFIXES: Final = (".json", ".hcl")
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.health import LOCAL_HOST
-from kvstore.base.atomic_files import write_atomic
+from kvstore.base.atomic_files import sync_directory, write_atomic
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE
@@ -48,7 +48,6 @@ from kvstore.model.instances import check as check_instance
 from kvstore.model.instances import encode
 from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.registry.service import address_and_ports
-from kvstore.store.storage.disk import OsDisk
 
 _LOG = logging.getLogger(__name__)
 _FORMAT: Final = 1
@@ -533,7 +532,7 @@ class LocalState:
 
     def _write(self, document: Mapping[str, Any]) -> None:
         write_atomic(self._path, json.dumps(document).encode(), 0o600)
-        OsDisk().sync_dir(self._path.parent)
+        sync_directory(self._path.parent)
         self.lock_path.touch(0o600)
 
 

@@ -15,8 +15,14 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from kvstore.extensions.mesh.services.authorities import Authorities, Authority, BadAuthorityError
 from kvstore.security.certificate_info import key_type
 from kvstore.security.certificates import PublicKey, extension, make_identity, pem
-from kvstore.security.limits import REQUEST_BYTES_MAX, RSA_BITS_MAX, RSA_BITS_MIN
 
+REQUEST_BYTES_MAX: Final = 16 * 1024
+"""The maximum size of a certificate signing request. Typical ones are under 3 KiB."""
+
+RSA_BITS_MIN: Final = 2048
+RSA_BITS_MAX: Final = 4096
+"""The allowed RSA key sizes in signing requests. Shorter keys are insecure, longer ones too
+slow."""
 _CURVES: Final = (ec.SECP256R1.name, ec.SECP384R1.name)
 """The curves that every TLS library supports."""
 _PARSE_ERRORS: Final = (

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore.base.hcl import HclError, parse_hcl
+from kvstore.extensions.consul.hcl import HclError, parse_hcl
 from tests.support.sizes import nightly
 
 
