@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
+from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
 
@@ -71,6 +72,81 @@ BELOW_EXTENSIONS = set(PACKAGES) - {"raft", "kvstore.testing", "kvstore.integrat
 for extension in installed():
     required = {f"kvstore.extensions.{name}" for name in extension.requires}
     PACKAGES[extension.package] = BELOW_EXTENSIONS | required
+# The modules that extensions may import, besides generated messages. Both lists may only shrink: to
+# use another name, add it to its package's interface.
+CORE_INTERFACE = {
+    "kvstore",
+    "kvstore.agent.commands.common",
+    "kvstore.agent.config_file",
+    "kvstore.agent.importer.destination",
+    "kvstore.agent.importer.http_client",
+    "kvstore.agent.importer.importer",
+    "kvstore.agent.importer.interface",
+    "kvstore.agent.interface",
+    "kvstore.agent.runtime_interface",
+    "kvstore.base.aiohttp_resolver",
+    "kvstore.base.async_interface",
+    "kvstore.base.atomic_files",
+    "kvstore.base.audit_events",
+    "kvstore.base.audit_notes",
+    "kvstore.base.bounded_cache",
+    "kvstore.base.extension",
+    "kvstore.base.fast_json",
+    "kvstore.base.flag",
+    "kvstore.base.go_values",
+    "kvstore.base.metric_aliases",
+    "kvstore.base.metrics",
+    "kvstore.base.protobuf_wire",
+    "kvstore.base.sanitize",
+    "kvstore.base.strict_yaml",
+    "kvstore.base.text_files",
+    "kvstore.base.versions",
+    "kvstore.cli.backup_files",
+    "kvstore.cli.import_sources",
+    "kvstore.cli.interface",
+    "kvstore.cli.passwords",
+    "kvstore.cli.service_output.import_report",
+    "kvstore.cli.service_output.interface",
+    "kvstore.cli.service_output.parse",
+    "kvstore.cli.service_output.terminal",
+    "kvstore.errors",
+    "kvstore.frontends.dns.interface",
+    "kvstore.frontends.grpc.interface",
+    "kvstore.frontends.http.api_base",
+    "kvstore.frontends.http.interface",
+    "kvstore.frontends.http.time_slicing",
+    "kvstore.model.checks.interface",
+    "kvstore.model.checks.probe_interface",
+    "kvstore.model.instances",
+    "kvstore.model.interface",
+    "kvstore.model.key_copies",
+    "kvstore.registry.interface",
+    "kvstore.security.interface",
+    "kvstore.security.pki_interface",
+    "kvstore.server.backups",
+    "kvstore.server.interface",
+    "kvstore.store.backup.interface",
+    "kvstore.store.backup.unpacking",
+    "kvstore.store.node.interface",
+    "kvstore.store.statemachine",
+    "kvstore.store.statemachine.auth.acl",
+    "kvstore.store.statemachine.znodes",
+}
+CLIENT_INTERFACE = {
+    "kvstore.client",
+    "kvstore.client.aio",
+    "kvstore.client.aio.connection",
+    "kvstore.client.aio.platform",
+    "kvstore.client.base",
+    "kvstore.client.call",
+    "kvstore.client.endpoints",
+    "kvstore.client.identities",
+    "kvstore.client.mesh",
+    "kvstore.client.operations",
+    "kvstore.client.registry",
+    "kvstore.client.registry.operations",
+    "kvstore.client.tls",
+}
 FUNCTION_LINES_MAX = 100
 
 
@@ -115,6 +191,8 @@ class Outline(NamedTuple):
     docstring: str | None
     imports: list[tuple[int, str]]
     """The line and the module of each import."""
+    names: list[tuple[str, str]]
+    """The module and the name of each `from` import."""
     functions: list[tuple[str, int]]
     """The name and the number of lines of each function."""
 
@@ -131,7 +209,7 @@ def statements(body: Iterable[ast.AST]) -> Iterator[ast.AST]:
 @cache
 def outline_of(path: Path) -> Outline:
     tree = ast.parse(path.read_text())
-    outline = Outline(ast.get_docstring(tree), [], [])
+    outline = Outline(ast.get_docstring(tree), [], [], [])
     for node in statements(tree.body):
         if isinstance(node, ast.Import):
             outline.imports.extend((node.lineno, alias.name) for alias in node.names)
@@ -139,6 +217,7 @@ def outline_of(path: Path) -> Outline:
             assert node.level == 0, f"{path}:{node.lineno}: relative imports are not allowed"
             assert node.module is not None
             for alias in node.names:
+                outline.names.append((node.module, alias.name))
                 name = f"{node.module}.{alias.name}"
                 outline.imports.append((node.lineno, name if is_module(name) else node.module))
         elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -179,6 +258,31 @@ def test_imports_respect_the_layers() -> None:
             if imported.split(".")[0] in ("raft", "kvstore") and not allowed(importer, imported):
                 wrong.append(f"{path.relative_to(ROOT)}:{line}: {importer} imports {imported}")
     assert not wrong, "\n".join(wrong)
+
+
+def test_extensions_import_exactly_the_listed_modules() -> None:
+    imported = {
+        name
+        for path in sources("kvstore/extensions")
+        for _, name in outline_of(path).imports
+        if name.split(".")[0] in ("raft", "kvstore")
+        and not name.startswith(("kvstore.extensions", "kvstore.pb"))
+    }
+    assert imported == CORE_INTERFACE | CLIENT_INTERFACE
+    assert len(CORE_INTERFACE) <= 56
+    assert len(CLIENT_INTERFACE) <= 13
+
+
+def test_interfaces_export_exactly_what_extensions_import() -> None:
+    """The core imports the modules behind an interface, and so loads only what it needs."""
+    used: dict[str, set[str]] = {name: set() for name in CORE_INTERFACE if "interface" in name}
+    for path in sources("kvstore"):
+        for module, name in outline_of(path).names:
+            if module in used:
+                assert "extensions" in path.relative_to(ROOT).parts, f"{path} imports {module}"
+                used[module].add(name)
+    for module, names in used.items():
+        assert set(import_module(module).__all__) == names, module
 
 
 SERVERS = {

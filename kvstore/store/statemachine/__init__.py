@@ -1,6 +1,7 @@
 """The replicated state machine: MVCC keys, transactions, leases, members and alarms."""
 
 from kvstore.store.statemachine.apply import ApplyBatch
+from kvstore.store.statemachine.auth.changes import AuthChange
 from kvstore.store.statemachine.auth.permissions import ANONYMOUS, UserPermissions
 from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
 from kvstore.store.statemachine.auth.state import AuthState
@@ -23,17 +24,29 @@ from kvstore.store.statemachine.command import (
     read_outcomes,
 )
 from kvstore.store.statemachine.config import StateMachineConfig
+from kvstore.store.statemachine.features import (
+    LOCK_DELAYS,
+    RAISE_REVISION,
+    ZOOKEEPER,
+    ZOOKEEPER_SECURITY,
+)
 from kvstore.store.statemachine.hashing import HashResult
 from kvstore.store.statemachine.jobs import Job, run
 from kvstore.store.statemachine.machine import StateMachine
 from kvstore.store.statemachine.membership import ConfContext, Member
 from kvstore.store.statemachine.meta import FormatError
 from kvstore.store.statemachine.prediction import Prediction, keys_named, predict
-from kvstore.store.statemachine.quota import cost_bytes
+from kvstore.store.statemachine.quota import (
+    DEFAULT_QUOTA_BYTES,
+    VERSION_OVERHEAD_BYTES,
+    cost_bytes,
+    records_limit_bytes,
+)
 from kvstore.store.statemachine.ranges import RangeResult
 from kvstore.store.statemachine.results import DELETE, PUT, ApplyResult, Change, Login
+from kvstore.store.statemachine.tables import prefix_end
 from kvstore.store.statemachine.view import StateView
-from kvstore.store.statemachine.write_txn import Lease
+from kvstore.store.statemachine.write_txn import Lease, LostLock
 
 __all__ = (
     "ABSENT",
@@ -80,4 +93,14 @@ __all__ = (
     "member_attributes_payload",
     "read_outcomes",
     "run",
+    "AuthChange",
+    "DEFAULT_QUOTA_BYTES",
+    "LOCK_DELAYS",
+    "LostLock",
+    "RAISE_REVISION",
+    "VERSION_OVERHEAD_BYTES",
+    "ZOOKEEPER",
+    "ZOOKEEPER_SECURITY",
+    "prefix_end",
+    "records_limit_bytes",
 )

@@ -1,9 +1,18 @@
 """ZooKeeper's tree of nodes, stored as keys under a prefix and changed by the ZNODES command."""
 
-from kvstore.store.statemachine.znodes.acls import permits
-from kvstore.store.statemachine.znodes.paths import is_valid, parent_of
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, GATED_SCHEMES, permits, resolved
+from kvstore.store.statemachine.znodes.paths import (
+    Keys,
+    decoded_path,
+    depth_of,
+    is_valid,
+    parent_of,
+)
 from kvstore.store.statemachine.znodes.payloads import (
+    Writes,
     close_session_payload,
+    decode_outcomes,
+    encode_writes,
     move_session_payload,
     open_session_payload,
     read_outcome,
@@ -17,6 +26,19 @@ from kvstore.store.statemachine.znodes.reads import (
     changed_session,
     ended_session,
     node_events,
+)
+from kvstore.store.statemachine.znodes.records import (
+    EPHEMERAL,
+    PERSISTENT,
+    TTL,
+    Counters,
+    NodeRecord,
+    counters_value,
+    int32,
+    new_tuple,
+    node_value,
+    read_counters,
+    read_node,
 )
 from kvstore.store.statemachine.znodes.types import (
     ANY_VERSION,
@@ -91,4 +113,24 @@ __all__ = (
     "write_cost",
     "write_payload",
     "writes_payload",
+    "ACL_ENTRIES_MAX",
+    "Counters",
+    "EPHEMERAL",
+    "GATED_SCHEMES",
+    "Keys",
+    "NodeRecord",
+    "PERSISTENT",
+    "TTL",
+    "Writes",
+    "counters_value",
+    "decode_outcomes",
+    "decoded_path",
+    "depth_of",
+    "encode_writes",
+    "int32",
+    "new_tuple",
+    "node_value",
+    "read_counters",
+    "read_node",
+    "resolved",
 )

@@ -1,0 +1,43 @@
+"""Tasks, threads, listeners and connections on the event loop, for extensions."""
+
+from kvstore.base.async_import import load
+from kvstore.base.backoff import exponential_s
+from kvstore.base.fair_threads import FairExecutor
+from kvstore.base.listeners import BACKLOG, ConnectionListener, MakeProtocol, raise_file_limit
+from kvstore.base.name_lookups import connect, connect_async, resolve_async, try_addresses
+from kvstore.base.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.base.tasks import (
+    TaskSet,
+    cancel_and_wait,
+    in_background,
+    poll_until,
+    running,
+    wait_event,
+)
+from kvstore.base.tls_contexts import member_context, new_context, web_context
+
+__all__ = (
+    "BACKLOG",
+    "BufferReservation",
+    "ConnectionListener",
+    "FairExecutor",
+    "MakeProtocol",
+    "SMALL_BYTES",
+    "TaskSet",
+    "cancel_and_wait",
+    "connect",
+    "connect_async",
+    "exponential_s",
+    "in_background",
+    "load",
+    "member_context",
+    "new_context",
+    "poll_until",
+    "raise_file_limit",
+    "read_timeout_s",
+    "resolve_async",
+    "running",
+    "try_addresses",
+    "wait_event",
+    "web_context",
+)

@@ -1,0 +1,78 @@
+"""Zones, answers and name sources, for an extension's `dns_names`."""
+
+from kvstore.frontends.dns import records
+from kvstore.frontends.dns.answers import (
+    AAAA,
+    ANY,
+    CNAME,
+    FAR,
+    NEAR,
+    SRV,
+    A,
+    AnswerBuilder,
+    DnsAnswer,
+    Instances,
+    InstanceSelection,
+    Services,
+    add_alias,
+    add_records,
+    is_draining,
+)
+from kvstore.frontends.dns.authorization import AuthorizedCatalog
+from kvstore.frontends.dns.consul_zone import ConsulZone
+from kvstore.frontends.dns.dependencies import (
+    CombinedDependency,
+    NamedNodesDependency,
+    NodesDependency,
+)
+from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX, NAME_BYTES_MAX
+from kvstore.frontends.dns.name_sources import Deferred
+from kvstore.frontends.dns.names import (
+    NameKind,
+    ParsedName,
+    Zone,
+    address_of_label,
+    host_wire,
+    packed_address,
+    wire_name,
+)
+from kvstore.frontends.dns.reverse import Run
+from kvstore.frontends.dns.server import DnsServer
+from kvstore.frontends.dns.settings import DnsSettings
+
+__all__ = (
+    "A",
+    "AAAA",
+    "ANSWER_INSTANCES_MAX",
+    "ANY",
+    "AnswerBuilder",
+    "AuthorizedCatalog",
+    "CNAME",
+    "CombinedDependency",
+    "ConsulZone",
+    "Deferred",
+    "DnsAnswer",
+    "DnsServer",
+    "DnsSettings",
+    "FAR",
+    "InstanceSelection",
+    "Instances",
+    "NAME_BYTES_MAX",
+    "NEAR",
+    "NameKind",
+    "NamedNodesDependency",
+    "NodesDependency",
+    "ParsedName",
+    "Run",
+    "SRV",
+    "Services",
+    "Zone",
+    "add_alias",
+    "add_records",
+    "address_of_label",
+    "host_wire",
+    "is_draining",
+    "packed_address",
+    "records",
+    "wire_name",
+)

@@ -1,0 +1,47 @@
+"""The definitions of health checks, for extensions. It performs no I/O."""
+
+from kvstore.model.checks import limits
+from kvstore.model.checks.addresses import BadAddressError, is_ip, split_address
+from kvstore.model.checks.limits import CHECKS_MAX, NAME_CHARS_MAX, OUTPUT_BYTES_MAX
+from kvstore.model.checks.spec import (
+    RESERVED_HEADERS,
+    BadCheckError,
+    Check,
+    CommandProbe,
+    GrpcProbe,
+    HttpProbe,
+    Probe,
+    TcpProbe,
+    split_url,
+    validate,
+)
+from kvstore.model.checks.thresholds import (
+    CheckStatus,
+    ProbeResult,
+    ThresholdState,
+    truncate_output,
+)
+
+__all__ = (
+    "BadAddressError",
+    "BadCheckError",
+    "CHECKS_MAX",
+    "Check",
+    "CheckStatus",
+    "CommandProbe",
+    "GrpcProbe",
+    "HttpProbe",
+    "NAME_CHARS_MAX",
+    "OUTPUT_BYTES_MAX",
+    "Probe",
+    "ProbeResult",
+    "RESERVED_HEADERS",
+    "TcpProbe",
+    "ThresholdState",
+    "is_ip",
+    "limits",
+    "split_address",
+    "split_url",
+    "truncate_output",
+    "validate",
+)

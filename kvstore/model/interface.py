@@ -1,0 +1,80 @@
+"""Names, keys, addresses, times and limits of instances, for extensions. It is cheap to import."""
+
+from kvstore.model import limits
+from kvstore.model.addresses import is_wildcard, wildcard_message
+from kvstore.model.fields import DEFAULT_NAMESPACE, FIELDS, InstanceName, Kind, ServiceName, Status
+from kvstore.model.foreign_names import id_of, label_of
+from kvstore.model.limits import (
+    CHECK_OUTPUT_BYTES_MAX,
+    DEFAULT_GRACE_S,
+    DURATION_MAX_S,
+    METADATA_BYTES_MAX,
+    REASON_CHARS_MAX,
+    SERVICE_NAME_CACHE_SIZE,
+    TEXT_CHARS_MAX,
+    VALUE_BYTES_MAX,
+    WEIGHT_MAX,
+)
+from kvstore.model.names import (
+    ADDRESSES_PREFIX,
+    CONSUL_CATALOG_PREFIX,
+    MESH_PREFIX,
+    NODES_PREFIX,
+    SERVICES_PREFIX,
+    ValidationError,
+    address_key,
+    check_instance_id,
+    check_label,
+    instance_key,
+    node_key,
+    node_of_key,
+    service_of_key,
+    service_prefix,
+    split_key,
+)
+from kvstore.model.routability import Capacity, StandbyRule, routable, standby_rule
+from kvstore.model.times import milliseconds, rfc3339
+
+__all__ = (
+    "ADDRESSES_PREFIX",
+    "CHECK_OUTPUT_BYTES_MAX",
+    "CONSUL_CATALOG_PREFIX",
+    "Capacity",
+    "DEFAULT_GRACE_S",
+    "DEFAULT_NAMESPACE",
+    "DURATION_MAX_S",
+    "FIELDS",
+    "InstanceName",
+    "Kind",
+    "MESH_PREFIX",
+    "METADATA_BYTES_MAX",
+    "NODES_PREFIX",
+    "REASON_CHARS_MAX",
+    "SERVICES_PREFIX",
+    "SERVICE_NAME_CACHE_SIZE",
+    "ServiceName",
+    "StandbyRule",
+    "Status",
+    "TEXT_CHARS_MAX",
+    "VALUE_BYTES_MAX",
+    "ValidationError",
+    "WEIGHT_MAX",
+    "address_key",
+    "check_instance_id",
+    "check_label",
+    "id_of",
+    "instance_key",
+    "is_wildcard",
+    "label_of",
+    "limits",
+    "milliseconds",
+    "node_key",
+    "node_of_key",
+    "rfc3339",
+    "routable",
+    "service_of_key",
+    "service_prefix",
+    "split_key",
+    "standby_rule",
+    "wildcard_message",
+)

@@ -1,0 +1,75 @@
+"""The catalog, its write path and its permissions, for an extension's part of a member."""
+
+from kvstore.model.registration import after_register
+from kvstore.registry.authorization import PRINCIPAL, may_read, note_instance, note_key, permit_key
+from kvstore.registry.cached_lookups import CachedLookups
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import (
+    CatalogEntry,
+    Delta,
+    SelfPreservationRecord,
+    Subscription,
+)
+from kvstore.registry.catalog_tables import StoredKey, TableSpec
+from kvstore.registry.changes import IF_TERM, InstanceUpdate, WriteBatcher, caught_up_term
+from kvstore.registry.errors import CONTENDED, NO_CHECKERS, TERM_ENDED, no_instance, not_written
+from kvstore.registry.explanations import ExplainContext, Explanation, explain
+from kvstore.registry.health_reserve import GROWTH_BYTES_MAX, put_in_reserve
+from kvstore.registry.history import HistoryEvent
+from kvstore.registry.lifecycle import CRITICAL_TOO_LONG, after_override, after_report, deregistered
+from kvstore.registry.limits import WRITE_BATCH_ITEMS
+from kvstore.registry.lookups import LookupResult
+from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, CacheSection
+from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
+from kvstore.registry.service import RegistryService, address_and_ports
+from kvstore.registry.subscribers import AckTracker
+from kvstore.registry.write_path import ConflictError, WritePath
+
+__all__ = (
+    "ANY_SERVICE",
+    "ANY_UNREPORTED",
+    "AckTracker",
+    "CONTENDED",
+    "CRITICAL_TOO_LONG",
+    "CacheSection",
+    "CachedLookups",
+    "Catalog",
+    "CatalogEntry",
+    "ConflictError",
+    "Delta",
+    "EVERYTHING",
+    "ExplainContext",
+    "Explanation",
+    "GROWTH_BYTES_MAX",
+    "HEALTHY",
+    "HistoryEvent",
+    "IF_TERM",
+    "InstanceUpdate",
+    "LookupResult",
+    "NO_CHECKERS",
+    "PRINCIPAL",
+    "RegistryService",
+    "Selection",
+    "SelfPreservationRecord",
+    "StoredKey",
+    "Subscription",
+    "TERM_ENDED",
+    "TableSpec",
+    "WRITE_BATCH_ITEMS",
+    "WriteBatcher",
+    "WritePath",
+    "address_and_ports",
+    "after_override",
+    "after_register",
+    "after_report",
+    "caught_up_term",
+    "deregistered",
+    "explain",
+    "may_read",
+    "no_instance",
+    "not_written",
+    "note_instance",
+    "note_key",
+    "permit_key",
+    "put_in_reserve",
+)

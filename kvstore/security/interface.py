@@ -1,0 +1,13 @@
+"""TLS settings and tokens, for extensions. It does not import `cryptography`."""
+
+from kvstore.security.handshake_errors import describe_error
+from kvstore.security.settings import TlsSettings, certificate_user
+from kvstore.security.tokens import digest_of, new_secret
+
+__all__ = (
+    "TlsSettings",
+    "certificate_user",
+    "describe_error",
+    "digest_of",
+    "new_secret",
+)
