@@ -91,6 +91,7 @@ CORE_INTERFACE = {
     "kvstore.base.audit_notes",
     "kvstore.base.bounded_cache",
     "kvstore.base.extension",
+    "kvstore.base.extras",
     "kvstore.base.fast_json",
     "kvstore.base.flag",
     "kvstore.base.go_values",
@@ -269,7 +270,7 @@ def test_extensions_import_exactly_the_listed_modules() -> None:
         and not name.startswith(("kvstore.extensions", "kvstore.pb"))
     }
     assert imported == CORE_INTERFACE | CLIENT_INTERFACE
-    assert len(CORE_INTERFACE) <= 56
+    assert len(CORE_INTERFACE) <= 57
     assert len(CLIENT_INTERFACE) <= 13
 
 

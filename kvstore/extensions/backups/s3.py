@@ -14,7 +14,7 @@ from itertools import chain
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from kvstore.base.extension import missing_extra
+from kvstore.base.extras import missing_extra
 from kvstore.extensions.backups.objects import (
     MAX_READERS,
     BackupError,

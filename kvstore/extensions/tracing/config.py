@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from importlib.util import find_spec
 from typing import Final
 
-from kvstore.base.extension import missing_extra
+from kvstore.base.extras import missing_extra
 from kvstore.extensions.tracing.flags import MILLION, TracingConfig
 from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if

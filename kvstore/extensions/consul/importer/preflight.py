@@ -13,8 +13,8 @@ from kvstore.agent.importer.http_client import SourceClient
 from kvstore.agent.importer.source import Source, SourceSnapshot
 from kvstore.cli.service_output.import_report import ImportReporter
 from kvstore.client.aio import AsyncClient
-from kvstore.extensions.consul.model.instance_data import consul_data
-from kvstore.model.instances import Instance, node_of
+from kvstore.extensions.consul.model.instance_data import consul_data, node_of
+from kvstore.model.instances import Instance
 
 _ABSENT: Final = (400, 401, 404, 501)
 """The statuses of a feature that this version lacks, or that is disabled."""

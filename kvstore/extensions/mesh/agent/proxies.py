@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from kvstore.agent.config import AgentConfig, OpenPort, ServiceConfig, parse_listen
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.base.async_import import load
-from kvstore.base.extension import missing_extra
+from kvstore.base.extras import missing_extra
 from kvstore.client.aio import AsyncClient
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.base.async_import import load
-from kvstore.base.extension import missing_extra
+from kvstore.base.extras import missing_extra
 from kvstore.errors import NO_LEADER, STOPPED, Code, EtcdError
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.frontends.grpc.authentication import carries_token

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvstore.base.extension import missing_extra
+from kvstore.base.extras import missing_extra
 from kvstore.base.text_files import read_text
 from kvstore.cli.exits import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args
 from kvstore.cli.import_sources import SourceKind

@@ -20,7 +20,7 @@ from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.limits import ENVOY_THREADS, RESTART_MAX_S, RESTART_MIN_S, STABLE_S
 from kvstore.agent.registration import PERMANENT_ERRORS
-from kvstore.base.extension import missing_extra
+from kvstore.base.extras import missing_extra
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S
 from kvstore.extensions.mesh.issuers import ISSUERS
