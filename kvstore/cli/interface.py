@@ -1,6 +1,6 @@
 """What an extension needs to define a command. It imports neither gRPC nor the server."""
 
-from kvstore.cli.context import Session, read_input, single_argument
+from kvstore.cli.context import Session, read_input, takes_one_argument
 from kvstore.cli.exits import (
     BAD_CONNECTION,
     BAD_FEATURE,
@@ -54,8 +54,8 @@ __all__ = (
     "is_live",
     "is_repeated",
     "read_input",
-    "single_argument",
     "size",
+    "takes_one_argument",
     "termination_interrupts",
     "text_options",
     "with_options",

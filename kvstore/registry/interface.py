@@ -11,7 +11,7 @@ from kvstore.registry.catalog_entries import (
     Subscription,
 )
 from kvstore.registry.catalog_tables import StoredKey, TableSpec
-from kvstore.registry.changes import IF_TERM, InstanceUpdate, WriteBatcher, caught_up_term
+from kvstore.registry.changes import IF_TERM, InstanceUpdate, WriteBatcher
 from kvstore.registry.errors import CONTENDED, NO_CHECKERS, TERM_ENDED, no_instance, not_written
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
 from kvstore.registry.health_reserve import GROWTH_BYTES_MAX, put_in_reserve
@@ -62,7 +62,6 @@ __all__ = (
     "after_override",
     "after_register",
     "after_report",
-    "caught_up_term",
     "deregistered",
     "explain",
     "may_read",

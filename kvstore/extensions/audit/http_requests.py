@@ -28,13 +28,10 @@ from kvstore.base.audit_events import (
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.base.extension import declared, without_secret_path
 from kvstore.extensions.audit.log import AuditLog
-from kvstore.frontends.grpc.authentication import Authenticator, actor_of
-from kvstore.frontends.grpc.http2.client_socket import peer_name
-from kvstore.frontends.http.cross_origin import READ_METHODS
-from kvstore.frontends.http.fast_path import exchange_of
-from kvstore.frontends.http.server import PORT
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.users import AuthState
+from kvstore.frontends.grpc.interface import Authenticator, actor_of, peer_name
+from kvstore.frontends.http.interface import PORT, READ_METHODS, exchange_of
+from kvstore.registry.interface import PRINCIPAL
+from kvstore.store.statemachine import AuthState
 
 _DENIALS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.MISDIRECTED_REQUEST)
 _RULES: Final[list[AuditRules]] = declared("audit_rules")

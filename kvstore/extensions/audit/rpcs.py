@@ -32,11 +32,14 @@ from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.audit.log import AuditLog, encode_keys
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES, DEFAULT_RULE
-from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError, actor_of
-from kvstore.frontends.grpc.authorization import RULES, AccessRule
-from kvstore.frontends.grpc.call import (
+from kvstore.frontends.grpc.interface import (
+    RULES,
+    AccessRule,
+    Authenticator,
+    AwaitableCall,
     BidiMethod,
     Call,
+    LoginNotAppliedError,
     Method,
     MethodTable,
     Session,
@@ -44,11 +47,11 @@ from kvstore.frontends.grpc.call import (
     StreamMethod,
     StreamWriter,
     UnaryMethod,
+    actor_of,
+    message_types,
 )
-from kvstore.frontends.grpc.delayed_calls import AwaitableCall
-from kvstore.frontends.grpc.service import message_types
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.store.node.users import Principal
+from kvstore.store.statemachine import Principal
 
 _PUT: Final = "/etcdserverpb.KV/Put"
 _UNPARSABLE: Final = b"\0"

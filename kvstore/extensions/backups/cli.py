@@ -15,11 +15,19 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final
 import click
 
 from kvstore.cli.backup_files import BackupFile, Candidate, open_local, warn
-from kvstore.cli.context import Session, takes_one_argument
-from kvstore.cli.exits import IO, CliError, bad_args, termination_interrupts
-from kvstore.cli.go_format import size
-from kvstore.cli.options import CleanUpCommand, Decorator, with_options
-from kvstore.cli.rows import Rows
+from kvstore.cli.interface import (
+    IO,
+    CleanUpCommand,
+    CliError,
+    Decorator,
+    Rows,
+    Session,
+    bad_args,
+    size,
+    takes_one_argument,
+    termination_interrupts,
+    with_options,
+)
 from kvstore.extensions.backups.manifest import SUFFIX, Manifest, backup_name_of
 from kvstore.extensions.backups.objects import (
     BackupError,

@@ -22,12 +22,14 @@ from typing import Any, Final, cast
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.schedule import GoodBackup
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES
-from kvstore.store.node.node import Node
-from kvstore.store.node.results import ReadResult
-from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchItem
-from kvstore.store.storage.subprocesses import start_module
+from kvstore.store.node.interface import (
+    ENOUGH_FREE_DISK_BYTES,
+    Node,
+    ReadResult,
+    awaited,
+    start_module,
+)
+from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem
 
 _LOG = logging.getLogger(__name__)
 

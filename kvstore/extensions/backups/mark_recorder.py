@@ -13,10 +13,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
-from kvstore.base.tasks import in_background
+from kvstore.base.async_interface import in_background
 from kvstore.errors import Code, EtcdError
-from kvstore.store.backup.time_marks import MARK, MAX_GAP_MS, TimeMark, unpack_marks
-from kvstore.store.node.node import Node
+from kvstore.store.backup.interface import MARK, MAX_GAP_MS, TimeMark, unpack_marks
+from kvstore.store.node.interface import Node
 
 _LOG = logging.getLogger(__name__)
 

@@ -12,12 +12,11 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.tasks import in_background
+from kvstore.base.async_interface import in_background
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.job import BackupJobs, JobError
 from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest, next_member
-from kvstore.store.node.node import Node
-from kvstore.store.node.peer_rpc import BACKUP_STATUS
+from kvstore.store.node.interface import BACKUP_STATUS, Node
 
 _LOG = logging.getLogger(__name__)
 

@@ -46,11 +46,10 @@ from kvstore.extensions.consul.rows import (
 )
 from kvstore.extensions.consul.view import topic_of
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.addresses import is_wildcard
-from kvstore.model.limits import WEIGHT_MAX
-from kvstore.registry.catalog import CatalogEntry
+from kvstore.model.interface import WEIGHT_MAX, is_wildcard
+from kvstore.registry.interface import CatalogEntry
 
 _LOG = logging.getLogger(__name__)
 

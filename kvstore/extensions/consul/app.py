@@ -17,8 +17,8 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
+from kvstore.base.async_interface import in_background
 from kvstore.base.go_values import BadValueError, parse_duration
-from kvstore.base.tasks import in_background
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
@@ -53,16 +53,16 @@ from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.txn import TxnEndpoint
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.authenticated_api import (
+from kvstore.frontends.http.interface import (
     Access,
     AuthenticatedApi,
     AuthenticatedRequest,
+    BodyTooLargeError,
     Route,
+    ServerContext,
 )
-from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.context import ServerContext
-from kvstore.model.names import ValidationError
-from kvstore.registry.service import RegistryService
+from kvstore.model.interface import ValidationError
+from kvstore.registry.interface import RegistryService
 
 Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
 Routes = Mapping[tuple[str, str], Handler]

@@ -38,10 +38,15 @@ from kvstore.extensions.consul.service_rows import json_item
 from kvstore.extensions.consul.view import NODES, SERVICES, topic_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
-from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.instances import Instance
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
-from kvstore.registry.authorization import may_read
+from kvstore.model.interface import (
+    DEFAULT_NAMESPACE,
+    ServiceName,
+    ValidationError,
+    is_wildcard,
+    wildcard_message,
+)
+from kvstore.registry.interface import may_read
 
 Rows = list[dict[str, Any]]
 _TRUE: Final = ConsulResult(True)

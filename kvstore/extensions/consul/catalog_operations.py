@@ -33,14 +33,18 @@ from kvstore.extensions.consul.model.services import (
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.rows import node_checks, node_row, node_service, service_checks
 from kvstore.extensions.consul.view import precedence
-from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
-from kvstore.model.addresses import is_wildcard, wildcard_message
+from kvstore.frontends.grpc.interface import delete_op, put_op, unchanged
 from kvstore.model.instances import Instance, check, encode
-from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
-from kvstore.model.registration import after_register
+from kvstore.model.interface import (
+    InstanceName,
+    ValidationError,
+    instance_key,
+    is_wildcard,
+    node_key,
+    wildcard_message,
+)
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.service import address_and_ports
+from kvstore.registry.interface import CatalogEntry, address_and_ports, after_register
 
 READING: Final = "get"
 _WEIGHT_MAX: Final = 65_535

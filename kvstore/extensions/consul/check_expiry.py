@@ -19,7 +19,7 @@ import logging
 from collections.abc import Iterable
 from functools import partial
 
-from kvstore.base.tasks import wait_event
+from kvstore.base.async_interface import wait_event
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.check_definitions import CheckDefinition
@@ -36,15 +36,13 @@ from kvstore.extensions.consul.registration import Registrar
 from kvstore.extensions.consul.session_checks import SessionChecks
 from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.view import ConsulView
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance
-from kvstore.model.names import ValidationError
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.lifecycle import CRITICAL_TOO_LONG
-from kvstore.store.node.cleanup import Ages, earliest_clock_ms
-from kvstore.store.node.users import MEMBER
+from kvstore.model.interface import ValidationError
+from kvstore.registry.interface import CRITICAL_TOO_LONG, PRINCIPAL, CatalogEntry
+from kvstore.store.node.interface import Ages, earliest_clock_ms
+from kvstore.store.statemachine import MEMBER
 
 _LOG = logging.getLogger(__name__)
 

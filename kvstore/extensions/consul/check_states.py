@@ -35,11 +35,15 @@ from kvstore.extensions.consul.model.instance_data import (
     is_agent_managed,
 )
 from kvstore.extensions.consul.model.services import service_id_of, service_name_of, status_of
-from kvstore.model.checks.limits import CHECKS_MAX
-from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
+from kvstore.model.checks.interface import CHECKS_MAX, Check, GrpcProbe, HttpProbe, TcpProbe
 from kvstore.model.instances import Instance, Reason, Status, ValidationError
-from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DURATION_MAX_S, REASON_CHARS_MAX
-from kvstore.model.times import milliseconds, rfc3339
+from kvstore.model.interface import (
+    CHECK_OUTPUT_BYTES_MAX,
+    DURATION_MAX_S,
+    REASON_CHARS_MAX,
+    milliseconds,
+    rfc3339,
+)
 
 EXPIRED: Final = "TTL expired"
 _MAINTENANCE_STATUSES: Final = (Status.DRAINING, Status.OUT_OF_SERVICE)

@@ -21,12 +21,10 @@ from kvstore.extensions.consul.acl import (
 from kvstore.extensions.consul.nodes import node_id
 from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import ConsulResult
-from kvstore.frontends.grpc.member_barrier import APPLIED_METHOD
-from kvstore.frontends.grpc.raft_position import fetch_position
+from kvstore.frontends.grpc.interface import APPLIED_METHOD, RaftPosition, fetch_position
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
-from kvstore.model.times import rfc3339
-from kvstore.store.node.results import RaftPosition
+from kvstore.frontends.http.interface import ServerContext
+from kvstore.model.interface import rfc3339
 from kvstore.store.statemachine.auth.acl import Access
 
 CONSUL_VERSION: Final = "1.22.0"

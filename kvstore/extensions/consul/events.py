@@ -29,9 +29,9 @@ from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.extensions.consul.storage import Leases, read_ranges, write
-from kvstore.frontends.grpc.keys import delete_op, put_op
+from kvstore.frontends.grpc.interface import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 

@@ -22,8 +22,7 @@ from kvstore.extensions.consul.limits import RESPONSE_TIMEOUT_S
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.messages import start_stream
+from kvstore.frontends.http.interface import ServerContext, start_stream
 
 FORWARDED_BY_HEADER: Final = "X-Kvstore-Passed-By"
 """Header listing the datacenters that have forwarded the request."""

@@ -23,7 +23,7 @@ from kvstore.extensions.consul.rows import node_checks, service_checks, sorted_c
 from kvstore.extensions.consul.service_rows import json_item, json_items
 from kvstore.extensions.consul.view import ANY_STATE, FAILING, topic_of
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.registry.response_cache import ANY_UNREPORTED
+from kvstore.registry.interface import ANY_UNREPORTED
 
 Rows = list[dict[str, Any]]
 _HEALTHY_TOO: Final = (ANY_STATE, "passing")

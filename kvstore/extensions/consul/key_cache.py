@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from kvstore.errors import EtcdError
-from kvstore.frontends.grpc.limits import TAKE_BYTES, TAKE_MESSAGES
+from kvstore.frontends.grpc.interface import TAKE_BYTES, TAKE_MESSAGES
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import (
@@ -18,9 +18,7 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.node import Node
-from kvstore.store.node.results import ReadResult
+from kvstore.store.node.interface import Node, ReadResult, awaited
 
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5

@@ -29,6 +29,7 @@ from kvstore.extensions.consul.model.keys import (
 from kvstore.extensions.consul.model.prepared_queries import lookup_name
 from kvstore.extensions.consul.nodes import ALIVE, TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.model.instances import Instance
+from kvstore.model.interface import NODES_PREFIX, node_of_key
 from kvstore.model.key_copies import (
     Copy,
     Excluded,
@@ -38,7 +39,6 @@ from kvstore.model.key_copies import (
     Row,
     Rule,
 )
-from kvstore.model.names import NODES_PREFIX, node_of_key
 from kvstore.pb.kv_pb2 import KeyValue
 
 _IN_USE: Final = "a Consul session depends on it"

@@ -30,8 +30,8 @@ from kvstore.extensions.consul.model.keys import (
 from kvstore.extensions.consul.response import json_body
 from kvstore.extensions.consul.storage import read_pages, read_values
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.node.node import Node
-from kvstore.store.statemachine.results import PUT, Change
+from kvstore.store.node.interface import Node
+from kvstore.store.statemachine import PUT, Change
 
 _CHUNK_KEYS: Final = 1024
 _KEY_OVERHEAD_BYTES: Final = 400

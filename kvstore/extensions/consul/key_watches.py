@@ -27,9 +27,9 @@ from kvstore.extensions.consul.long_poll import BatchWaker, Waiters, completed_w
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.extensions.consul.storage import Ranges, read_ranges, responses
-from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.http.interface import HttpAuthenticator
 from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
-from kvstore.store.node.node import Node
+from kvstore.store.node.interface import Node
 
 RevisionedResult = tuple[int, ConsulResult]
 """A revision and the response at that revision. Only a single key's response has an index: its

@@ -16,7 +16,7 @@ from kvstore.extensions.consul.model.keys import key_text
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, SharedBody, bytes_of, json_body
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.half_close import rule_out_disconnect
+from kvstore.frontends.http.interface import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
 
 _NUMBER_MAX: Final = (1 << 64) - 1

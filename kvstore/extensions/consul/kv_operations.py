@@ -19,7 +19,7 @@ from kvstore.extensions.consul.model.keys import (
     StoredEntry,
     key_text,
 )
-from kvstore.store.statemachine.jobs import Job, run
+from kvstore.store.statemachine import Job, run
 
 
 class PreconditionError(Exception):

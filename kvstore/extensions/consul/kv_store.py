@@ -71,9 +71,8 @@ from kvstore.extensions.consul.storage import (
     unchanged_since,
     write_encoded,
 )
-from kvstore.frontends.grpc.validation import put_cost
-from kvstore.frontends.http.authentication import HttpAuthenticator
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.grpc.interface import put_cost
+from kvstore.frontends.http.interface import HttpAuthenticator, ServerContext
 from kvstore.frontends.http.time_slicing import run_sliced, time_sliced
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -82,11 +81,9 @@ from kvstore.pb.rpc_pb2 import (
     RangeResponse,
     TxnRequest,
 )
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.registry.write_path import ConflictError, WritePath
-from kvstore.store.statemachine import Job, StateView
+from kvstore.registry.interface import PRINCIPAL, ConflictError, WritePath
+from kvstore.store.statemachine import Job, StateView, run
 from kvstore.store.statemachine.auth.acl import Access
-from kvstore.store.statemachine.jobs import run
 
 ChargeBytes = Callable[[int], None]
 """Accounts for a number of bytes read. Raises if the budget is exceeded."""

@@ -19,9 +19,8 @@ from typing import Final
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul.limits import LOCK_DELAY_MAX_S
 from kvstore.extensions.consul.model.keys import LOCKS, StoredValue
-from kvstore.store.node.node import Node
-from kvstore.store.statemachine.features import LOCK_DELAYS
-from kvstore.store.statemachine.write_txn import LostLock
+from kvstore.store.node.interface import Node
+from kvstore.store.statemachine import LOCK_DELAYS, LostLock
 
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 2.0

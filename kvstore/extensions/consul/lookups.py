@@ -47,17 +47,18 @@ from kvstore.extensions.consul.view import (
     service_dependency,
     topic_of,
 )
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.fast_path import exchange_of
+from kvstore.frontends.http.interface import ServerContext, exchange_of
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
-from kvstore.model.routability import standby_rule
-from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, CacheSection
-from kvstore.store.node.users import UserPermissions
+from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, label_of, standby_rule
+from kvstore.registry.interface import (
+    ANY_SERVICE,
+    ANY_UNREPORTED,
+    CacheSection,
+    CatalogEntry,
+    may_read,
+)
+from kvstore.store.statemachine import UserPermissions
 
 T = TypeVar("T")
 Row = dict[str, Any]

@@ -17,8 +17,12 @@ from kvstore.base.go_values import json_object
 from kvstore.extensions.consul.check_definitions import STATUSES, CheckDefinition, CheckRequest
 from kvstore.extensions.consul.check_states import CheckState, after_node_check, with_maintenance
 from kvstore.model.instances import Instance
-from kvstore.model.limits import DURATION_MAX_S, VALUE_BYTES_MAX
-from kvstore.model.names import CONSUL_CATALOG_PREFIX, ValidationError
+from kvstore.model.interface import (
+    CONSUL_CATALOG_PREFIX,
+    DURATION_MAX_S,
+    VALUE_BYTES_MAX,
+    ValidationError,
+)
 
 ALIVE: Final = "serfHealth"
 """The check that every agent node has. Nodes registered directly in the catalog lack it."""

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.extensions.consul.model.keys import NOTES, ROOT
-from kvstore.store.node.node import Node
+from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import BatchAction, BatchItem, Job, StateView
 
 _PAGE_KEYS: Final = 100

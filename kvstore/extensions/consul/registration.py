@@ -49,16 +49,25 @@ from kvstore.extensions.consul.node_keys import NodeUpdate as ChangeNode
 from kvstore.extensions.consul.nodes import ALIVE, ALIVE_AGENT, MAINTENANCE, ConsulNode
 from kvstore.extensions.consul.snapshot_state import is_consul_copy, is_consul_registration
 from kvstore.extensions.consul.view import ConsulView
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.model.instances import Instance, check
-from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
-from kvstore.model.names import InstanceName, ValidationError, instance_key, node_key
-from kvstore.registry.authorization import PRINCIPAL, permit_key
-from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.changes import IF_TERM, InstanceUpdate
-from kvstore.registry.errors import TERM_ENDED
-from kvstore.registry.write_path import ConflictError
-from kvstore.store.node.users import MEMBER
+from kvstore.model.interface import (
+    CHECK_OUTPUT_BYTES_MAX,
+    InstanceName,
+    ValidationError,
+    instance_key,
+    node_key,
+)
+from kvstore.registry.interface import (
+    IF_TERM,
+    PRINCIPAL,
+    TERM_ENDED,
+    CatalogEntry,
+    ConflictError,
+    InstanceUpdate,
+    permit_key,
+)
+from kvstore.store.statemachine import MEMBER
 
 T = TypeVar("T")
 _Owner: TypeAlias = ConsulNode | Instance

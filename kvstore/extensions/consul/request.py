@@ -16,16 +16,21 @@ from kvstore.base.audit_notes import note_body
 from kvstore.base.go_values import BadValueError, parse_duration
 from kvstore.extensions.consul import limits
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.authentication import HttpAuthenticator
-from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.cross_origin import address_of
-from kvstore.frontends.http.fast_path import SharedWait
-from kvstore.frontends.http.headers import parse_unsigned
-from kvstore.frontends.http.messages import channel_of, exempt_from_slow_log
+from kvstore.frontends.http.interface import (
+    BodyTooLargeError,
+    HttpAuthenticator,
+    ServerContext,
+    SharedWait,
+    address_of,
+    allow_anonymous,
+    channel_of,
+    exempt_from_slow_log,
+    parse_body,
+    parse_unsigned,
+    read_body,
+)
 from kvstore.frontends.http.time_slicing import run_sliced
-from kvstore.store.node.users import UserPermissions
-from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine import Job, UserPermissions
 
 _DECODE_FAILED: Final = "Request decode failed"
 _LONG_FIELDS: Final = frozenset(

@@ -16,12 +16,15 @@ from kvstore.errors import USER_EMPTY, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError, gzip_body
-from kvstore.frontends.http.authentication import TOKEN_ERRORS
-from kvstore.frontends.http.fast_path import exchange_of, offer
-from kvstore.frontends.http.headers import accepts_gzip
-from kvstore.frontends.http.messages import make_response
-from kvstore.frontends.http.replays import Barrier
-from kvstore.registry.service import RegistryService
+from kvstore.frontends.http.interface import (
+    TOKEN_ERRORS,
+    Barrier,
+    accepts_gzip,
+    exchange_of,
+    make_response,
+    offer,
+)
+from kvstore.registry.interface import RegistryService
 
 DENIED: Final = (
     "Permission denied: the token is missing or lacks the required permission. Send a token in "

@@ -15,7 +15,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.nodes import ConsulNode, node_id
 from kvstore.model.instances import Instance
-from kvstore.registry.catalog import CatalogEntry
+from kvstore.registry.interface import CatalogEntry
 
 Row = dict[str, Any]
 _PROXY: Final = {"Mode": "", "MeshGateway": {}, "Expose": {}}

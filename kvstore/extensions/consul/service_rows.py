@@ -20,10 +20,8 @@ from kvstore.extensions.consul.response import json_body
 from kvstore.extensions.consul.rows import health_row, service_row
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.model.instances import Instance
-from kvstore.model.names import ServiceName
-from kvstore.model.routability import standby_rule
-from kvstore.registry.catalog import Catalog, CatalogEntry
-from kvstore.registry.response_cache import CacheSection
+from kvstore.model.interface import ServiceName, standby_rule
+from kvstore.registry.interface import CacheSection, Catalog, CatalogEntry
 from kvstore.store.statemachine.auth.acl import RuleSet
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.async_interface import cancel_and_wait
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.check_states import checks_of
@@ -26,10 +26,10 @@ from kvstore.extensions.consul.nodes import ALIVE
 from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.view import ConsulView, topic_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.pb.kv_pb2 import Event
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.users import MEMBER
+from kvstore.registry.interface import PRINCIPAL
+from kvstore.store.statemachine import MEMBER
 
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5

@@ -33,14 +33,13 @@ from kvstore.extensions.consul.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body, server_error
 from kvstore.extensions.consul.session_checks import SessionChecks, failed_check
 from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values
-from kvstore.frontends.grpc.keys import put_op
+from kvstore.frontends.grpc.interface import put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.registry.authorization import PRINCIPAL, note_key, permit_key
-from kvstore.registry.errors import CONTENDED
-from kvstore.store.node.users import Principal
+from kvstore.registry.interface import CONTENDED, PRINCIPAL, note_key, permit_key
+from kvstore.store.statemachine import Principal
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NODES_BYTES_MAX: Final = 4 * 1024 * 1024

@@ -30,9 +30,9 @@ from kvstore.extensions.consul.snapshot_restore import Records, Restore
 from kvstore.extensions.consul.snapshot_state import StateReader, validate
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.names import ValidationError
+from kvstore.model.interface import ValidationError
 from kvstore.store.statemachine.auth.acl import Access
 
 _LOG = logging.getLogger(__name__)

@@ -25,7 +25,7 @@ from kvstore.extensions.consul.snapshot_archive import KEY, NODE, QUERY, SERVICE
 from kvstore.extensions.consul.storage import read_pages
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance, decode
-from kvstore.model.names import (
+from kvstore.model.interface import (
     DEFAULT_NAMESPACE,
     NODES_PREFIX,
     SERVICES_PREFIX,
@@ -34,7 +34,7 @@ from kvstore.model.names import (
     node_of_key,
     split_key,
 )
-from kvstore.store.node.node import Node
+from kvstore.store.node.interface import Node
 
 PREFIXES: Final = {
     QUERY: QUERIES,

@@ -19,9 +19,8 @@ from kvstore.extensions.consul.model.keys import (
     prefix_end,
     stored_value,
 )
-from kvstore.frontends.grpc.validation import check_quota, put_cost
-from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.grpc.interface import check_quota, put_cost
+from kvstore.frontends.http.interface import BodyTooLargeError, ServerContext
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -35,13 +34,9 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
     WatchResponse,
 )
-from kvstore.registry.authorization import PRINCIPAL, permit_key
-from kvstore.registry.errors import not_written
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.node.results import ReadResult
-from kvstore.store.node.users import UserPermissions
-from kvstore.store.statemachine import ApplyResult
+from kvstore.registry.interface import PRINCIPAL, not_written, permit_key
+from kvstore.store.node.interface import Node, ReadResult, awaited
+from kvstore.store.statemachine import ApplyResult, CommandKind, UserPermissions
 
 # ---- keys ----------------------------------------------------------------------------------------
 

@@ -38,13 +38,11 @@ from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body, to_api_error
 from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.half_close import rule_out_disconnect
+from kvstore.frontends.http.interface import ServerContext, rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.names import ValidationError, instance_key, node_key
+from kvstore.model.interface import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.registry.catalog import CatalogEntry
+from kvstore.registry.interface import PRINCIPAL, CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
 
 _FAILED: Final = "Failed to parse body"

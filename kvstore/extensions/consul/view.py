@@ -40,9 +40,9 @@ from kvstore.extensions.consul.model.services import (
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.model.instances import Instance
-from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName
-from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, Subscription
-from kvstore.store.node.node import Node as Member
+from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName
+from kvstore.registry.interface import Catalog, CatalogEntry, Delta, Subscription
+from kvstore.store.node.interface import Node as Member
 
 SERVICES: Final[Topic] = "services"
 """The service list's index advances whenever any instance is added, removed or changed, although

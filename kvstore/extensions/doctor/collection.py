@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from kvstore.base.sanitize import without_credentials
-from kvstore.cli.context import Session
+from kvstore.cli.interface import Session
 from kvstore.client.endpoints import Endpoint
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 from kvstore.extensions.doctor.probe import BACKUP_LISTING_S, Probe

@@ -10,10 +10,8 @@ from contextlib import closing, contextmanager
 from email.utils import parsedate_to_datetime
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.name_lookups import connect
-from kvstore.base.tls_contexts import member_context
-from kvstore.cli.context import Session
-from kvstore.cli.exits import describe_error
+from kvstore.base.async_interface import connect, member_context
+from kvstore.cli.interface import Session, describe_error
 from kvstore.client import (
     DeadlineError,
     NoLeaderError,

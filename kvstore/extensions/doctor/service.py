@@ -15,15 +15,11 @@ from kvstore.base.sanitize import without_credentials
 from kvstore.base.versions import build_id
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
-from kvstore.frontends.grpc.call import Call, MethodTable
-from kvstore.frontends.grpc.interceptors import Interceptors
-from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.interface import Call, GrpcService, Interceptors, MethodTable, rpc
 from kvstore.pb import diagnostics_pb2 as pb
-from kvstore.server.component import Component, ComponentContext
-from kvstore.server.settings import Settings
-from kvstore.store.node.node import Node
-from kvstore.store.node.peer_rpc import BACKUP_STATUS
-from kvstore.store.node.users import AuthMethod, Principal
+from kvstore.server.interface import Component, ComponentContext, Settings
+from kvstore.store.node.interface import BACKUP_STATUS, Node
+from kvstore.store.statemachine import AuthMethod, Principal
 
 AUDIT_RULES: Final = AuditRules(service_rules("kvstore.diagnostics.v1.Diagnostics", "Report"))
 _DURATION_MAX_MS: Final = 60_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.cli.go_format import size
+from kvstore.cli.interface import size
 from kvstore.extensions.doctor.findings import Finding, Findings, Severity, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation, latency
 

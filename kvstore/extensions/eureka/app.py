@@ -24,20 +24,16 @@ from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import RawBodyError, error_response, respond, to_api_error
 from kvstore.extensions.eureka.status_page import StatusPage
 from kvstore.frontends.http.api_base import ApiError, gzip_body
-from kvstore.frontends.http.authenticated_api import (
+from kvstore.frontends.http.interface import (
     AuthenticatedApi,
+    BodyTooLargeError,
     Route,
+    ServerContext,
+    offer,
 )
-from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.fast_path import offer
-from kvstore.model.foreign_names import id_of
 from kvstore.model.instances import ValidationError
-from kvstore.model.names import DEFAULT_NAMESPACE
-from kvstore.model.times import rfc3339
-from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import Catalog, CatalogEntry
-from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
+from kvstore.model.interface import DEFAULT_NAMESPACE, id_of, rfc3339
+from kvstore.registry.interface import ANY_SERVICE, CacheSection, Catalog, CatalogEntry, may_read
 
 Handler = Callable[..., Awaitable[web.StreamResponse]]
 """Takes the request and the path segments that match `*` in the route."""

@@ -12,10 +12,15 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from kvstore.model.foreign_names import id_of, label_of
 from kvstore.model.instances import Instance, Status
-from kvstore.model.limits import DURATION_MAX_S, TEXT_CHARS_MAX
-from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
+from kvstore.model.interface import (
+    DEFAULT_NAMESPACE,
+    DURATION_MAX_S,
+    TEXT_CHARS_MAX,
+    ValidationError,
+    id_of,
+    label_of,
+)
 
 STATUSES: Final = ("DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN", "UP")
 """Eureka's instance statuses."""

@@ -16,7 +16,7 @@ from kvstore.extensions.mesh.manifest_parser import Problem, duplicate_warning, 
 from kvstore.extensions.mesh.model import LATER_KINDS, AnyResource
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.workloads import ServiceView
-from kvstore.model.names import ValidationError
+from kvstore.model.interface import ValidationError
 
 
 class Manifest(NamedTuple):

@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.manifest_parser import decode
 from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import DEFAULT_SCOPE, Scope, resource_of_key
 from kvstore.extensions.mesh.policies import Policies
-from kvstore.model.names import ValidationError
+from kvstore.model.interface import ValidationError
 
 
 class StoredResource(Protocol):

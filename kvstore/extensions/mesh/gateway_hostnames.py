@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterator
 from typing import Final
 
-from kvstore.model.names import MESH_PREFIX, ServiceName
+from kvstore.model.interface import MESH_PREFIX, ServiceName
 
 GATEWAY: Final = "gateway"
 """Name of the service under which gateways register."""

@@ -6,7 +6,7 @@ import difflib
 from typing import Final
 
 from kvstore.extensions.mesh.model import Kind
-from kvstore.model.names import ValidationError
+from kvstore.model.interface import ValidationError
 
 SHORT_NAMES: Final = {
     "vs": Kind.VIRTUAL_SERVICE,

@@ -65,7 +65,7 @@ from kvstore.extensions.mesh.settings import (
     has_settings,
 )
 from kvstore.extensions.mesh.traffic import DESTINATION_RULE
-from kvstore.model.names import ServiceName, ValidationError, check_label
+from kvstore.model.interface import ServiceName, ValidationError, check_label
 
 FILE_BYTES_MAX: Final = 4 * 1024**2
 """Maximum size of a manifest."""

@@ -13,8 +13,8 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.limits import HOST_CHARS_MAX
-from kvstore.model.checks.addresses import is_ip
-from kvstore.model.names import (
+from kvstore.model.checks.interface import is_ip
+from kvstore.model.interface import (
     DEFAULT_NAMESPACE,
     MESH_PREFIX,
     ServiceName,

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.common_types import (
 )
 from kvstore.extensions.mesh.registry_entries import NO_LOCALITY, Locality
 from kvstore.model.instances import Instance
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 _TRUE: Final = "true"
 

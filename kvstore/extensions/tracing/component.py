@@ -8,11 +8,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from kvstore.base.async_import import load
+from kvstore.base.async_interface import load
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.tracing.flags import TracingConfig
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler
-from kvstore.frontends.grpc.call import (
+from kvstore.frontends.grpc.interface import (
+    AwaitableCall,
     Call,
     Method,
     MethodTable,
@@ -22,9 +23,8 @@ from kvstore.frontends.grpc.call import (
     UnaryMethod,
     UnaryResult,
 )
-from kvstore.frontends.grpc.delayed_calls import AwaitableCall
-from kvstore.server.component import ComponentContext
-from kvstore.store.node.stages import TraceScope
+from kvstore.server.interface import ComponentContext
+from kvstore.store.node.interface import TraceScope
 
 _LOG = logging.getLogger(__name__)
 

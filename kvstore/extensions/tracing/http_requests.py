@@ -12,8 +12,8 @@ from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler
-from kvstore.frontends.http.fast_path import TracingMiddleware, exchange_of
-from kvstore.store.node.stages import TraceScope
+from kvstore.frontends.http.interface import TracingMiddleware, exchange_of
+from kvstore.store.node.interface import TraceScope
 
 _PROBES: Final = ("/health", "/livez", "/readyz", "/metrics")
 _ROUTE: Final = re.compile(

@@ -29,15 +29,15 @@ from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.extensions.ui.services import HistoryHandlers, ServiceHandlers
 from kvstore.extensions.ui.static_files import StaticFiles
 from kvstore.extensions.ui.write_access import WriteAccess, forbidden
-from kvstore.frontends.http.authenticated_api import (
+from kvstore.frontends.http.interface import (
     Access,
     AuthenticatedApi,
     AuthenticatedRequest,
+    BodyTooLargeError,
+    LoginCache,
     Route,
+    ServerContext,
 )
-from kvstore.frontends.http.authentication import LoginCache
-from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.model.instances import ValidationError
 
 _LOG = logging.getLogger(__name__)

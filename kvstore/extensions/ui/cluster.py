@@ -19,10 +19,9 @@ from kvstore.extensions.ui.overview import alarms, cluster_status
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
 from kvstore.extensions.ui.request import ApiRequest
 from kvstore.extensions.ui.response import json_bytes, respond_json
-from kvstore.frontends.grpc.call import MethodTable, UnaryMethod
-from kvstore.frontends.http.context import ServerContext
-from kvstore.store.node.node import Node
-from kvstore.store.node.peer_rpc import BACKUP_STATUS
+from kvstore.frontends.grpc.interface import MethodTable, UnaryMethod
+from kvstore.frontends.http.interface import ServerContext
+from kvstore.store.node.interface import BACKUP_STATUS, Node
 
 
 class ClusterHandlers:

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from aiohttp import web
 
-from kvstore.base.tasks import poll_until, wait_event
+from kvstore.base.async_interface import poll_until, wait_event
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.keys import key_json, key_value_json
@@ -29,12 +29,15 @@ from kvstore.extensions.ui.overview import alarms, cluster_status
 from kvstore.extensions.ui.request import ApiRequest, reject
 from kvstore.extensions.ui.response import UiApiError, json_text
 from kvstore.extensions.ui.service_list import RowChanges, ServiceList
-from kvstore.frontends.grpc.call import BidiMethod
-from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.headers import parse_unsigned
-from kvstore.frontends.http.messages import WriteChunk, exempt_from_slow_log, start_stream
-from kvstore.model.names import ServiceName
+from kvstore.frontends.grpc.interface import BidiMethod, CallerInfo, InProcessCalls
+from kvstore.frontends.http.interface import (
+    ServerContext,
+    WriteChunk,
+    exempt_from_slow_log,
+    parse_unsigned,
+    start_stream,
+)
+from kvstore.model.interface import ServiceName
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import (
     WatchCreateRequest,
@@ -42,9 +45,8 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvstore.registry.authorization import PRINCIPAL, may_read
-from kvstore.store.node.users import UserPermissions
-from kvstore.store.statemachine.tables import prefix_end
+from kvstore.registry.interface import PRINCIPAL, may_read
+from kvstore.store.statemachine import UserPermissions, prefix_end
 
 _LOG = logging.getLogger(__name__)
 _HEADERS: Final[Mapping[str, str]] = {

@@ -13,7 +13,7 @@ from kvstore.base.extension import declared
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
-from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.frontends.http.interface import parse_unsigned
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
@@ -24,9 +24,8 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.users import UserPermissions
-from kvstore.store.statemachine.tables import prefix_end
+from kvstore.registry.interface import PRINCIPAL
+from kvstore.store.statemachine import UserPermissions, prefix_end
 
 _KV: Final = "/etcdserverpb.KV/"
 

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
 
-from kvstore.base.async_import import load
+from kvstore.base.async_interface import load
 from kvstore.base.audit_events import INSTANCE_FIELDS, AuditRules
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 
 if TYPE_CHECKING:
     from kvstore.extensions.ui.app import WebUi

@@ -11,10 +11,10 @@ from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
 from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.service_list import FAILING, HEALTHY, ServiceList
 from kvstore.extensions.ui.write_access import WriteAccess
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.pb.names import alarm_name
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.node import Node
+from kvstore.registry.interface import PRINCIPAL
+from kvstore.store.node.interface import Node
 
 _CLEARED_BY: Final = {
     "NOSPACE": "kvstore compact REVISION; kvstore defrag --cluster; kvstore alarm disarm",

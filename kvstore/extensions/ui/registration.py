@@ -12,12 +12,11 @@ from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.ui import representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, respond
-from kvstore.model.checks.addresses import BadAddressError, split_address
+from kvstore.model.checks.interface import BadAddressError, split_address
 from kvstore.model.instances import Instance, Status, ValidationError, decode
-from kvstore.model.limits import DEFAULT_GRACE_S
-from kvstore.model.names import InstanceName, check_instance_id, instance_key
+from kvstore.model.interface import DEFAULT_GRACE_S, InstanceName, check_instance_id, instance_key
 from kvstore.pb import registry_pb2 as pb
-from kvstore.registry.authorization import permit_key
+from kvstore.registry.interface import permit_key
 
 _HEARTBEAT: Final = "/kvstore.registry.v1.Registry/Heartbeat"
 _OUTPUT_ONLY: Final = frozenset(

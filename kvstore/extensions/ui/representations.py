@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.model.instances import Instance, Status, results_of, to_json
-from kvstore.model.names import ServiceName
-from kvstore.model.times import rfc3339
-from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord
-from kvstore.registry.explanations import Explanation
-from kvstore.registry.history import HistoryEvent
+from kvstore.model.interface import ServiceName, rfc3339
+from kvstore.registry.interface import (
+    CatalogEntry,
+    Explanation,
+    HistoryEvent,
+    SelfPreservationRecord,
+)
 
 
 def timestamp(unix_ms: int) -> str:

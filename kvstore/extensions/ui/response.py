@@ -19,7 +19,7 @@ from kvstore.errors import (
     EtcdError,
 )
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
-from kvstore.frontends.http.authentication import needs_login
+from kvstore.frontends.http.interface import needs_login
 from kvstore.frontends.http.time_slicing import time_sliced
 
 T = TypeVar("T")

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from kvstore.model import limits
-from kvstore.model.fields import FIELDS, Kind, Status
+from kvstore.model.interface import FIELDS, Kind, Status, limits
 
 Schema = Mapping[str, Any]
 

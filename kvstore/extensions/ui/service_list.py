@@ -21,17 +21,16 @@ from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.response import json_text
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import ROUTABLE, Status
-from kvstore.model.names import ServiceName
-from kvstore.model.routability import routable
-from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import (
+from kvstore.model.interface import ServiceName, routable
+from kvstore.registry.interface import (
     Catalog,
     CatalogEntry,
     Delta,
     SelfPreservationRecord,
     Subscription,
+    may_read,
 )
-from kvstore.store.node.users import UserPermissions
+from kvstore.store.statemachine import UserPermissions
 
 FAILING, IMPAIRED, HEALTHY = range(3)
 """Health levels: no instance is routable, some instances have problems, or there are no

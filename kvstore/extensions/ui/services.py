@@ -12,15 +12,19 @@ from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
 from kvstore.extensions.ui.service_list import ServiceList
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.fast_path import offer
-from kvstore.model.names import InstanceName, ServiceName
-from kvstore.registry.cached_lookups import CachedLookups
-from kvstore.registry.catalog import CatalogEntry
-from kvstore.registry.errors import no_instance
-from kvstore.registry.explanations import ExplainContext, explain
-from kvstore.registry.lookups import LookupResult
-from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
+from kvstore.frontends.http.interface import ServerContext, offer
+from kvstore.model.interface import InstanceName, ServiceName
+from kvstore.registry.interface import (
+    EVERYTHING,
+    HEALTHY,
+    CachedLookups,
+    CatalogEntry,
+    ExplainContext,
+    LookupResult,
+    Selection,
+    explain,
+    no_instance,
+)
 
 
 class ServiceHandlers(HandlerGroup):

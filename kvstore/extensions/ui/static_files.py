@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from aiohttp import web
 
-from kvstore.frontends.http.headers import accepts_gzip, header_list
+from kvstore.frontends.http.interface import accepts_gzip, header_list
 
 _FOLDER: Final = Path(__file__).parent / "static"
 _TYPES: Final = MappingProxyType(

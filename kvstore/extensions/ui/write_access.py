@@ -13,8 +13,7 @@ from typing import Final
 from aiohttp import HttpVersion11, web
 
 from kvstore.extensions.ui.response import UiApiError
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.cross_origin import LOCAL_NAME, address_of, name_of
+from kvstore.frontends.http.interface import LOCAL_NAME, ServerContext, address_of, name_of
 
 _FORWARDED: Final = re.compile(r"forwarded|via|x-(forwarded|envoy)-.*|x-real-ip|.*-client-ip", re.I)
 """Headers added by proxies. If one is present, the connection's address is the proxy's and not the

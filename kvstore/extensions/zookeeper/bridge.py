@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.tasks import wait_event
+from kvstore.base.async_interface import wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.bridge_access import BridgeAccess
 from kvstore.extensions.zookeeper.bridge_nodes import BridgeContext
@@ -24,8 +24,8 @@ from kvstore.extensions.zookeeper.model import DUBBO_PATH
 
 if TYPE_CHECKING:
     from kvstore.extensions.zookeeper.tree import Tree
-    from kvstore.registry.catalog import Catalog, Delta
-    from kvstore.store.node.node import Node
+    from kvstore.registry.interface import Catalog, Delta
+    from kvstore.store.node.interface import Node
     from kvstore.store.statemachine.znodes import NodeEvent
 
 

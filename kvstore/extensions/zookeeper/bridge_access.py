@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.model.names import InstanceName, ServiceName, instance_key, service_prefix
-from kvstore.registry.authorization import may_read
+from kvstore.model.interface import InstanceName, ServiceName, instance_key, service_prefix
+from kvstore.registry.interface import may_read
 from kvstore.store.statemachine import AuthMethod, Principal, UserPermissions
 
 if TYPE_CHECKING:

@@ -10,15 +10,20 @@ from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.statemachine import MEMBER, CommandKind
-from kvstore.store.statemachine.znodes import PUBLISHED_ACL, PUBLISHED_VERSION, TreeView, Znode
-from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes import (
+    PUBLISHED_ACL,
+    PUBLISHED_VERSION,
+    Keys,
+    TreeView,
+    Znode,
+)
 
 if TYPE_CHECKING:
     from kvstore.extensions.zookeeper.bridge_access import BridgeAccess
     from kvstore.extensions.zookeeper.tree import Tree
-    from kvstore.model.names import InstanceName
-    from kvstore.registry.catalog import Catalog, CatalogEntry
-    from kvstore.store.node.node import Node
+    from kvstore.model.interface import InstanceName
+    from kvstore.registry.interface import Catalog, CatalogEntry
+    from kvstore.store.node.interface import Node
     from kvstore.store.statemachine import Job
 
 

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.extensions.zookeeper.bridge_nodes import BridgeContext, is_imported
 from kvstore.extensions.zookeeper.model import curator_names
-from kvstore.model.foreign_names import id_of, label_of
-from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName, ServiceName, id_of, label_of
 from kvstore.store.statemachine.znodes import (
     Create,
     CreateMode,
@@ -29,7 +28,7 @@ from kvstore.store.statemachine.znodes import (
 
 if TYPE_CHECKING:
     from kvstore.model.instances import Instance
-    from kvstore.registry.catalog import CatalogEntry
+    from kvstore.registry.interface import CatalogEntry
     from kvstore.store.statemachine.znodes import Operation
 
 

@@ -23,8 +23,13 @@ from kvstore.extensions.zookeeper.bridge_nodes import (
 from kvstore.extensions.zookeeper.bridge_ownership import Ownership
 from kvstore.extensions.zookeeper.model import curator_names, is_dubbo_application, to_curator
 from kvstore.model.instances import Instance
-from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
-from kvstore.model.routability import Capacity, StandbyRule
+from kvstore.model.interface import (
+    DEFAULT_NAMESPACE,
+    Capacity,
+    InstanceName,
+    ServiceName,
+    StandbyRule,
+)
 from kvstore.store.statemachine.znodes import (
     PUBLISHED_ACL,
     Code,
@@ -40,7 +45,7 @@ from kvstore.store.statemachine.znodes import (
 )
 
 if TYPE_CHECKING:
-    from kvstore.registry.catalog import CatalogEntry, Delta
+    from kvstore.registry.interface import CatalogEntry, Delta
 
 
 _LOG = logging.getLogger(__name__)

@@ -23,15 +23,13 @@ from kvstore.extensions.zookeeper.bridge_nodes import (
 )
 from kvstore.extensions.zookeeper.model import DUBBO_PATH, from_node, is_instance_path
 from kvstore.model.instances import Instance, encode, ports_in_order
-from kvstore.model.names import InstanceName, ValidationError, instance_key
-from kvstore.model.registration import after_register
-from kvstore.registry.lifecycle import deregistered
-from kvstore.registry.limits import WRITE_BATCH_ITEMS
+from kvstore.model.interface import InstanceName, ValidationError, instance_key
+from kvstore.registry.interface import WRITE_BATCH_ITEMS, after_register, deregistered
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
 from kvstore.store.statemachine.znodes import EventType, NodeEvent, Znode
 
 if TYPE_CHECKING:
-    from kvstore.registry.catalog import CatalogEntry, Delta
+    from kvstore.registry.interface import CatalogEntry, Delta
 
 
 _LOG = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from typing import Final
 from kvstore import __version__
 from kvstore.extensions.zookeeper.connection import Listener
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
-from kvstore.store.node.node import Node
+from kvstore.store.node.interface import Node
 
 _VERSION: Final = f"3.9.0-kvstore-{__version__}, built on 01/01/1970 00:00 UTC"
 """Clients choose features by the number, and some parsers require a date."""

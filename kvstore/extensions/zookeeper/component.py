@@ -11,21 +11,23 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.base.async_import import load
+from kvstore.base.async_interface import SMALL_BYTES, load
 from kvstore.base.extension import prefix_flags
-from kvstore.base.request_budget import SMALL_BYTES
 from kvstore.base.text_files import read_text
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import jaas_users
-from kvstore.frontends.grpc.call import Call
-from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.interface import Call, GrpcService, rpc
 from kvstore.pb import zookeeper_pb2 as pb
-from kvstore.server.binding import tls_wrapper
-from kvstore.server.component import Component, ComponentContext
-from kvstore.server.settings import Settings, UsageError, reject_if
-from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.features import RAISE_REVISION
+from kvstore.server.interface import (
+    Component,
+    ComponentContext,
+    Settings,
+    UsageError,
+    reject_if,
+    tls_wrapper,
+)
+from kvstore.store.statemachine import RAISE_REVISION, CommandKind
 
 _FLAG: Final = "listen-zookeeper"
 _PATH: Final = re.compile(r"(/(?!\.\.?(/|$))[^/\x00-\x1f\x7f-\x9f\ud800-\uf8ff]+)+")

@@ -12,11 +12,12 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.model.names import ValidationError
+from kvstore.model.interface import ValidationError
 from kvstore.pb import zookeeper_pb2 as pb
-from kvstore.store.statemachine import Job
-from kvstore.store.statemachine.features import ZOOKEEPER
+from kvstore.store.statemachine import ZOOKEEPER, Job
 from kvstore.store.statemachine.znodes import (
+    ACL_ENTRIES_MAX,
+    GATED_SCHEMES,
     OPEN_ACL,
     Acl,
     Code,
@@ -24,9 +25,10 @@ from kvstore.store.statemachine.znodes import (
     Import,
     TreeView,
     ZnodeError,
+    is_valid,
+    parent_of,
+    resolved,
 )
-from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, GATED_SCHEMES, resolved
-from kvstore.store.statemachine.znodes.paths import is_valid, parent_of
 
 _NODES_MAX: Final = 128
 _DEFAULTS: Final = ZooKeeperSettings()

@@ -27,17 +27,21 @@ from kvstore.model.key_copies import (
     Rule,
 )
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.statemachine.znodes import PUBLISHED_ACL, PUBLISHED_VERSION
-from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, depth_of, parent_of
-from kvstore.store.statemachine.znodes.records import (
+from kvstore.store.statemachine.znodes import (
     EPHEMERAL,
     PERSISTENT,
+    PUBLISHED_ACL,
+    PUBLISHED_VERSION,
     TTL,
     Counters,
+    Keys,
     NodeRecord,
     counters_value,
+    decoded_path,
+    depth_of,
     int32,
     node_value,
+    parent_of,
     read_counters,
     read_node,
 )

@@ -19,10 +19,16 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 from urllib.parse import unquote_plus, urlsplit
 
-from kvstore.model.foreign_names import id_of, label_of
 from kvstore.model.instances import Instance, Status, check, encode
-from kvstore.model.limits import TEXT_CHARS_MAX, VALUE_BYTES_MAX
-from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ValidationError
+from kvstore.model.interface import (
+    DEFAULT_NAMESPACE,
+    TEXT_CHARS_MAX,
+    VALUE_BYTES_MAX,
+    InstanceName,
+    ValidationError,
+    id_of,
+    label_of,
+)
 
 SERVICES_PATH: Final = "/services"
 DUBBO_PATH: Final = "/dubbo"

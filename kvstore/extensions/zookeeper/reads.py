@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from kvstore.extensions.zookeeper import jute, messages
 from kvstore.extensions.zookeeper.watches import CHILDREN, DATA, KINDS, PERSISTENT, RECURSIVE
-from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import (
     Code,
     EventType,

@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from kvstore.base.tasks import wait_event
+from kvstore.base.async_interface import wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.store.node.cleanup import Ages
+from kvstore.store.node.interface import Ages
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import Reap, TreeView
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.async_interface import cancel_and_wait
 from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
@@ -22,9 +22,7 @@ from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S, Reaper
 from kvstore.extensions.zookeeper.session import Session, WritePolicy
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import WatchTable
-from kvstore.store.node.leases.calls import Renewal
-from kvstore.store.node.limits import MAX_RENEWALS_PER_CALL
-from kvstore.store.node.node import Node
+from kvstore.store.node.interface import MAX_RENEWALS_PER_CALL, Node, Renewal
 from kvstore.store.statemachine.znodes import Acl, NodeEvent, Perm, TreeView, permits
 
 _TICK_S: Final = 0.2

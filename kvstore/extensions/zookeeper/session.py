@@ -54,10 +54,10 @@ from kvstore.extensions.zookeeper.reads import (
 from kvstore.extensions.zookeeper.reaper import Reaper
 from kvstore.extensions.zookeeper.tree import Tree, acl_of
 from kvstore.extensions.zookeeper.watches import CHILDREN, WatchTable
-from kvstore.store.node.limits import SLICE_S
-from kvstore.store.node.node import CommandKind
-from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, Job, StateView
+from kvstore.store.node.interface import SLICE_S
+from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, CommandKind, Job, StateView
 from kvstore.store.statemachine.znodes import (
+    GATED_SCHEMES,
     Code,
     EventType,
     Identity,
@@ -65,16 +65,17 @@ from kvstore.store.statemachine.znodes import (
     Outcome,
     SessionRecord,
     TreeView,
+    Writes,
     ZnodeError,
     close_session_payload,
+    decode_outcomes,
+    encode_writes,
     move_session_payload,
     open_session_payload,
     parent_of,
     read_outcome,
     write_cost,
 )
-from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
-from kvstore.store.statemachine.znodes.payloads import Writes, decode_outcomes, encode_writes
 
 MAX_STEP_REQUESTS: Final = 256
 MAX_STEP_BYTES: Final = 128 * 1024

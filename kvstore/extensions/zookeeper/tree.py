@@ -14,14 +14,23 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from kvstore import errors
-from kvstore.base.tasks import TaskSet, cancel_and_wait
+from kvstore.base.async_interface import TaskSet, cancel_and_wait
 from kvstore.errors import EtcdError, detach
-from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.statemachine import MEMBER, Change, Job, StateView
-from kvstore.store.statemachine.features import ZOOKEEPER, ZOOKEEPER_SECURITY
+from kvstore.store.node.interface import Node
+from kvstore.store.statemachine import (
+    MEMBER,
+    ZOOKEEPER,
+    ZOOKEEPER_SECURITY,
+    Change,
+    CommandKind,
+    Job,
+    StateView,
+)
 from kvstore.store.statemachine.znodes import (
+    GATED_SCHEMES,
     SUPER,
     Acl,
+    Keys,
     NodeEvent,
     Operation,
     Outcome,
@@ -31,12 +40,10 @@ from kvstore.store.statemachine.znodes import (
     ended_session,
     node_events,
     read_outcome,
+    select_changes,
     write_cost,
     write_payload,
 )
-from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
-from kvstore.store.statemachine.znodes.paths import Keys
-from kvstore.store.statemachine.znodes.reads import select_changes
 
 _LOG = logging.getLogger(__name__)
 T = TypeVar("T")

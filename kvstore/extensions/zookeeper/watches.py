@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
-from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import EventType, parent_of
 
 W = TypeVar("W", bound=Hashable)

@@ -30,12 +30,13 @@ from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, exists, prefix_end, put_op, unchanged
 from kvstore.frontends.grpc.limits import LEADER_CHECKS, TAKE_BYTES, TAKE_MESSAGES
 from kvstore.frontends.grpc.member_barrier import APPLIED_METHOD, RESPONSE_TIMEOUT_S, MemberBarrier
-from kvstore.frontends.grpc.raft_position import RaftPosition, fetch_position
+from kvstore.frontends.grpc.raft_position import fetch_position
 from kvstore.frontends.grpc.service import GrpcService, RpcHandler, message_types, rpc
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.frontends.grpc.services.registry_permissions import identity_range
 from kvstore.frontends.grpc.services.secrets import decrypt_value, key_id
 from kvstore.frontends.grpc.validation import check_quota, put_cost
+from kvstore.store.node.results import RaftPosition
 
 __all__ = (
     "APPLIED_METHOD",

@@ -2,11 +2,12 @@
 
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.cleanup import Ages, cleaning_up, earliest_clock_ms, median_clock_ms
+from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MAX_RENEWALS_PER_CALL, SLICE_S
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS, MALFORMED_REQUEST
 from kvstore.store.node.results import ReadResult
-from kvstore.store.node.stages import Stage, StageRecorder, TraceScope
+from kvstore.store.node.stages import Stage, TraceScope
 from kvstore.store.node.users import Users
 from kvstore.store.storage.subprocesses import start_module
 
@@ -18,9 +19,9 @@ __all__ = (
     "MAX_RENEWALS_PER_CALL",
     "Node",
     "ReadResult",
+    "Renewal",
     "SLICE_S",
     "Stage",
-    "StageRecorder",
     "TraceScope",
     "Users",
     "awaited",

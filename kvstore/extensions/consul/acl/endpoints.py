@@ -27,12 +27,17 @@ from kvstore.extensions.consul.request import ConsulRequest
 from kvstore.extensions.consul.response import ConsulResult
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.interface import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.foreign_names import label_of
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, node_key, service_prefix
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.users import AuthMethod, UserPermissions
+from kvstore.model.interface import (
+    DEFAULT_NAMESPACE,
+    ServiceName,
+    label_of,
+    node_key,
+    service_prefix,
+)
+from kvstore.registry.interface import PRINCIPAL
+from kvstore.store.statemachine import AuthMethod, UserPermissions
 from kvstore.store.statemachine.auth.acl import Access
 
 _Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]

@@ -31,16 +31,13 @@ from kvstore.extensions.consul.acl.rules import (
     service_identity,
 )
 from kvstore.extensions.consul.body_fields import ACL_RECORDS, read
-from kvstore.frontends.grpc.member_barrier import MemberBarrier
-from kvstore.frontends.grpc.validation import check_quota
+from kvstore.frontends.grpc.interface import MemberBarrier, check_quota
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.names import ValidationError
-from kvstore.model.times import milliseconds, rfc3339
-from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.cleanup import earliest_clock_ms
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.model.interface import ValidationError, milliseconds, rfc3339
+from kvstore.registry.interface import PRINCIPAL
+from kvstore.store.node.interface import Node, earliest_clock_ms
+from kvstore.store.statemachine import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.acl import (
     ACL_CONFLICT,
     ANONYMOUS_ALIAS,

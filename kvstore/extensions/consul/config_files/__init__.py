@@ -10,10 +10,9 @@ from typing import Any
 
 import click
 
-from kvstore.agent.addon import AgentAddon, HostAgent
 from kvstore.agent.commands.common import logging_to_stderr
-from kvstore.agent.config import ConfigError, ServiceConfig
-from kvstore.cli.context import Session
+from kvstore.agent.interface import AgentAddon, ConfigError, HostAgent, ServiceConfig
+from kvstore.cli.interface import Session
 
 _LISTENER_OPTIONS = (
     "consul_endpoints",

@@ -9,8 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent import limits
-from kvstore.agent.config import ConfigError
+from kvstore.agent.interface import ConfigError, limits
 from kvstore.base.strict_yaml import decode_text
 from kvstore.extensions.consul.hcl import parse_hcl
 

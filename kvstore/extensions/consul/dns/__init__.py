@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from kvstore.base.tasks import in_background
+from kvstore.base.async_interface import in_background
 from kvstore.extensions.consul.dns.answers import ConsulAnswerBuilder
 from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache
 from kvstore.extensions.consul.federation.datacenters import Datacenters
-from kvstore.frontends.dns.server import DnsServer
-from kvstore.server.component import ComponentContext
+from kvstore.frontends.dns.interface import DnsServer
+from kvstore.server.interface import ComponentContext
 
 
 @asynccontextmanager

@@ -18,36 +18,32 @@ from kvstore.extensions.consul.model.instance_data import (
     node_address_of,
     node_of,
 )
-from kvstore.frontends.dns import records
-from kvstore.frontends.dns.answers import (
+from kvstore.frontends.dns.interface import (
     AAAA,
     ANY,
     CNAME,
     FAR,
+    NAME_BYTES_MAX,
     NEAR,
     A,
     AnswerBuilder,
+    ConsulZone,
     DnsAnswer,
     InstanceSelection,
-    add_alias,
-    add_records,
-    is_draining,
-)
-from kvstore.frontends.dns.consul_zone import ConsulZone
-from kvstore.frontends.dns.dependencies import NamedNodesDependency
-from kvstore.frontends.dns.limits import NAME_BYTES_MAX
-from kvstore.frontends.dns.names import (
+    NamedNodesDependency,
     NameKind,
     ParsedName,
     Zone,
+    add_alias,
+    add_records,
     host_wire,
+    is_draining,
     packed_address,
+    records,
     wire_name,
 )
 from kvstore.model.instances import Instance, Status
-from kvstore.model.limits import WEIGHT_MAX
-from kvstore.model.names import NODES_PREFIX
-from kvstore.model.routability import routable
+from kvstore.model.interface import NODES_PREFIX, WEIGHT_MAX, routable
 
 _ADDRESS_TAGS: Final[Mapping[int, str]] = {A: "lan_ipv4", AAAA: "lan_ipv6"}
 

@@ -25,15 +25,20 @@ from kvstore.extensions.consul.dns.remote_cache import RemoteCache, RemoteServic
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.limits import REMOTE_STALE_TTL_S
-from kvstore.frontends.dns.answers import DnsAnswer, Instances, Services
-from kvstore.frontends.dns.consul_zone import ConsulZone
-from kvstore.frontends.dns.dependencies import CombinedDependency
-from kvstore.frontends.dns.name_sources import Deferred
-from kvstore.frontends.dns.names import NameKind, ParsedName, address_of_label
-from kvstore.frontends.dns.settings import DnsSettings
-from kvstore.model.foreign_names import label_of
+from kvstore.frontends.dns.interface import (
+    CombinedDependency,
+    ConsulZone,
+    Deferred,
+    DnsAnswer,
+    DnsSettings,
+    Instances,
+    NameKind,
+    ParsedName,
+    Services,
+    address_of_label,
+)
 from kvstore.model.instances import Instance
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, label_of
 
 _SERVICES: Final = frozenset((NameKind.SERVICE, NameKind.PORT, NameKind.PROTOCOL))
 

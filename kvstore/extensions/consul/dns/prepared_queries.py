@@ -28,21 +28,19 @@ from kvstore.extensions.consul.model.prepared_queries import (
 )
 from kvstore.extensions.consul.model.services import service_of
 from kvstore.extensions.consul.nodes import ConsulNode
-from kvstore.frontends.dns.answers import DnsAnswer
-from kvstore.frontends.dns.dependencies import CombinedDependency, NodesDependency
-from kvstore.frontends.dns.names import ParsedName
-from kvstore.frontends.http.cross_origin import address_of
-from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.foreign_names import label_of
-from kvstore.model.instances import Instance
-from kvstore.model.names import (
-    DEFAULT_NAMESPACE,
-    NODES_PREFIX,
-    ServiceName,
+from kvstore.frontends.dns.interface import (
+    CombinedDependency,
+    DnsAnswer,
+    NodesDependency,
+    ParsedName,
 )
+from kvstore.frontends.http.interface import address_of
+from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.instances import Instance
+from kvstore.model.interface import DEFAULT_NAMESPACE, NODES_PREFIX, ServiceName, label_of
 from kvstore.pb.kv_pb2 import Event
-from kvstore.registry.catalog import Catalog
-from kvstore.store.node.node import Node
+from kvstore.registry.interface import Catalog
+from kvstore.store.node.interface import Node
 
 
 class PreparedQueries:

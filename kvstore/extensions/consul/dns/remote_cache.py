@@ -41,11 +41,9 @@ from kvstore.extensions.consul.dns.prepared_queries import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.limits import REMOTE_INSTANCES_MAX
 from kvstore.extensions.consul.model.prepared_queries import ttl_s_of
-from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX
-from kvstore.frontends.dns.reverse import Run
+from kvstore.frontends.dns.interface import ANSWER_INSTANCES_MAX, Run
 from kvstore.model.instances import Instance, Status
-from kvstore.model.limits import WEIGHT_MAX
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import WEIGHT_MAX, ServiceName
 
 T = TypeVar("T")
 _LOG = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 from urllib.parse import urlsplit
 
-from kvstore.base.name_lookups import connect_async
+from kvstore.base.async_interface import connect_async
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, read_token
 from kvstore.extensions.consul.limits import (
@@ -29,7 +29,7 @@ from kvstore.extensions.consul.limits import (
     REQUESTS_MAX,
     RESPONSE_TIMEOUT_S,
 )
-from kvstore.security.handshake_errors import describe_error
+from kvstore.security.interface import describe_error
 
 _LOG = logging.getLogger(__name__)
 _SAFE: Final = frozenset(("GET", "HEAD", "OPTIONS"))

@@ -14,11 +14,10 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
-from kvstore.agent.importer import limits
 from kvstore.agent.importer.http_client import SourceClient, SourceResponse
 from kvstore.agent.importer.importer import DEFAULT_PREFIX, read_local
-from kvstore.agent.importer.source import SourceError, SourceSnapshot
-from kvstore.base.tasks import running
+from kvstore.agent.importer.interface import SourceError, SourceSnapshot, limits
+from kvstore.base.async_interface import running
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
 from kvstore.extensions.consul.model.instance_data import node_of
@@ -31,7 +30,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
 from kvstore.model.instances import Instance, Status
-from kvstore.model.names import NODES_PREFIX, ValidationError, node_key, node_of_key
+from kvstore.model.interface import NODES_PREFIX, ValidationError, node_key, node_of_key
 
 _CATALOG: Final = "/v1/catalog/services"
 _CHECKS: Final = "/v1/health/state/any"

@@ -21,8 +21,8 @@ from urllib.parse import quote, unquote, urlencode
 from aiohttp import web
 
 from kvstore import __version__
+from kvstore.base.async_interface import BufferReservation
 from kvstore.base.bounded_cache import BoundedCache
-from kvstore.base.request_budget import BufferReservation
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import agent as member_api
 from kvstore.extensions.consul import limits
@@ -60,10 +60,14 @@ from kvstore.extensions.consul.response import (
 from kvstore.extensions.consul.row_filter import filter_of
 from kvstore.extensions.consul.rows import Row, check_row, worst, worst_of
 from kvstore.frontends.http.api_base import ApiError, HttpApi
-from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.cross_origin import LOCAL_NAME, READ_METHODS, OriginPolicy
+from kvstore.frontends.http.interface import (
+    LOCAL_NAME,
+    READ_METHODS,
+    BodyTooLargeError,
+    OriginPolicy,
+)
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.addresses import is_wildcard
+from kvstore.model.interface import is_wildcard
 
 _IDEMPOTENT: Final = ("/v1/session/renew/", "/v1/session/destroy/")
 _FORWARDED_AGENT_PATHS: Final = ("/v1/agent/members", "/v1/agent/version")

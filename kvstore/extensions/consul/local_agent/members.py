@@ -18,7 +18,7 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from kvstore.base.name_lookups import connect_async
+from kvstore.base.async_interface import connect_async
 from kvstore.errors import CATALOGUE, Code
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.federation.connection import Connection

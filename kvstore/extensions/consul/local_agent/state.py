@@ -24,7 +24,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent.health import LOCAL_HOST
+from kvstore.agent.runtime_interface import LOCAL_HOST
 from kvstore.base.atomic_files import sync_directory, write_atomic
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.extensions.consul import limits
@@ -35,19 +35,19 @@ from kvstore.extensions.consul.config_files.services import HostDefinitions, che
 from kvstore.extensions.consul.model.services import instance_of, service_of
 from kvstore.extensions.consul.nodes import ALIVE, MAINTENANCE
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.model.checks.limits import CHECKS_MAX
-from kvstore.model.checks.scheduler import Scheduler
-from kvstore.model.checks.spec import Check
-from kvstore.model.checks.thresholds import (
+from kvstore.model.checks.interface import (
+    CHECKS_MAX,
+    Check,
     CheckStatus,
     ProbeResult,
     ThresholdState,
     truncate_output,
 )
+from kvstore.model.checks.probe_interface import Scheduler
 from kvstore.model.instances import check as check_instance
 from kvstore.model.instances import encode
-from kvstore.model.limits import VALUE_BYTES_MAX
-from kvstore.registry.service import address_and_ports
+from kvstore.model.interface import VALUE_BYTES_MAX
+from kvstore.registry.interface import address_and_ports
 
 _LOG = logging.getLogger(__name__)
 _FORMAT: Final = 1

@@ -16,9 +16,9 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from kvstore.agent.limits import HEARTBEATS_PER_TTL
-from kvstore.agent.registration import RegistrationRejectedError
-from kvstore.base.tasks import poll_until, wait_event
+from kvstore.agent.interface import HEARTBEATS_PER_TTL
+from kvstore.agent.runtime_interface import RegistrationRejectedError
+from kvstore.base.async_interface import poll_until, wait_event
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.local_agent.members import Members, NoMemberError
 from kvstore.extensions.consul.local_agent.state import (

@@ -9,8 +9,7 @@ from string import punctuation
 from typing import Any, Final
 from urllib.parse import quote, unquote_to_bytes
 
-from kvstore.model.checks import limits
-from kvstore.model.checks.spec import (
+from kvstore.model.checks.interface import (
     RESERVED_HEADERS,
     BadCheckError,
     Check,
@@ -18,6 +17,7 @@ from kvstore.model.checks.spec import (
     HttpProbe,
     Probe,
     TcpProbe,
+    limits,
     split_url,
     validate,
 )

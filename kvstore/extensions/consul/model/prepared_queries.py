@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias, TypeVar
 
 from kvstore.base.go_values import BadValueError, parse_duration, repetition_error
-from kvstore.model.names import ValidationError
+from kvstore.model.interface import ValidationError
 
 T = TypeVar("T")
 

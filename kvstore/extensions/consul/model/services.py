@@ -28,11 +28,9 @@ from typing import Any, Final, TypeVar
 
 from kvstore.extensions.consul.body_fields import STORED_SERVICE
 from kvstore.extensions.consul.model.instance_data import CONSUL_KEY, consul_data, consul_string
-from kvstore.model import limits
-from kvstore.model.checks.addresses import is_ip
-from kvstore.model.foreign_names import id_of, label_of
+from kvstore.model.checks.interface import is_ip
 from kvstore.model.instances import Instance, Reason, Status
-from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError
+from kvstore.model.interface import DEFAULT_NAMESPACE, ValidationError, id_of, label_of, limits
 
 T = TypeVar("T")
 

@@ -13,21 +13,24 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvstore.agent.addon import AgentAddon, OptionDecorator, ProxyGroup, combine_options
 from kvstore.agent.commands.common import parse_flag
-from kvstore.agent.config import (
+from kvstore.agent.interface import (
+    AgentAddon,
     AgentConfig,
     ConfigError,
     EnvoyConfig,
     MeshConfig,
     OpenPort,
+    OptionDecorator,
+    ProxyGroup,
     ServiceConfig,
     check_port,
+    combine_options,
     parse_listen,
     parse_ports,
 )
 from kvstore.base.go_values import BadValueError, parse_size
-from kvstore.cli.options import RenamedOption
+from kvstore.cli.interface import RenamedOption
 from kvstore.extensions.mesh.agent.transparent.limits import LISTEN_PORT
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from kvstore.agent.exits import AgentExit, StartError
+from kvstore.agent.interface import AgentExit, StartError
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.agent.envoy.limits import ADMIN_S
 from kvstore.extensions.mesh.traffic_stats import Callee, RequestStats

@@ -53,7 +53,7 @@ from kvstore.extensions.mesh.precedence import (
     request_authentications_of,
 )
 from kvstore.extensions.mesh.settings import Authorizer
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 _ACTIONS: Final = {Action.AUDIT: RBAC.LOG, Action.DENY: RBAC.DENY, Action.ALLOW: RBAC.ALLOW}
 """The actions in evaluation order."""

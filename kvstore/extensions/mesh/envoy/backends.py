@@ -34,9 +34,9 @@ from kvstore.extensions.mesh.registry_entries import (
     lookup_of,
 )
 from kvstore.extensions.mesh.slice_endpoints import as_endpoints, slice_labels
-from kvstore.model.checks.addresses import is_ip
+from kvstore.model.checks.interface import is_ip
 from kvstore.model.instances import Instance, is_routable
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 SOCKET_FILE: Final = "unix://"
 """The prefix of a Unix socket address."""

@@ -48,7 +48,7 @@ from kvstore.extensions.mesh.registry_entries import NO_LOCALITY, Locality, Reso
 from kvstore.extensions.mesh.traffic import Distribution, LocalityBalance
 from kvstore.extensions.mesh.workloads import labels_of
 from kvstore.model.instances import EDS_HEALTH, Instance, Status, is_routable
-from kvstore.model.routability import standby_rule
+from kvstore.model.interface import standby_rule
 
 IN_MESH: Final = {"tlsMode": "istio"}
 """The metadata of endpoints with an identity, unless a PeerAuthentication disables mutual TLS for

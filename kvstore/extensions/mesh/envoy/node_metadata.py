@@ -64,7 +64,7 @@ from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_M
 from kvstore.extensions.mesh.envoy.names import CALL, port_number
 from kvstore.extensions.mesh.names import Scope, parse_host
 from kvstore.extensions.mesh.policies import Caller
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
+from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
 
 CALLS_MAX: Final = 1_024
 """Maximum number of upstream hosts per sidecar."""

@@ -50,7 +50,7 @@ from kvstore.extensions.mesh.routing import HttpRoute, Retries
 from kvstore.extensions.mesh.traffic import DestinationRule, TrafficPolicy
 from kvstore.extensions.mesh.workloads import labels_of
 from kvstore.model.instances import Instance
-from kvstore.model.names import ServiceName, ValidationError
+from kvstore.model.interface import ServiceName, ValidationError
 
 INSTANCE_ORDER: Final = attrgetter("registered_ms", "service", "id")
 """The sort key that puts the oldest instance first.

@@ -71,7 +71,7 @@ from kvstore.extensions.mesh.routing import (
     weighted_targets,
 )
 from kvstore.extensions.mesh.traffic import ConsistentHash
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 RETRY_BUFFER_BYTES: Final = 16_384
 """Request size up to which an inbound sidecar buffers a request so that it can retry it."""

@@ -30,7 +30,7 @@ from kvstore.extensions.mesh.envoy.messages import duration
 from kvstore.extensions.mesh.envoy.names import port_number
 from kvstore.extensions.mesh.envoy.principals import TOKEN_PAYLOAD
 from kvstore.extensions.mesh.issuers import ISSUERS, KeyRequest
-from kvstore.model.names import ValidationError
+from kvstore.model.interface import ValidationError
 
 AGENT_KEYS_MS: Final = 60_000
 """How long Envoy caches an issuer's keys from its agent."""

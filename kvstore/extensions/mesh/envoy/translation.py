@@ -59,7 +59,7 @@ from kvstore.extensions.mesh.proxyless.resources import (
 from kvstore.extensions.mesh.proxyless.resources import routes_of as grpc_routes
 from kvstore.extensions.mesh.registry_entries import Resolution
 from kvstore.extensions.mesh.traffic import TrafficPolicy
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError
+from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError
 
 _NOTHING: Final = BuildResult(None)
 _IRRELEVANT: Final = {

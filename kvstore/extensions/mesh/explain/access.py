@@ -29,7 +29,7 @@ from kvstore.extensions.mesh.precedence import (
 from kvstore.extensions.mesh.settings import NO_SETTINGS, MeshSettings
 from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
 from kvstore.extensions.mesh.workloads import labels_of
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 _MUTUAL: Final = "mutual TLS"
 

@@ -59,7 +59,7 @@ from kvstore.extensions.mesh.routing import VirtualService
 from kvstore.extensions.mesh.traffic import DestinationRule
 from kvstore.extensions.mesh.workloads import labels_of, service_view
 from kvstore.model.instances import ISSUERS, Instance, results_of
-from kvstore.model.names import ServiceName, ValidationError
+from kvstore.model.interface import ServiceName, ValidationError
 
 _PORT: Final = re.compile(r"(.+):([0-9]{1,5})")
 

@@ -14,8 +14,8 @@ from urllib.parse import parse_qs
 from kvstore.extensions.mesh.access import JwtRule, TokenHeader
 from kvstore.extensions.mesh.explain.rules import claim_values
 from kvstore.extensions.mesh.path_normalization import PathNormalization
-from kvstore.model.checks.addresses import is_ip
-from kvstore.model.names import ValidationError
+from kvstore.model.checks.interface import is_ip
+from kvstore.model.interface import ValidationError
 
 _CHARS_MAX: Final = 64 * 1024
 """Maximum combined size of a request's path, headers and claims."""

@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.registry_entries import Resolution
 from kvstore.extensions.mesh.routing import Destination, HttpRoute, Target, weighted_targets
 from kvstore.extensions.mesh.workloads import labels_of
 from kvstore.model.instances import Instance, Status
-from kvstore.model.routability import routable
+from kvstore.model.interface import routable
 
 _NOT_HTTP: Final = "not HTTP"
 """The condition of the TCP fallback on a port with protocol detection."""

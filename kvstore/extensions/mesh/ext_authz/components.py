@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.async_interface import cancel_and_wait
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.ext_authz.grant_client import GrantClient
 from kvstore.extensions.mesh.ext_authz.grant_server import GrantServer
@@ -15,8 +15,8 @@ from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, GATEWAY_PREFIX, PLANS_PREFIX
 
 if TYPE_CHECKING:
-    from kvstore.registry.catalog import Catalog
-    from kvstore.store.node.node import Node
+    from kvstore.registry.interface import Catalog
+    from kvstore.store.node.interface import Node
 
 LOAD_BATCH_SIZE: Final = 200
 """Plans and clients loaded per event loop iteration."""

@@ -12,18 +12,18 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.async_interface import cancel_and_wait
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
-from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
+from kvstore.store.node.interface import MALFORMED_REQUEST
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.quotas.index import PlanIndex
-    from kvstore.registry.catalog import Catalog
-    from kvstore.store.node.node import Node
+    from kvstore.registry.interface import Catalog
+    from kvstore.store.node.interface import Node
 
 WRITE_BATCH_SIZE: Final = 1_000
 """Maximum client quotas per log entry."""

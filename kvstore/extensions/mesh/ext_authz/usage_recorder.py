@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.async_interface import cancel_and_wait
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.quotas.names import usage_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
@@ -26,7 +26,7 @@ from kvstore.store.statemachine import (
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.ext_authz.account import Account
     from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
-    from kvstore.store.node.node import Node
+    from kvstore.store.node.interface import Node
 
 USAGE_S: Final = 60.0
 """Interval for persisting usage counters. A member that is killed loses at most this much usage

@@ -25,7 +25,7 @@ from kvstore.extensions.mesh.common_types import is_visible
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import workload_entries_of
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 
 def backend_exists(

@@ -23,7 +23,7 @@ from kvstore.extensions.mesh.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.precedence import authorization_policies_of
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 _SecurityPolicy: TypeAlias = (
     PeerAuthentication | AuthorizationPolicy | RequestAuthentication | EgressPolicy

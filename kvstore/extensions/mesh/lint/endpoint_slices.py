@@ -13,7 +13,7 @@ from kvstore.extensions.mesh.names import host_of_service
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.registry_entries import KubernetesService
 from kvstore.extensions.mesh.slice_endpoints import as_endpoints
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 _LABELS = "metadata.labels"
 

@@ -11,7 +11,7 @@ from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_val
 from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.registry_entries import Endpoint, ServiceEntry
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 _UNIX_PREFIX = "unix:"
 

@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.precedence import workload_entries_of
 from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
 from kvstore.extensions.mesh.slice_endpoints import as_endpoints
 from kvstore.extensions.mesh.workloads import ServiceView, Workload, WorkloadIndex, service_ports
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 
 class KnownHost(NamedTuple):

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from kvstore.base.go_values import json_object
 from kvstore.extensions.mesh.quotas.records import DAY_MS, MONTH_MS, UNIT_NAMES, UNITS, Limit
-from kvstore.model.times import milliseconds, rfc3339
+from kvstore.model.interface import milliseconds, rfc3339
 
 STEPS: Final = 100
 """Number of increments in which a quota is persisted. Other members may hold one increment

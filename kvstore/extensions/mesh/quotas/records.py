@@ -14,8 +14,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.model.names import DEFAULT_NAMESPACE, ValidationError, check_label
-from kvstore.model.times import rfc3339
+from kvstore.model.interface import DEFAULT_NAMESPACE, ValidationError, check_label, rfc3339
 
 KEYS_MAX: Final = 8
 """Maximum number of valid keys per client."""

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
-from kvstore.base.fair_threads import FairExecutor
+from kvstore.base.async_interface import FairExecutor
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.apply_plan import (
     ApplyOutcome,
@@ -40,16 +40,13 @@ from kvstore.extensions.mesh.services.permissions import (
     resource_not_found,
     title_of,
 )
-from kvstore.frontends.grpc.call import Call
-from kvstore.frontends.grpc.encoding import serialize
-from kvstore.frontends.grpc.keys import AsyncKV, delete_op, put_op, unchanged
-from kvstore.model.names import MESH_PREFIX
+from kvstore.frontends.grpc.interface import AsyncKV, Call, delete_op, put_op, serialize, unchanged
+from kvstore.model.interface import MESH_PREFIX
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb import rpc_pb2
-from kvstore.registry.catalog import Catalog
-from kvstore.registry.catalog_tables import StoredKey
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import UserPermissions
+from kvstore.registry.interface import Catalog, StoredKey
+from kvstore.store.node.interface import Node
+from kvstore.store.statemachine import UserPermissions
 
 ResponseT = TypeVar("ResponseT", bound=Any)
 CurrentResources: TypeAlias = Mapping[bytes, StoredKey | None]

@@ -10,12 +10,11 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_import import load
+from kvstore.base.async_interface import load
 from kvstore.extensions.mesh.names import DOMAIN, Scope
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, USAGE_PREFIX
-from kvstore.model.names import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key
-from kvstore.registry.catalog import Catalog
-from kvstore.registry.catalog_tables import TableSpec
+from kvstore.model.interface import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key
+from kvstore.registry.interface import Catalog, TableSpec
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.config_cache import ConfigCache, ConfigSnapshot

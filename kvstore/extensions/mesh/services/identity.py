@@ -15,23 +15,29 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_import import load
-from kvstore.base.fair_threads import FairExecutor
+from kvstore.base.async_interface import FairExecutor, load
 from kvstore.errors import NO_SPACE, Code, EtcdError, detach
 from kvstore.extensions.mesh.names import identity_of
 from kvstore.extensions.mesh.services.identity_store import AuthorityStore
-from kvstore.frontends.grpc.call import Call
-from kvstore.frontends.grpc.encoding import serialize
-from kvstore.frontends.grpc.interceptors import Interceptors
-from kvstore.frontends.grpc.service import GrpcService, rpc
-from kvstore.frontends.grpc.services.registry_permissions import identity_range
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
-from kvstore.model.times import rfc3339
+from kvstore.frontends.grpc.interface import (
+    Call,
+    GrpcService,
+    Interceptors,
+    identity_range,
+    rpc,
+    serialize,
+)
+from kvstore.model.interface import (
+    DEFAULT_NAMESPACE,
+    ServiceName,
+    ValidationError,
+    check_label,
+    rfc3339,
+)
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.cleanup import median_clock_ms
-from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.node.users import MEMBER
+from kvstore.store.node.interface import Node, median_clock_ms
+from kvstore.store.statemachine import MEMBER, CommandKind
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.authorities import Authorities
@@ -215,7 +221,7 @@ def _check_local(call: Call) -> None:
 
 
 def _authorities_response(authorities: Authorities, now_s: float) -> pb.AuthoritiesResponse:
-    from kvstore.security.certificates import pem
+    from kvstore.security.pki_interface import pem
 
     response = pb.AuthoritiesResponse(
         certificates=authorities.anchors(now_s),

@@ -16,9 +16,9 @@ from kvstore.extensions.mesh.manifest_parser import Problem, decode
 from kvstore.extensions.mesh.model import LATER_KINDS, Kind
 from kvstore.extensions.mesh.names import resource_of_key
 from kvstore.extensions.mesh.services.permissions import keys_of_service
-from kvstore.model.names import ServiceName, ValidationError
-from kvstore.registry.catalog_tables import StoredKey
-from kvstore.store.node.users import UserPermissions
+from kvstore.model.interface import ServiceName, ValidationError
+from kvstore.registry.interface import StoredKey
+from kvstore.store.statemachine import UserPermissions
 
 
 def has_later_kinds(loaded: LoadResult) -> bool:

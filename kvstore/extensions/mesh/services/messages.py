@@ -16,7 +16,7 @@ from kvstore.extensions.mesh.manifest_parser import Problem
 from kvstore.extensions.mesh.model import AnyResource, Kind
 from kvstore.extensions.mesh.names import ResourceName, check_resource_name, resource_of_key
 from kvstore.extensions.mesh.proxies import Proxy
-from kvstore.model.names import DEFAULT_NAMESPACE, check_label
+from kvstore.model.interface import DEFAULT_NAMESPACE, check_label
 from kvstore.pb import mesh_pb2 as pb
 
 _OUTCOMES: Final = {

@@ -27,10 +27,10 @@ from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.workloads import ServiceView, service_view
 from kvstore.model.instances import Instance
-from kvstore.model.names import MESH_PREFIX, ServiceName, ValidationError, service_prefix
-from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import Catalog
-from kvstore.store.node.users import Principal, Users
+from kvstore.model.interface import MESH_PREFIX, ServiceName, ValidationError, service_prefix
+from kvstore.registry.interface import Catalog, may_read
+from kvstore.store.node.interface import Users
+from kvstore.store.statemachine import Principal
 
 _READ_BATCH_SIZE: Final = 200
 """Instances decoded per event loop iteration. This takes 5 ms if none is cached."""

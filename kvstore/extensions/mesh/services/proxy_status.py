@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks, Proxy
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.node.interface import Node
 
 _METHOD: Final = "mesh_proxies"
 _RESPONSE_TIMEOUT_S: Final = 1.0

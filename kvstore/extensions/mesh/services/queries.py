@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.fair_threads import FairExecutor
+from kvstore.base.async_interface import FairExecutor
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.apply_plan import LoadResult, load, warnings
 from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
@@ -42,9 +42,9 @@ from kvstore.extensions.mesh.services.proxy_status import AckCollector, ProxyCol
 from kvstore.extensions.mesh.status.context import StatusContext
 from kvstore.extensions.mesh.status.reporter import StatusReporter
 from kvstore.extensions.mesh.workloads import service_view
-from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.interface import Call
 from kvstore.model.instances import is_routable
-from kvstore.model.names import (
+from kvstore.model.interface import (
     DEFAULT_NAMESPACE,
     MESH_PREFIX,
     ServiceName,
@@ -52,10 +52,9 @@ from kvstore.model.names import (
     check_label,
 )
 from kvstore.pb import mesh_pb2 as pb
-from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import Catalog
-from kvstore.registry.catalog_tables import StoredKey
-from kvstore.store.node.users import Principal, Users
+from kvstore.registry.interface import Catalog, StoredKey, may_read
+from kvstore.store.node.interface import Users
+from kvstore.store.statemachine import Principal
 
 
 class MeshQueries:

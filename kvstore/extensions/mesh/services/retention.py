@@ -13,12 +13,14 @@ from kvstore.extensions.mesh.quotas.records import DAY_MS, USAGE_DAYS
 from kvstore.extensions.mesh.quotas.usage import day_of
 from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
-from kvstore.store.node.cleanup import earliest_clock_ms
-from kvstore.store.node.node import Node
-from kvstore.store.statemachine import MEMBER, BatchAction, BatchItem, CommandKind
-from kvstore.store.statemachine.quota import (
+from kvstore.store.node.interface import Node, earliest_clock_ms
+from kvstore.store.statemachine import (
     DEFAULT_QUOTA_BYTES,
+    MEMBER,
     VERSION_OVERHEAD_BYTES,
+    BatchAction,
+    BatchItem,
+    CommandKind,
     records_limit_bytes,
 )
 

@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource, of_ki
 from kvstore.extensions.mesh.names import Host, ResourceName
 from kvstore.extensions.mesh.policies import Policies
 from kvstore.extensions.mesh.proxies import GatewayAcks
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 CONTROLLER_NAME: Final = "kvstore.local/gateway-controller"
 """The `controllerName` for parents without a stored GatewayClass."""

@@ -33,16 +33,14 @@ from kvstore.extensions.ui.schemas import (
     string_up_to,
     with_fields,
 )
-from kvstore.frontends.http.context import ServerContext
-from kvstore.model.names import ServiceName
+from kvstore.frontends.http.interface import ServerContext
+from kvstore.model.interface import ServiceName
 from kvstore.pb import gateway_pb2
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse
-from kvstore.registry.authorization import PRINCIPAL, may_read
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.node.results import ReadResult
-from kvstore.store.node.users import MEMBER, UserPermissions
+from kvstore.registry.interface import PRINCIPAL, may_read
+from kvstore.store.node.interface import Node, ReadResult, awaited
+from kvstore.store.statemachine import MEMBER, CommandKind, UserPermissions
 
 _GET: Final = "/kvstore.mesh.v1.Mesh/Get"
 _STATS_END: Final = REPORTS_PREFIX[:-1] + b"0"

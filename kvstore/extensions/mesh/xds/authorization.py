@@ -14,11 +14,12 @@ from typing import Final
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
-from kvstore.frontends.grpc.call import StreamWriter, report_denial
-from kvstore.model.names import SERVICES_PREFIX, ServiceName
-from kvstore.registry.authorization import may_read
-from kvstore.store.node.users import Principal as User
-from kvstore.store.node.users import UserPermissions, Users
+from kvstore.frontends.grpc.interface import StreamWriter, report_denial
+from kvstore.model.interface import SERVICES_PREFIX, ServiceName
+from kvstore.registry.interface import may_read
+from kvstore.store.node.interface import Users
+from kvstore.store.statemachine import Principal as User
+from kvstore.store.statemachine import UserPermissions
 
 _RESTRICTED_TYPES: Final = (ResourceType.CLUSTER, ResourceType.ENDPOINTS)
 """The types that reveal instance addresses. Routes are sent to all clients, even if they name

@@ -25,12 +25,11 @@ from kvstore.extensions.mesh.xds.cache import CacheSubscriber, ResourceCache
 from kvstore.extensions.mesh.xds.invalidation import scope_of_change
 from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
 from kvstore.extensions.mesh.xds.stream import EndpointSubscriber, XdsStream, proxy_of
-from kvstore.frontends.grpc.call import StreamWriter
-from kvstore.model.names import ServiceName
-from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
-from kvstore.registry.subscribers import AckTracker
-from kvstore.store.node.users import Principal as User
-from kvstore.store.node.users import Users
+from kvstore.frontends.grpc.interface import StreamWriter
+from kvstore.model.interface import ServiceName
+from kvstore.registry.interface import AckTracker, Catalog, CatalogEntry, Delta
+from kvstore.store.node.interface import Users
+from kvstore.store.statemachine import Principal as User
 
 NOTIFY_BATCH_SIZE: Final = 50
 """Clients notified per event loop iteration. Each send takes 0.1 ms."""

@@ -27,7 +27,7 @@ from kvstore.extensions.mesh.registry_entries import ServiceEntry
 from kvstore.extensions.mesh.routing import VirtualService
 from kvstore.extensions.mesh.traffic import DestinationRule
 from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 _AUTH_POLICIES: Final = (AuthorizationPolicy, RequestAuthentication)
 

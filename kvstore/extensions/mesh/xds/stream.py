@@ -30,8 +30,8 @@ from kvstore.extensions.mesh.xds.messages import (
 )
 from kvstore.extensions.mesh.xds.session import MANY_RESOURCES, Push
 from kvstore.extensions.mesh.xds.sotw import SotwSession
-from kvstore.frontends.grpc.call import StreamWriter
-from kvstore.model.names import ServiceName
+from kvstore.frontends.grpc.interface import StreamWriter
+from kvstore.model.interface import ServiceName
 
 _LOG = logging.getLogger(__name__)
 

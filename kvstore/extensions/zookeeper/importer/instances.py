@@ -10,9 +10,8 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from kvstore.agent.importer import limits
-from kvstore.agent.importer.source import SourceError, SourceSnapshot
-from kvstore.base.tasks import wait_event
+from kvstore.agent.importer.interface import SourceError, SourceSnapshot, limits
+from kvstore.base.async_interface import wait_event
 from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,
@@ -22,7 +21,7 @@ from kvstore.extensions.zookeeper.importer.client import (
 )
 from kvstore.extensions.zookeeper.model import from_node
 from kvstore.model.instances import Instance, Status
-from kvstore.model.names import InstanceName, ValidationError
+from kvstore.model.interface import InstanceName, ValidationError
 
 
 class ZooKeeperSource:

@@ -12,13 +12,12 @@ import click
 
 from kvstore.base.extras import missing_extra
 from kvstore.base.text_files import read_text
-from kvstore.cli.exits import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args
 from kvstore.cli.import_sources import SourceKind
-from kvstore.cli.options import with_options
+from kvstore.cli.interface import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args, with_options
 from kvstore.cli.passwords import split_user
 
 if TYPE_CHECKING:
-    from kvstore.agent.importer.source import Source
+    from kvstore.agent.importer.interface import Source
     from kvstore.cli.service_output.import_report import ImportReporter
     from kvstore.client.aio import AsyncClient
     from kvstore.extensions.zookeeper.importer.client import (
@@ -154,7 +153,7 @@ def _read_digests(file: str) -> list[str]:
 def _check_tls(cacert: str, cert: str, key: str) -> None:
     import ssl
 
-    from kvstore.base.tls_contexts import new_context
+    from kvstore.base.async_interface import new_context
 
     if key and not cert:
         raise bad_args("--source-key requires --source-cert")
@@ -175,7 +174,7 @@ async def zookeeper_client(
     ensemble: Ensemble, credentials: ZooKeeperCredentials
 ) -> AsyncIterator[ZooKeeperClient]:
     """Provides a client, closes it afterwards, and converts its errors to CliError."""
-    from kvstore.agent.importer.source import SourceError
+    from kvstore.agent.importer.interface import SourceError
     from kvstore.extensions.zookeeper.importer.client import ZooKeeperClient
 
     try:

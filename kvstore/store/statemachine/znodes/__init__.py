@@ -26,6 +26,7 @@ from kvstore.store.statemachine.znodes.reads import (
     changed_session,
     ended_session,
     node_events,
+    select_changes,
 )
 from kvstore.store.statemachine.znodes.records import (
     EPHEMERAL,
@@ -133,4 +134,5 @@ __all__ = (
     "read_counters",
     "read_node",
     "resolved",
+    "select_changes",
 )

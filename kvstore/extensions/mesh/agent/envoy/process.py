@@ -16,12 +16,17 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.agent.child_process import ChildProcess
-from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.limits import ENVOY_THREADS, RESTART_MAX_S, RESTART_MIN_S, STABLE_S
-from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.agent.interface import (
+    ENVOY_THREADS,
+    RESTART_MAX_S,
+    RESTART_MIN_S,
+    STABLE_S,
+    AgentExit,
+    StartError,
+)
+from kvstore.agent.runtime_interface import PERMANENT_ERRORS, ChildProcess
+from kvstore.base.async_interface import cancel_and_wait
 from kvstore.base.extras import missing_extra
-from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S
 from kvstore.extensions.mesh.issuers import ISSUERS
 from kvstore.extensions.mesh.reauthorization import OpenStream, parse_stream_report

@@ -15,11 +15,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from kvstore.agent.config import ServiceConfig
-from kvstore.agent.exits import AgentExit, StartError
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.agent.interface import AgentExit, ServiceConfig, StartError
+from kvstore.base.async_interface import cancel_and_wait
+from kvstore.client import KvError
 from kvstore.client.aio import AsyncClient, AsyncTreeCache
-from kvstore.client.errors import KvError
 from kvstore.errors import Code
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.access_log import STDOUT, AccessLog, resolve_log_path

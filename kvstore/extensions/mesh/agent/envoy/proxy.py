@@ -17,11 +17,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.agent.config import MeshConfig, ServiceConfig
-from kvstore.agent.exits import StartError
+from kvstore.agent.interface import MeshConfig, ServiceConfig, StartError
+from kvstore.client import KvError
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
-from kvstore.client.errors import KvError
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError

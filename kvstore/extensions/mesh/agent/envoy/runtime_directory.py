@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.exits import AgentExit, StartError
+from kvstore.agent.interface import AgentExit, StartError
 
 _LOG = logging.getLogger(__name__)
 _CLEANUP: Final = 'trap "" HUP INT QUIT TERM; read -r _; exec rm -rf -- "$FOLDER"'

@@ -19,9 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent import limits as agent_limits
-from kvstore.agent.config import ConfigError, ServiceConfig
-from kvstore.agent.exits import AgentExit, StartError
+from kvstore.agent.interface import AgentExit, ConfigError, ServiceConfig, StartError
+from kvstore.agent.interface import limits as agent_limits
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
@@ -36,8 +35,7 @@ from kvstore.extensions.mesh.agent.gateway.certificate import Certificate
 from kvstore.extensions.mesh.agent.gateway.credentials import CREDENTIALS_SCAN_S, Credentials
 from kvstore.extensions.mesh.agent.gateway.ports import allocate_ports
 from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, GatewayReport, port_key
-from kvstore.model.limits import METADATA_BYTES_MAX
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import METADATA_BYTES_MAX, ServiceName
 
 DNS_S: Final = 5.0
 """How long clients may cache a gateway's DNS record."""

@@ -15,12 +15,10 @@ import logging
 from collections.abc import Container, Iterable
 from typing import Any, Final
 
-from kvstore.agent import limits
-from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.agent.interface import limits
+from kvstore.agent.runtime_interface import PERMANENT_ERRORS
+from kvstore.client import KeyValue, KvError, ModRevision, Put, WatchCompacted
 from kvstore.client.aio import AsyncClient
-from kvstore.client.errors import KvError, WatchCompacted
-from kvstore.client.txn import ModRevision, Put
-from kvstore.client.values import KeyValue
 from kvstore.extensions.mesh.common_types import Protocol, application_ports, protocol_of
 from kvstore.extensions.mesh.gateway_hostnames import (
     GATEWAYS_PREFIX,
@@ -30,7 +28,7 @@ from kvstore.extensions.mesh.gateway_hostnames import (
     resource_name,
 )
 from kvstore.extensions.mesh.names import ResourceName, resource_key
-from kvstore.model.names import (
+from kvstore.model.interface import (
     SERVICES_PREFIX,
     ServiceName,
     ValidationError,

@@ -20,11 +20,10 @@ from typing import Final
 
 import h11
 
-from kvstore.base.async_import import load
-from kvstore.base.listeners import ConnectionListener
+from kvstore.base.async_interface import ConnectionListener, load
 from kvstore.extensions.mesh.issuers import KeyRequest, format_key_status
 from kvstore.extensions.mesh.key_sets import NO_KEYS
-from kvstore.model.checks.probes import one_line
+from kvstore.model.checks.probe_interface import one_line
 
 ISSUERS_MAX: Final = 256
 """Maximum number of issuers per Envoy."""

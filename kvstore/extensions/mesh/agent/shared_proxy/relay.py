@@ -22,12 +22,12 @@ from envoy.config.core.v3.base_pb2 import Node
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 from google.protobuf.json_format import ParseDict
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.async_interface import cancel_and_wait
+from kvstore.client import KvError
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.platform import CLOSED_CHANNEL
 from kvstore.client.call import Method
 from kvstore.client.endpoints import Rotation
-from kvstore.client.errors import KvError
 from kvstore.errors import Code
 from kvstore.extensions.mesh.agent.shared_proxy.names import (
     SEPARATOR,

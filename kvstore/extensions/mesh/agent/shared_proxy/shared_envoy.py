@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent.config import MeshConfig, ServiceConfig
+from kvstore.agent.interface import MeshConfig, ServiceConfig
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy import limits

@@ -14,13 +14,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.config import ServiceConfig
-from kvstore.agent.registration import RegistrationRejectedError
+from kvstore.agent.interface import ServiceConfig
+from kvstore.agent.runtime_interface import RegistrationRejectedError
 from kvstore.extensions.mesh.agent.envoy.addresses import parse_proc_address
 from kvstore.extensions.mesh.agent.envoy.check import READY, EnvoyCheck, EnvoyState
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.extensions.mesh.agent.sidecar.environment import LOOPBACK
-from kvstore.model.checks.thresholds import CheckStatus
+from kvstore.model.checks.interface import CheckStatus
 
 _LOG = logging.getLogger(__name__)
 _STARTING: Final = EnvoyState(CheckStatus.STARTING, "the application is not listening yet")

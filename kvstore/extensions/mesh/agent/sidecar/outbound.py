@@ -16,22 +16,18 @@ import logging
 from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvstore.agent import limits
-from kvstore.agent.config import ServiceConfig
-from kvstore.agent.exits import AgentExit, StartError
-from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.agent.interface import AgentExit, ServiceConfig, StartError, limits
+from kvstore.agent.runtime_interface import PERMANENT_ERRORS
+from kvstore.client import Get, KeyValue, KvError, ModRevision, Put, RangeResult
 from kvstore.client.aio import AsyncClient
-from kvstore.client.errors import KvError
-from kvstore.client.registry.values import Health, Instance, Selection
-from kvstore.client.txn import Get, ModRevision, Put
-from kvstore.client.values import KeyValue, RangeResult
+from kvstore.client.registry import Health, Instance, Selection
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address
 from kvstore.extensions.mesh.agent.envoy.port_claims import PORT_MAX
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, parse_upstreams
 from kvstore.extensions.mesh.common_types import application_ports
-from kvstore.model.names import ADDRESSES_PREFIX, ServiceName, address_key
+from kvstore.model.interface import ADDRESSES_PREFIX, ServiceName, address_key
 
 PORT_STEP: Final = 10_000
 """Offset of a sidecar's port from a port that the application may use."""

@@ -11,12 +11,11 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from kvstore.agent.registration import PERMANENT_ERRORS
-from kvstore.base.async_import import load
-from kvstore.client import mesh
+from kvstore.agent.runtime_interface import PERMANENT_ERRORS
+from kvstore.base.async_interface import load
+from kvstore.client import KvError, mesh
 from kvstore.client.aio import AsyncClient
-from kvstore.client.errors import KvError
-from kvstore.client.registry.values import Health, Selection
+from kvstore.client.registry import Health, Selection
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
@@ -39,7 +38,7 @@ from kvstore.extensions.mesh.names import (
     resource_key,
 )
 from kvstore.extensions.mesh.registry_entries import KubernetesService, ServiceEntry
-from kvstore.model.names import ValidationError
+from kvstore.model.interface import ValidationError
 
 _LOG = logging.getLogger(__name__)
 

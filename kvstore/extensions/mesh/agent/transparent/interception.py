@@ -18,9 +18,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
-from kvstore.agent.exits import AgentExit, StartError
-from kvstore.base.backoff import exponential_s
+from kvstore.agent.interface import AgentExit, MeshConfig, OpenPort, ServiceConfig, StartError
+from kvstore.base.async_interface import exponential_s
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
@@ -41,9 +40,8 @@ from kvstore.extensions.mesh.agent.transparent.rules import (
 )
 from kvstore.extensions.mesh.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.envoy.names import CALL
-from kvstore.model.checks.probes import Prober, Target
-from kvstore.model.checks.spec import Check
-from kvstore.model.checks.thresholds import ProbeResult
+from kvstore.model.checks.interface import Check, ProbeResult
+from kvstore.model.checks.probe_interface import Prober, Target
 
 _LOG = logging.getLogger(__name__)
 

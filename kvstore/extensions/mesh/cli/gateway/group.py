@@ -7,9 +7,7 @@ from typing import Any
 
 import click
 
-from kvstore.cli.context import Session
-from kvstore.cli.exits import CliError
-from kvstore.cli.options import ClientGroup
+from kvstore.cli.interface import ClientGroup, CliError, Session
 from kvstore.client.call import Unary
 from kvstore.errors import Code, EtcdError
 

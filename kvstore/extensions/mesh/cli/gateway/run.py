@@ -16,8 +16,9 @@ from kvstore.agent.commands.common import (
     parse_flag,
     run_agent,
 )
-from kvstore.agent.config import (
+from kvstore.agent.interface import (
     AgentConfig,
+    AgentExit,
     ConfigError,
     GatewayConfig,
     ServiceConfig,
@@ -27,13 +28,9 @@ from kvstore.agent.config import (
     parse_listen,
     parse_pairs,
 )
-from kvstore.agent.exits import AgentExit
 from kvstore.base.go_values import BadValueError, parse_size
-from kvstore.cli.context import Session
-from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import RenamedOption
-from kvstore.cli.printers import emit
-from kvstore.cli.service_output.arguments import namespace_option
+from kvstore.cli.interface import RenamedOption, Session, emit, importing_grpc
+from kvstore.cli.service_output.interface import namespace_option
 from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options
 from kvstore.extensions.mesh.cli.gateway.group import gateway
 from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
@@ -197,7 +194,7 @@ def run(session: Session, /, **options: Any) -> None:
     with config_errors_as_usage():
         config = _config(options, session)
     with importing_grpc():
-        from kvstore.agent.agent import Agent
+        from kvstore.agent.runtime_interface import Agent
         from kvstore.extensions.mesh.agent.envoy.access_log import STDOUT, resolve_log_path
 
     def on_ready() -> None:

@@ -9,12 +9,8 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session
-from kvstore.cli.exits import CliError
-from kvstore.cli.options import DURATION, ServiceGroup
-from kvstore.cli.printers import emit
-from kvstore.cli.service_output.present import print_result
-from kvstore.cli.service_output.views import TableView
+from kvstore.cli.interface import DURATION, CliError, ServiceGroup, Session, emit
+from kvstore.cli.service_output.interface import TableView, print_result
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 
 _FILE = click.Path(dir_okay=False, exists=True, path_type=Path)

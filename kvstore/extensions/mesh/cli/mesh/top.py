@@ -9,11 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.cli.context import Session
-from kvstore.cli.printers import emit
-from kvstore.cli.service_output.present import now_ms, print_notes, show, show_json
-from kvstore.cli.service_output.times import format_time
-from kvstore.cli.top_common import LiveCommand, is_live, text_options
+from kvstore.cli.interface import LiveCommand, Session, emit, is_live, text_options
+from kvstore.cli.service_output.interface import format_time, now_ms, print_notes, show, show_json
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
 
@@ -69,7 +66,7 @@ def top(session: Session, /, interval: float, count: int | None) -> None:
 
 
 def _run_interactive(reports: TrafficReports, refresh: Callable[[], None]) -> None:
-    from kvstore.cli.service_output.columns import Style
+    from kvstore.cli.service_output.interface import Style
     from kvstore.cli.service_output.terminal import Terminal
     from kvstore.extensions.mesh.cli.traffic import SortState, handle_key, render_frame
 

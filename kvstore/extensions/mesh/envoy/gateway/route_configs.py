@@ -54,7 +54,7 @@ from kvstore.extensions.mesh.envoy.routes import table, translate_web_calls
 from kvstore.extensions.mesh.names import Host, covers, host_of_service
 from kvstore.extensions.mesh.precedence import routes_for, virtual_service_of
 from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Retries, Target
-from kvstore.model.names import ServiceName
+from kvstore.model.interface import ServiceName
 
 GATEWAY_HOST_CACHE_SIZE: Final = 65_536
 """Number of serialized gateway virtual hosts to cache, at about 500 bytes each."""
