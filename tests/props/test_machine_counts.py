@@ -24,7 +24,12 @@ pytestmark = pytest.mark.integration
 _KEYS = [b"%02d" % number for number in range(60)]
 _KEYS += [b"\0", b"0\0", b"07\0", b"07\0\xff", b"3" * 30, b"3" * 30 + b"4", b"\xff"]
 _ENDS = [b"\0", b"", b"\xff\xff", *_KEYS]
-_BOUNDS = {"COUNT_SEGMENTS": 12, "COUNT_CHANGES": 4, "COUNT_BOUNDARY_BYTES": 20}
+_BOUNDS = {
+    "COUNT_SEGMENTS": 12,
+    "COUNT_CHANGES": 4,
+    "COUNT_BOUNDARY_BYTES": 20,
+    "COUNT_RANGE_KEYS": 3,
+}
 """Limits small enough to be exceeded constantly."""
 
 

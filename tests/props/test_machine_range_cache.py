@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import nullcontext
 from itertools import pairwise
+from typing import Any, cast
 from unittest.mock import patch
 
 import pytest
@@ -15,6 +16,7 @@ from kvstore.errors import EtcdError
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
+    LeaseGrantRequest,
     PutRequest,
     RangeRequest,
     RequestOp,
@@ -23,7 +25,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.store.statemachine import StateMachine, StateView, run
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import RANGE_CACHE_BYTES
-from kvstore.store.statemachine.range_cache import RangeCache
+from kvstore.store.statemachine.range_cache import PairCache, RangeCache
 from kvstore.store.statemachine.ranges import RangeReader, RangeResult
 from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
@@ -33,9 +35,11 @@ _KEYS = [b"k%02d" % number for number in range(40)] + [
     b"k\x00",
     b"k01\x00",
     b"k01\x00\xff",
+    b"k02" + b"long" * 40,
     b"\xff",
 ]
 _SMALL_BYTES = 3000
+_LEASES = (7, -1, 2**62)
 
 
 def _key(rng: random.Random) -> bytes:
@@ -44,7 +48,8 @@ def _key(rng: random.Random) -> bytes:
 
 def _put(rng: random.Random) -> PutRequest:
     size = rng.choice((0, 3, 3, 200, 5000))
-    return PutRequest(key=_key(rng), value=b"%d" % rng.randrange(1000) * size)
+    value = b"%d" % rng.randrange(1000) * size
+    return PutRequest(key=_key(rng), value=value, lease=rng.choice((0, 0, *_LEASES)))
 
 
 def _delete(rng: random.Random) -> DeleteRangeRequest:
@@ -70,12 +75,15 @@ def _write(rng: random.Random, bench: Bench) -> None:
 
 
 def _range(rng: random.Random, view: StateView) -> RangeRequest:
-    end = rng.choice((b"\x00", b"l", b"k2", _key(rng)))
+    end = rng.choice((b"\x00", b"", b"l", b"k2", _key(rng)))
     return RangeRequest(
         key=rng.choice((b"\x00", b"k", _key(rng))),
         range_end=end,
         limit=rng.choice((0, 0, 1, 3, 10)),
-        keys_only=rng.random() < 0.1,
+        keys_only=rng.random() < 0.4,
+        count_only=rng.random() < 0.1,
+        sort_order=rng.choice(("NONE", "NONE", "NONE", "ASCEND", "DESCEND")),
+        sort_target=rng.choice(("KEY",) * 8 + ("MOD", "CREATE", "VERSION", "VALUE")),
         revision=rng.choice((0, 0, 0, max(1, view.revision - rng.randrange(5)))),
     )
 
@@ -124,6 +132,11 @@ class _Reader:
 
 
 def _exact(cache: RangeCache) -> None:
+    _exact_blocks(cache.pairs)
+    _exact_blocks(cache.keys_only)
+
+
+def _exact_blocks(cache: PairCache) -> None:
     """Checks that the blocks are sorted, disjoint, consistent and correctly accounted for."""
     blocks = [cache._blocks[start] for start in cache._starts]
     assert len(blocks) == len(cache._blocks)
@@ -146,9 +159,9 @@ def test_cached_ranges_match_store(max_bytes: int, tiny: bool, seed: int, length
     bench = Bench(MemoryStore(StateMachine.TABLES))
     bench.machine._cache = RangeCache(bench.machine.revision, max_bytes)
     readers: list[_Reader] = []
-    few = patch("kvstore.store.statemachine.range_cache.RANGE_CACHE_KEYS", 1)
     slices = tiny_slices() if tiny else nullcontext()
-    with few, slices, patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 6):
+    with slices, patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 6):
+        bench.apply_all([LeaseGrantRequest(ID=each, TTL=60) for each in _LEASES])
         bench.apply_all([PutRequest(key=key, value=b"first") for key in _KEYS[::2]])
         for _ in range(length):
             _write(rng, bench)
@@ -186,8 +199,28 @@ def test_view_may_be_ahead_of_cache() -> None:
         before = RangeReader(view._txn, cached_revision, -1, None, cache)
         for _ in range(2):
             assert _same(_outcome(before.range(request)), _stored(before, request))
-        assert cache._cost
+        assert cache.pairs._cost
         cache.committed(changes, view.revision)
         after = RangeReader(view._txn, view.revision, -1, None, cache)
         for _ in range(2):
             assert _same(_outcome(after.range(request)), _stored(after, request))
+
+
+@pytest.mark.parametrize("keys", [1, 40, 700])
+@pytest.mark.parametrize(
+    "options", [{"keys_only": True}, {"limit": 10}, {"limit": 10, "keys_only": True}]
+)
+def test_repeated_range_does_not_scan_while_keys_change(keys: int, options: dict[str, Any]) -> None:
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    bench.apply_all([PutRequest(key=b"k%03d" % number) for number in range(keys)])
+    bench.apply_all([PutRequest(key=key) for key in (b"a", b"z", *[b"k000"] * 4)])
+    request = RangeRequest(key=b"k", range_end=b"l", **options)
+    with bench.machine.view() as view:
+        # The range's bounds then lie inside segments whose counts are known.
+        run(view.range(RangeRequest(key=b"\x00", range_end=b"\x00", count_only=True)))
+        run(view.range(request))
+    for key in (b"k0", b"k000", b"k00"):
+        bench.put(key, b"changed")
+        with bench.machine.view() as view:
+            without_store = view._reader._replace(txn=cast("Any", None))
+            assert _same(run(without_store.range(request)), _stored(view._reader, request))

@@ -39,6 +39,7 @@ LIMITS = {
     "store.statemachine.auth.state": {"_CACHE_MAX": 32},
     "store.statemachine.limits": {
         "COUNT_CHANGES": 128,
+        "COUNT_SEGMENTS": 32,
         "JOURNAL_MAX_RECORDS": 200,
         "OVERWRITTEN_RANGES": 16,
         "RANGE_CACHE_BLOCKS": 16,

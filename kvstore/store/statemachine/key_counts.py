@@ -2,7 +2,8 @@
 
 The `keys` table is divided into segments of a few hundred keys. A segment's count is cached once it
 is known, and updated by every commit that creates or deletes a key in it. The count of a large
-range is then a sum, and only the segments at its two ends are scanned.
+range is then a sum. The first count scans the segments at its two ends and splits them there, so
+the next one scans nothing.
 
 Recent creations and deletions are also tracked individually. This gives correct counts for a view
 that is older than the last commit, and for a count that spans many slices while writes continue.
@@ -19,11 +20,12 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     COUNT_BOUNDARY_BYTES,
     COUNT_CHANGES,
+    COUNT_RANGE_KEYS,
     COUNT_SEGMENT_KEYS,
     COUNT_SEGMENTS,
     SLICE_COUNTED,
 )
-from kvstore.store.statemachine.mvcc import walk
+from kvstore.store.statemachine.mvcc import has_versions, walk
 from kvstore.store.statemachine.results import DELETE, Change
 from kvstore.store.statemachine.tables import AFTER_ALL_STAMPS, floor_of, ordered_key
 from kvstore.store.storage.store import ReadTxn
@@ -172,17 +174,16 @@ class LiveCounts:
         count = len(found)
         reached = edge if resume is None else resume
         # A short range is not worth its own segment.
-        if keep and (edge != stop or resume is not None or count >= want // 4):
+        is_part = reached != stop or self._boundaries[after - 1] == start
+        if keep and (is_part or has_versions(found, COUNT_RANGE_KEYS)):
             self._cache_count((start, reached), count, revision)
         return count, None if reached == stop else reached
 
     def _cache_count(self, span: tuple[bytes, bytes | None], count: int, revision: int) -> None:
-        """Caches the count of a span that lies within one segment whose count is unknown."""
+        """Caches the count of a span that lies within one segment."""
         start, stop = span
         at = bisect_right(self._boundaries, start) - 1
-        if self._counts[at] != _UNKNOWN or len(start) > COUNT_BOUNDARY_BYTES:
-            return
-        if stop is not None and len(stop) > COUNT_BOUNDARY_BYTES:
+        if max(len(start), len(stop or b"")) > COUNT_BOUNDARY_BYTES:
             return
         if self._boundaries[at] != start:
             at += 1
@@ -197,11 +198,11 @@ class LiveCounts:
 
     def _split(self, at: int, boundary: bytes) -> None:
         self._boundaries.insert(at, boundary)
-        self._counts.insert(at, _UNKNOWN)
+        self._counts[at - 1 : at] = [_UNKNOWN, _UNKNOWN]
 
     def _merge(self) -> None:
-        """Doubles the segment size and merges adjacent segments."""
-        self._segment_keys *= 2
+        """Merges adjacent segments, up to a size at which half as many cover the counted keys."""
+        self._segment_keys = max(COUNT_SEGMENT_KEYS, 4 * sum(self._counts) // COUNT_SEGMENTS)
         boundaries, counts = [b""], [self._counts[0]]
         for boundary, count in zip(self._boundaries[1:], self._counts[1:], strict=True):
             last = counts[-1]

@@ -57,6 +57,9 @@ COUNT_SEGMENT_KEYS = 512
 COUNT_SEGMENTS = 16_384
 """The number of keys per counted segment, and the maximum number of segments. Segments grow in
 larger stores."""
+COUNT_RANGE_KEYS = 32
+"""The minimum number of keys in a range that gets its own segment, counted as for
+RANGE_CACHE_KEYS."""
 COUNT_BOUNDARY_BYTES = 512
 """The maximum key length for a segment boundary. With these limits, the counts take about 5 MB, or
 30 MB with long keys."""
@@ -108,17 +111,19 @@ FOLDER_CACHE_BYTES = 16 * 1024**2
 
 RANGE_CACHE_BYTES = 32 * 1024**2
 """The capacity of the range cache: about 100,000 pairs of 100 bytes."""
+RANGE_CACHE_KEYS_ONLY_BYTES = 16 * 1024**2
+"""Its further capacity for pairs without values: about 100,000 keys of 25 bytes."""
 RANGE_CACHE_BLOCKS = 4096
 """The maximum number of cached blocks. Every change locates its block by binary search."""
 RANGE_CACHE_KEYS = 4
-"""The minimum number of keys in a cached block."""
+"""The minimum number of keys in a cached block. A key counts once for each of its versions."""
 RANGE_CACHE_PAIR_MAX = 4096
 """The maximum size of a cached pair. For larger ones, copying costs more than the lookup."""
 RANGE_CACHE_ENTRY_BYTES = 96
 """The memory overhead of a cache entry in addition to its key and pair."""
 RANGE_CACHE_SLICES = 4
-"""The maximum number of blocks that one request may add, so that a full scan cannot flush the
-cache."""
+"""The maximum number of blocks that one request may add once the cache is half full, so that a full
+scan cannot flush it."""
 
 SLICE_BATCH = 128
 """The number of BATCH items applied per slice (about 40 µs each, including the journal)."""

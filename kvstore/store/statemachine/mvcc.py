@@ -135,6 +135,13 @@ def _scan_run(
     return None, left
 
 
+def has_versions(found: list[LiveVersion], at_least: int) -> bool:
+    """Returns whether these keys have had this many versions, which a scan may have to pass."""
+    return (
+        len(found) >= at_least or sum([read_version(*item).version for item in found]) >= at_least
+    )
+
+
 def _skip(txn: ReadTxn, ordered: bytes, floor: bytes) -> bytes | None:
     dead = txn.index
     return dead.skip(txn, ordered, floor) if isinstance(dead, DeadRanges) else None

@@ -7,6 +7,9 @@ which a block is valid, and older reads go to the store.
 
 Only pairs that were read are cached, up to RANGE_CACHE_BYTES. A block that is written often and not
 read is evicted, so writes incur overhead only while there are readers.
+
+Pairs without values have blocks of their own, up to RANGE_CACHE_KEYS_ONLY_BYTES. They are small
+whatever the size of the values, and a response is a join of them too.
 """
 
 from __future__ import annotations
@@ -21,11 +24,12 @@ from kvstore.store.statemachine.limits import (
     RANGE_CACHE_BLOCKS,
     RANGE_CACHE_BYTES,
     RANGE_CACHE_ENTRY_BYTES,
-    RANGE_CACHE_KEYS,
+    RANGE_CACHE_KEYS_ONLY_BYTES,
     RANGE_CACHE_PAIR_MAX,
 )
 from kvstore.store.statemachine.results import PUT, Change
 from kvstore.store.statemachine.tables import AFTER_ALL_STAMPS, ordered_key
+from kvstore.store.statemachine.wire import without_value
 
 _KVS: Final = b"\x12"
 _CHEAPER: Final = 16
@@ -75,16 +79,16 @@ class _Block:
         self.unread = 0
         """The number of changes since the block was last read."""
 
-    def change(self, key: bytes, change: Change) -> int:
-        """Applies a committed change. Returns the change in the block's size."""
+    def change(self, key: bytes, pair: bytes, revision: int) -> int:
+        """Applies a put, or a deletion if `pair` is empty. Returns the change in size."""
         keys, fields = self.keys, self.fields
         at = bisect_left(keys, key)
         exists = at < len(keys) and keys[at] == key
-        self.since = change.revision
+        self.since = revision
         self.unread += 1
         before = len(fields[at]) if exists else 0
-        if change.kind == PUT:
-            field = b"".join((_KVS, varint(len(change.kv)), change.kv))
+        if pair:
+            field = b"".join((_KVS, varint(len(pair)), pair))
             if exists:
                 fields[at] = field
                 return len(field) - before
@@ -98,26 +102,45 @@ class _Block:
 
 
 class RangeCache:
-    """Disjoint blocks of the state at `revision`.
+    """The cached ranges of one state machine."""
+
+    def __init__(self, revision: int, max_bytes: int = RANGE_CACHE_BYTES) -> None:
+        self.pairs = PairCache(revision, max_bytes, False)
+        self.keys_only = PairCache(revision, min(max_bytes, RANGE_CACHE_KEYS_ONLY_BYTES), True)
+        self.folders = FolderCache(revision)
+
+    def committed(self, changes: Sequence[Change] | None, revision: int) -> None:
+        """Updates the cache after a commit. `changes` is None if there were too many to list."""
+        self.pairs.committed(changes, revision)
+        self.keys_only.committed(changes, revision)
+        self.folders.committed(changes, revision)
+
+
+class PairCache:
+    """Disjoint blocks of the state at `revision`, either all with values or all without.
 
     The state machine reports each commit as it takes effect. A block is invisible to readers whose
     revision or view predates its last change.
     """
 
-    def __init__(self, revision: int, max_bytes: int = RANGE_CACHE_BYTES) -> None:
+    def __init__(self, revision: int, max_bytes: int, keys_only: bool) -> None:
         self.revision = revision
         """The latest revision reflected in the blocks."""
         self._max_bytes = max_bytes
+        self._keys_only = keys_only
         self._cost = 0
         self._starts: list[bytes] = []
         self._blocks: dict[bytes, _Block] = {}
         """The blocks by start position, in eviction order."""
-        self.folders = FolderCache(revision)
+
+    @property
+    def is_half_empty(self) -> bool:
+        """Whether a long scan may add blocks, because they would evict no others."""
+        return 2 * self._cost < self._max_bytes and 2 * len(self._starts) < RANGE_CACHE_BLOCKS
 
     def committed(self, changes: Sequence[Change] | None, revision: int) -> None:
-        """Updates the cache after a commit. `changes` is None if there were too many to list."""
+        """See `RangeCache.committed`."""
         self.revision = revision
-        self.folders.committed(changes, revision)
         if changes is None:
             self._starts.clear()
             self._blocks.clear()
@@ -165,9 +188,10 @@ class RangeCache:
     ) -> None:
         """Caches all keys that are live at `revision` in a span that overlaps no block.
 
-        Spans with few keys or large values are skipped, because caching would not speed them up.
+        There must be at least one. Spans with large pairs are skipped, because caching would not
+        speed them up.
         """
-        if len(keys) < RANGE_CACHE_KEYS or max(map(len, fields)) > RANGE_CACHE_PAIR_MAX:
+        if max(map(len, fields)) > RANGE_CACHE_PAIR_MAX:
             return
         block = _Block(*span, keys, fields, self.revision)
         insort(self._starts, block.start)
@@ -188,12 +212,15 @@ class RangeCache:
         block = self._at(key)
         if block is None:
             return
-        more = block.change(key, change)
+        pair = change.kv if change.kind == PUT else b""
+        if pair and self._keys_only:
+            pair = without_value(pair, change.lease)
+        more = block.change(key, pair, change.revision)
         block.cost += more
         self._cost += more
         if (
             block.unread > len(block.keys)
-            or len(change.kv) > RANGE_CACHE_PAIR_MAX
+            or len(pair) > RANGE_CACHE_PAIR_MAX
             or self._cost > self._max_bytes
         ):
             self._drop(block)

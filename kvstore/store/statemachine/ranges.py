@@ -18,12 +18,19 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.key_counts import LiveCounts
 from kvstore.store.statemachine.limits import (
     COUNT_CACHE_ENTRIES,
+    RANGE_CACHE_KEYS,
     RANGE_CACHE_SLICES,
     SLICE_RECORDS,
     SLICE_VALUES,
 )
-from kvstore.store.statemachine.mvcc import LiveVersion, fetch, missing_revision_error, walk
-from kvstore.store.statemachine.range_cache import PairRun, RangeCache, kvs_fields
+from kvstore.store.statemachine.mvcc import (
+    LiveVersion,
+    fetch,
+    has_versions,
+    missing_revision_error,
+    walk,
+)
+from kvstore.store.statemachine.range_cache import PairCache, PairRun, RangeCache, kvs_fields
 from kvstore.store.statemachine.tables import (
     AFTER_ALL_STAMPS,
     KEYS,
@@ -84,21 +91,14 @@ class CountCache:
     state.
     """
 
-    __slots__ = ("_counts", "live")
+    __slots__ = ("fixed", "live")
 
     def __init__(self, revision: int = 0) -> None:
         self.live = LiveCounts(revision)
-        self._counts: BoundedCache[tuple[bytes, bytes | None, int], int] = BoundedCache(
+        self.fixed: BoundedCache[tuple[bytes, bytes | None, int], int] = BoundedCache(
             COUNT_CACHE_ENTRIES
         )
-
-    def get(self, start: bytes, stop: bytes | None, revision: int) -> int | None:
-        """Returns the cached count of [start, stop) of `keys` at `revision`, or None."""
-        return self._counts.get((start, stop, revision))
-
-    def put(self, start: bytes, stop: bytes | None, revision: int, count: int) -> None:
-        """Caches a count, evicting the oldest if the cache is full."""
-        self._counts.put((start, stop, revision), count)
+        """The counts of [start, stop) of `keys`, by start, stop and revision."""
 
 
 class RangeReader(NamedTuple):
@@ -125,8 +125,13 @@ class RangeReader(NamedTuple):
             request.count_only or request.keys_only or _is_filtered(request)
         ):
             return self._point(request.key, revision)
-        result = yield from self._range(request, revision)
-        return result
+        bounds = range_bounds(request.key, request.range_end)
+        if request.count_only:
+            count = yield from self._count(*bounds, revision)
+            return RangeResult([int_field(_COUNT_FIELD, count)], count, False, 0, b"")
+        if _is_simple(request):
+            return (yield from self._in_key_order(request, bounds, revision))
+        return (yield from self._sorted(request, bounds, revision))
 
     def _point(self, key: bytes, revision: int) -> RangeResult:
         ordered = ordered_key(key)
@@ -140,17 +145,6 @@ class RangeReader(NamedTuple):
         body = b"".join((_KVS, varint(len(kv)), kv, _COUNT_ONE))
         return RangeResult([body], 1, False, 1, key)
 
-    def _range(self, request: RangeRequest, revision: int) -> Job[RangeResult]:
-        bounds = range_bounds(request.key, request.range_end)
-        if request.count_only:
-            count = yield from self._count(*bounds, revision)
-            return RangeResult([int_field(_COUNT_FIELD, count)], count, False, 0, b"")
-        if _is_simple(request):
-            result = yield from self._in_key_order(request, bounds, revision)
-        else:
-            result = yield from self._sorted(request, bounds, revision)
-        return result
-
     def _in_key_order(
         self, request: RangeRequest, bounds: tuple[bytes, bytes | None], revision: int
     ) -> Job[RangeResult]:
@@ -161,6 +155,9 @@ class RangeReader(NamedTuple):
         returned = spent = walks = 0
         last = b""
         position: bytes | None = start
+        cache: PairCache | None = None
+        if (caches := self.cache) is not None and request.range_end:
+            cache = caches.keys_only if request.keys_only else caches.pairs
         while position is not None and (not limit or returned < limit):
             if spent >= SLICE_VALUES:
                 yield
@@ -168,38 +165,29 @@ class RangeReader(NamedTuple):
 
             # Read each run from the cache if possible, otherwise from the store.
             want = limit - returned if limit else None
-            run = self._from_cache(request, (position, stop), revision, want)
+            run = None if cache is None else cache.take(position, stop, revision, want)
             if run is None:
                 walks += 1
-                keep = walks <= RANGE_CACHE_SLICES
-                run = self._from_store(request, (position, stop), revision, want, keep=keep)
+                is_current = cache is not None and cache.revision == revision
+                run = self._from_store(
+                    request, (position, stop), revision, want, cache if is_current else None, walks
+                )
             chunks.append(b"".join(run.fields))
             returned += len(run.fields)
             last = run.last or last
             spent += run.cost
             position = run.resume
 
-        # If the limit was reached, the rest of the range must still be counted.
+        # If the limit was reached, the range must still be counted. Unlike the end of the page, its
+        # bounds stay the same while keys come and go, so their segments are reused.
         count = returned
         if position is not None:
-            count += yield from self._rest(start, (position, stop), revision, returned)
+            count = yield from self._count(start, stop, revision)
         more = count > returned
         last_key = key_of_ordered(last) if last else b""
         if more and self.counts is not None:
-            self.counts.put(ordered_key(last_key + b"\x00"), stop, revision, count - returned)
+            self.counts.fixed.put((ordered_key(last_key + b"\0"), stop, revision), count - returned)
         return _result(chunks, count=count, more=more, returned=returned, last_key=last_key)
-
-    def _from_cache(
-        self,
-        request: RangeRequest,
-        span: tuple[bytes, bytes | None],
-        revision: int,
-        want: int | None,
-    ) -> PairRun | None:
-        """Returns the start of a span from the cache, or None on a miss."""
-        if self.cache is None or request.keys_only:
-            return None
-        return self.cache.take(*span, revision, want)
 
     def _from_store(
         self,
@@ -207,15 +195,13 @@ class RangeReader(NamedTuple):
         span: tuple[bytes, bytes | None],
         revision: int,
         want: int | None,
-        *,
-        keep: bool,
+        cache: PairCache | None,
+        walks: int,
     ) -> PairRun:
-        """Reads the start of a span from the store, up to the next cached block."""
+        """Reads the start of a span from the store, up to the next block of `cache`, which is at
+        `revision`. `walks` counts these calls for one request."""
         start, stop = span
-        edge, cache = stop, None
-        if self.cache is not None and self.cache.revision == revision and not request.keys_only:
-            cache = self.cache
-            edge = cache.gap_end(start, stop)
+        edge = stop if cache is None else cache.gap_end(start, stop)
         floor = floor_of(revision)
         found, resume = walk(self.txn, start, edge, floor=floor, want=want, records=SLICE_VALUES)
         cost = SLICE_VALUES
@@ -228,7 +214,11 @@ class RangeReader(NamedTuple):
             # than a slice.
             resume = resume[: -len(floor)]
         fields = self._encoded(request, found)
-        if cache is not None and keep:
+        if (
+            cache is not None
+            and (walks <= RANGE_CACHE_SLICES or cache.is_half_empty)
+            and has_versions(found, RANGE_CACHE_KEYS)
+        ):
             cache.keep((start, resume), [item[0][:-STAMP_BYTES] for item in found], fields)
         last = found[-1][0][:-STAMP_BYTES] if found else b""
         return PairRun(fields, last, None if resume == stop else resume, cost)
@@ -243,7 +233,7 @@ class RangeReader(NamedTuple):
         found, resume = yield from select(self.txn, bounds, revision, want)
         count = len(found)
         if resume is not None:
-            count += yield from self._rest(bounds[0], (resume, bounds[1]), revision, count)
+            count = yield from self._count(*bounds, revision)
         if _is_filtered(request):
             found = [item for item in found if _passes(request, item)]
         yield from self._sort(request, found)
@@ -259,23 +249,12 @@ class RangeReader(NamedTuple):
         return _result(chunks, count=count, more=more, returned=len(found), last_key=last_key)
 
     def _count(self, start: bytes, stop: bytes | None, revision: int) -> Job[int]:
-        cached = self.counts.get(start, stop, revision) if self.counts is not None else None
-        if cached is not None:
+        counts = self.counts or CountCache(_NO_REVISION)
+        if (cached := counts.fixed.get((start, stop, revision))) is not None:
             return cached
-        live = self.counts.live if self.counts is not None else LiveCounts(_NO_REVISION)
-        count = yield from live.count(self.txn, start, stop, revision)
-        if self.counts is not None and count > SLICE_RECORDS:
-            self.counts.put(start, stop, revision, count)
-        return count
-
-    def _rest(
-        self, start: bytes, rest: tuple[bytes, bytes | None], revision: int, before: int
-    ) -> Job[int]:
-        """Counts the keys after the first `before` keys from `start`."""
-        cached = self.counts.get(start, rest[1], revision) if self.counts is not None else None
-        if cached is not None:
-            return cached - before
-        count = yield from self._count(rest[0], rest[1], revision)
+        count = yield from counts.live.count(self.txn, start, stop, revision)
+        if count > SLICE_RECORDS:
+            counts.fixed.put((start, stop, revision), count)
         return count
 
     def _sort(self, request: RangeRequest, found: list[LiveVersion]) -> Job[None]:
@@ -321,15 +300,14 @@ def select(
     """Returns up to `want` live versions of a range in key order, and where to resume."""
     found: list[LiveVersion] = []
     floor = floor_of(revision)
-    position: bytes | None = bounds[0]
+    position = bounds[0]
     while True:
-        assert position is not None
         left = None if want is None else want - len(found)
         part = walk(txn, position, bounds[1], floor=floor, want=left, records=SLICE_RECORDS)
         found += part.found
+        if part.resume is None or (want is not None and len(found) >= want):
+            return found, part.resume
         position = part.resume
-        if position is None or (want is not None and len(found) >= want):
-            return found, position
         yield
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.protobuf_wire import varint
+from kvstore.base.protobuf_wire import int_field, read_varint, varint
 
 _MOD: Final = 0x18
 """The tag of a pair's mod_revision field."""
@@ -60,6 +60,14 @@ def key_span(kv: bytes) -> tuple[int, int]:
         size |= (kv[at] & 0x7F) << shift
         at, shift = at + 1, shift + 7
     return at, at + size
+
+
+def without_value(kv: bytes, lease: int) -> bytes:
+    """Removes the value from an encoded pair that has this lease."""
+    end = key_span(kv)[1]
+    for _ in range(3):  # create, mod and version
+        end = read_varint(kv, end + 1, len(kv))[1]
+    return kv[:end] + int_field(6, lease)
 
 
 def is_first_version(kv: bytes, mod_bytes: int) -> bool:

@@ -70,7 +70,7 @@ _TINY = _resolve(
         "live_counts.COUNT_SEGMENT_KEYS": 2,
         "live_counts.SLICE_COUNTED": 2,
         "mvcc.STALE_RUN": 1,
-        "range_cache.RANGE_CACHE_KEYS": 1,
+        "ranges.RANGE_CACHE_KEYS": 1,
         "ranges.SLICE_RECORDS": 2,
         "ranges.SLICE_VALUES": 2,
         "txn.SLICE_OPERATIONS": 1,
