@@ -26,10 +26,10 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
-from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body
+from kvstore.frontends.http.bodies import BodyTooLargeError, is_buffered, parse_body
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
-from kvstore.frontends.http.messages import exempt_from_slow_log, start_stream
+from kvstore.frontends.http.messages import exempt_from_slow_log, make_response, start_stream
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.security.settings import certificate_user
 
@@ -113,8 +113,8 @@ class EtcdJsonApi(HttpApi):
         result = await self._calls.unary(method, payload, caller)
         if len(result) <= limits.CHUNK_BYTES:
             text = write(route.response.FromString(result))
-            return web.Response(headers=OK_HEADERS, body=text.encode())
-        response = web.StreamResponse(headers=OK_HEADERS)
+            return _ok(request, text.encode())
+        response = _ok(request, None)
         write_chunk = await start_stream(request, response)
         if isinstance(request.transport, FlowControl):
             request.transport.source = result
@@ -134,7 +134,8 @@ class EtcdJsonApi(HttpApi):
         try:
             if isinstance(method, BidiMethod):
                 requests = self._payloads(route, self._bodies.objects(request, caller))
-                await self._calls.session(method, requests, caller, lines.send)
+                eager = is_buffered(request, limits.BUFFERED_BYTES)
+                await self._calls.session(method, requests, caller, lines.send, eager=eager)
             else:
                 await self._calls.stream(cast("StreamMethod", method), payload, caller, lines.send)
         except EtcdError as error:
@@ -206,7 +207,7 @@ class _LineWriter:
 
     async def send(self, message: bytes) -> None:
         if self.response is None:
-            self.response = web.StreamResponse(headers=OK_HEADERS)
+            self.response = _ok(self._request, None)
             self.write = await start_stream(self._request, self.response)
         if len(message) <= limits.CHUNK_BYTES:
             text = write(self._kind.FromString(message))
@@ -339,6 +340,7 @@ OK_HEADERS: Mapping[str, str] = {
     **TYPE_HEADERS,
     "Grpc-Metadata-Content-Type": "application/grpc",
 }
+_OK_LINES: Final = "".join(f"\r\n{k}: {v}" for k, v in OK_HEADERS.items() if k not in TYPE_HEADERS)
 
 _CLIENT_CLOSED_REQUEST = 499
 _STATUS: Mapping[Code, int] = {
@@ -360,6 +362,11 @@ _STATUS: Mapping[Code, int] = {
     Code.DATA_LOSS: HTTPStatus.INTERNAL_SERVER_ERROR,
     Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
 }
+
+
+def _ok(request: web.Request, body: bytes | None) -> web.Response:
+    """Returns a successful response. A `body` of None is streamed."""
+    return make_response(request, 200, dict(TYPE_HEADERS), body, _OK_LINES)
 
 
 def error_text(error: EtcdError) -> str:

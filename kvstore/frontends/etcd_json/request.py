@@ -16,7 +16,7 @@ from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.http2.requests import parse_timeout
 from kvstore.frontends.grpc.in_process import CallerInfo
-from kvstore.frontends.http.bodies import BODY_TIMEOUT, body_chunks, read_body
+from kvstore.frontends.http.bodies import BODY_TIMEOUT, body_chunks, is_buffered, read_body
 from kvstore.frontends.http.time_slicing import TimeSlice
 
 _METADATA_PREFIX = "grpc-metadata-"
@@ -63,8 +63,16 @@ class BodyReader:
         return await read_body(request, self._max_bytes, partial(self._authenticate, caller))
 
     async def objects(self, request: web.Request, caller: CallerInfo) -> AsyncIterator[bytes]:
-        """Yields the JSON objects of a streamed body as they are received. Raises EtcdError."""
+        """Yields the JSON objects of a streamed body as they are received. Raises EtcdError.
+
+        It never waits if the body has been received and has at most BUFFERED_BYTES.
+        """
         splitter = ObjectSplitter(self._max_bytes)
+        if is_buffered(request, limits.BUFFERED_BYTES):
+            for text in splitter.feed(request.content.read_nowait()):
+                yield text
+            splitter.end()
+            return
         reservation = BufferReservation()
         time_slice = TimeSlice()
         chunks = body_chunks(request)

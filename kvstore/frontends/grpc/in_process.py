@@ -191,19 +191,29 @@ class InProcessCalls:
             call.notify(b"", None)
 
     async def session(
-        self, method: BidiMethod, requests: AsyncIterator[bytes], caller: CallerInfo, send: Send
+        self,
+        method: BidiMethod,
+        requests: AsyncIterator[bytes],
+        caller: CallerInfo,
+        send: Send,
+        *,
+        eager: bool = False,
     ) -> None:
         """Runs a bidirectional method, forwarding requests and responses as they become
-        available."""
+        available. `eager` means that `requests` never waits, so it needs a task only if the
+        session makes it wait."""
         async with self._tracked(method, caller):
             writer = _InProcessWriter(caller)
             session = method.handler(writer)
-            reader = asyncio.create_task(self._read(method, session, writer, requests))
+            reader = None
             try:
+                if not (eager and await self._read(method, session, writer, requests, eager)):
+                    reader = asyncio.create_task(self._read(method, session, writer, requests))
                 await self._write(method, session, writer, send)
             finally:
-                reader.cancel()
-                await asyncio.wait((reader,))
+                if reader is not None:
+                    reader.cancel()
+                    await asyncio.wait((reader,))
                 session.closed()
 
     async def _read(
@@ -212,7 +222,10 @@ class InProcessCalls:
         session: Session,
         writer: _InProcessWriter,
         requests: AsyncIterator[bytes],
-    ) -> None:
+        eager: bool = False,
+    ) -> bool:
+        """Passes the requests to the session. With `eager`, returns False as soon as the next one
+        would have to wait for `_write`."""
         try:
             async for payload in requests:
                 self._received(method, payload)
@@ -220,11 +233,14 @@ class InProcessCalls:
                     writer.input.clear()
                     await writer.input.wait()
                 if writer.closed:
-                    return
+                    return True
                 session.received(payload)
+                if eager and not session.accepting:
+                    return False
             session.half_closed()
         except Exception as error:
             writer.finish(handler_error(method, error))
+        return True
 
     async def _write(
         self, method: BidiMethod, session: Session, writer: _InProcessWriter, send: Send

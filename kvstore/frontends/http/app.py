@@ -26,7 +26,7 @@ from kvstore.frontends.http.collectors import NodeCollector, OsCollector
 from kvstore.frontends.http.cross_origin import host_check
 from kvstore.frontends.http.headers import header_list, quality_of
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
-from kvstore.frontends.http.messages import new_application
+from kvstore.frontends.http.messages import add_header_lines, new_application
 from kvstore.store.node.node import Node
 from kvstore.store.node.status import raft_status
 
@@ -35,8 +35,11 @@ __all__ = ("host_check", "make_app")
 _LOG = logging.getLogger(__name__)
 
 _KEY_COUNT_WAIT_S = 0.05
-_CORS_METHODS = "POST, GET, OPTIONS, PUT, DELETE"
-_CORS_HEADERS = "accept, content-type, authorization"
+_CORS_LINES = (
+    "\r\nAccess-Control-Allow-Methods: POST, GET, OPTIONS, PUT, DELETE"
+    "\r\nAccess-Control-Allow-Origin: %s"
+    "\r\nAccess-Control-Allow-Headers: accept, content-type, authorization"
+)
 _UI_API_PREFIX = "/api/"
 """Path prefix of the web UI's API. Cross-origin access requires an explicitly listed origin."""
 
@@ -196,15 +199,8 @@ def _cross_origin(
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
         allow_all = no_list and not request.path.startswith(_UI_API_PREFIX)
         origin = "*" if allow_all else request.headers.get("Origin", "")
-        listed = allow_all or origin in allowed
-        if listed and response.status != HTTPStatus.MISDIRECTED_REQUEST:
-            response.headers.update(
-                {
-                    "Access-Control-Allow-Methods": _CORS_METHODS,
-                    "Access-Control-Allow-Origin": origin,
-                    "Access-Control-Allow-Headers": _CORS_HEADERS,
-                }
-            )
+        if (allow_all or origin in allowed) and response.status != HTTPStatus.MISDIRECTED_REQUEST:
+            add_header_lines(response, _CORS_LINES % origin)
 
     return add_headers
 

@@ -84,6 +84,13 @@ async def discard_body(request: web.Request, timeout_s: float) -> bool:
     return True
 
 
+def is_buffered(request: web.Request, max_bytes: int) -> bool:
+    """Returns whether the body is uncompressed, has at most `max_bytes` and has been received."""
+    length = request.content_length
+    is_small = length is not None and length <= max_bytes
+    return is_small and "Content-Encoding" not in request.headers and request.content.is_eof()
+
+
 async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
     """Yields the body in chunks as it is received, decompressing it if necessary."""
     content = request.content
@@ -139,8 +146,7 @@ async def _receive_body(
     if length > max_bytes:
         raise BodyTooLargeError(length, max_bytes)
     request[_CONSUMED] = True
-    is_sized = request.content_length is not None and "Content-Encoding" not in request.headers
-    if is_sized and length <= SMALL_BYTES and request.content.is_eof():
+    if is_buffered(request, SMALL_BYTES):
         return request.content.read_nowait()
     reservation = BufferReservation()
     parts: list[bytes] = []

@@ -22,6 +22,8 @@ BYTES_MAX: Final = 256 * 1024 * 1024
 """Above this total, connections are closed at their deadline, and above twice this, before it."""
 SMALL_BYTES: Final = 64 * 1024
 """Writes up to this size bypass the queue while the connection is not blocked."""
+CORKED_BYTES: Final = 4 * 1024
+"""The most that a corked connection holds back."""
 CHUNK_BYTES: Final = 32 * 1024
 """The most that is passed at once to a transport that copies it, such as TLS."""
 FIRST_BYTES: Final = 1024 * 1024
@@ -87,6 +89,8 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         """Set while the connection is blocked."""
         self._written_early = 0
+        self._corked: bytes | None = None
+        """The writes since `cork`, or None if writes are passed on."""
         self.writes = 0
         """The number of calls of `write`."""
         self.deadline = 0.0
@@ -135,6 +139,10 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         self.writes += 1
         if self._written_early:
             data, self._written_early = memoryview(data)[self._written_early :], 0
+        if self._corked is not None and len(self._corked) + len(data) <= CORKED_BYTES:
+            self._corked += data
+            return
+        self._uncork()
         if self._timer is None and len(data) <= SMALL_BYTES:
             self._lower.write(data)
             return
@@ -145,8 +153,20 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
             self._hold(self._queue[-1])
             RESPONSE_BUDGET.enforce()
 
+    def cork(self) -> None:
+        """Joins the small writes of this event loop iteration, to save system calls."""
+        if self._timer is None and self._corked is None:
+            self._corked = b""
+            asyncio.get_running_loop().call_soon(self._uncork)
+
+    def _uncork(self) -> None:
+        data, self._corked = self._corked, None
+        if data and not self._lower.is_closing():
+            self._lower.write(data)
+
     def write_ahead(self, start: bytes) -> None:
         """Sends one more byte of `start`, with which the next `write` must begin, ahead of it."""
+        self._uncork()
         if self._written_early < len(start):
             self._written_early += 1
             self._lower.write(start[self._written_early - 1 : self._written_early])
@@ -160,6 +180,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         return self._protocol
 
     def close(self) -> None:
+        self._uncork()
         self._closing = True
         if not self._queue:
             self._lower.close()

@@ -289,7 +289,9 @@ class Response:
 
     __slots__ = ("body", "fixed", "headers", "status")
 
-    def __init__(self, status: int, headers: dict[str, str], body: bytes, fixed: str) -> None:
+    def __init__(
+        self, status: int, headers: dict[str, str], body: bytes | None, fixed: str
+    ) -> None:
         self.status = status
         self.fixed = fixed
         self.headers = headers
@@ -297,14 +299,28 @@ class Response:
 
 
 def make_response(
-    request: object, status: int, headers: dict[str, str], body: bytes, fixed: str = ""
+    request: object, status: int, headers: dict[str, str], body: bytes | None, fixed: str = ""
 ) -> web.Response:
     """Returns a response in less time than aiohttp takes. Header names must be capitalized.
-    `fixed` has further header lines, each after a line break. They are not validated."""
+    `fixed` has further header lines, each after a line break. They are not validated.
+    A `body` of None is for `start_stream`."""
     if isinstance(request, Request):
         return cast("web.Response", Response(status, headers, body, fixed))
-    headers.update(each.partition(": ")[::2] for each in fixed.split("\r\n")[1:])
-    return web.Response(status=status, headers=headers, body=body)
+    response = (
+        web.StreamResponse(status=status, headers=headers)
+        if body is None
+        else web.Response(status=status, headers=headers, body=body)
+    )
+    add_header_lines(response, fixed)
+    return cast("web.Response", response)
+
+
+def add_header_lines(response: Any, lines: str) -> None:
+    """Adds headers, given like `fixed`, to either kind of response."""
+    if isinstance(response, Response):
+        response.fixed += lines
+    else:
+        response.headers.update([each.partition(": ")[::2] for each in lines.split("\r\n")[1:]])
 
 
 class Request:
@@ -457,7 +473,8 @@ async def start_stream(request: web.Request, response: web.StreamResponse) -> Wr
         return response.write
     await request.app.on_response_prepare.send(request, response)
     own.channel.send_continue()  # the handler may read the body while it responds
-    send(own.transport, own.encode_head(response, response.content_length), b"")
+    own.transport.cork()  # a short stream is complete within this event loop iteration
+    send(own.transport, own.encode_head(response, getattr(response, "content_length", None)), b"")
     return own.write_chunk
 
 

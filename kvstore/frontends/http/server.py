@@ -15,6 +15,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Handler, Middleware
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.listeners import ConnectionListener
 from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.frontends.http.connection import HttpConnection, Site
@@ -34,6 +35,8 @@ IDLE_S = 75.0
 LINGER_S = 2.0
 """Time for which a request body is still drained after an early response, so that the client can
 read it."""
+_MATCHES_MAX = 64
+"""The number of targets whose route is cached."""
 _CATCH_ALL = [("*", "/{path}")]
 
 
@@ -51,8 +54,16 @@ _LOG.addFilter(_is_server_error)
 def _handler_of(app: web.Application) -> Handler:
     """Returns the application's router, wrapped in its middlewares."""
 
+    matches: BoundedCache[tuple[str, str], web.UrlMappingMatchInfo] = BoundedCache(_MATCHES_MAX)
+
     async def route(request: Any) -> web.StreamResponse:
-        match = request.match_info = await app.router.resolve(request)
+        target = request.method, request.raw_path
+        if (match := matches.get(target)) is None:
+            match = await app.router.resolve(request)
+            # A POST has its parameters in the body, so a few targets recur.
+            if request.method == "POST" and not (match.http_exception or request.query):
+                matches.put(target, match)
+        request.match_info = match
         return await match.handler(request)
 
     routes, handler = list(app.router.routes()), cast("Handler", route)

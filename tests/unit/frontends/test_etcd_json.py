@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import re
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -20,6 +21,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.frontends.etcd_json.api import EtcdJsonApi, find_routes
 from kvstore.frontends.etcd_json.decoding import read
 from kvstore.frontends.etcd_json.encoding import chunks, write
+from kvstore.frontends.etcd_json.limits import BUFFERED_BYTES
 from kvstore.frontends.etcd_json.request import ObjectSplitter
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.health import HealthChecks
@@ -364,6 +366,27 @@ def test_keep_alives_get_responses_while_the_body_is_open() -> None:
             assert await response.content.read() == b""
         async with api.post("lease/keepalive") as response:
             assert (response.status, await response.read()) == (200, b"")
+
+    served(test)
+
+
+@pytest.mark.parametrize("requests", [1, 200])  # more than a session accepts at once
+def test_buffered_and_streamed_keep_alives_get_the_same_response(requests: int) -> None:
+    async def exchange(api: Service, body: bytes) -> bytes:
+        reader, writer = await asyncio.open_connection(*api.url[7:].split(":"))
+        head = b"POST /v3/lease/keepalive HTTP/1.1\r\nHost: h\r\nConnection: close\r\n"
+        writer.write(head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body))
+        response = await reader.read()
+        writer.close()
+        return re.sub(rb"\r\nDate: [^\r]*", b"", response)
+
+    async def test(api: Service) -> None:
+        await api.call_raw("lease/grant", {"TTL": 9, "ID": 7})
+        body = b"{}" * (requests - 1) + b'{"ID":7}'
+        response = await exchange(api, body)
+        assert response == await exchange(api, body + b" " * BUFFERED_BYTES)
+        assert response.count(b'{"result":') == requests
+        assert response.endswith(b'"ID":"7","TTL":"9"}}\n\r\n0\r\n\r\n')
 
     served(test)
 

@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import ExitStack, asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -18,6 +19,7 @@ from kvstore.frontends.http.fast_path import exchange_of, offer
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET, FlowControl
 from kvstore.frontends.http.messages import new_application, start_stream
 from kvstore.frontends.http.server import HttpServer
+from tests.support.event_loops import on_loop
 from tests.support.fast_path import get
 from tests.support.time_limits import until_async
 
@@ -203,3 +205,25 @@ def test_one_response_may_exceed_the_budget(run: Run, monkeypatch: pytest.Monkey
             assert await connect(get("/own")).succeeds()
 
     run(test())
+
+
+@on_loop
+async def test_corked_writes_are_joined_and_stay_in_order() -> None:
+    written: list[bytes] = []
+    transport = FlowControl(asyncio.Protocol())
+    transport.connection_made(Mock(write=written.append, is_closing=lambda: False))
+    large = bytes(flow_control.CORKED_BYTES)
+    for flush in (
+        lambda: None,
+        lambda: transport.write(large),
+        lambda: transport.write_ahead(b"H"),
+    ):
+        transport.cork()
+        transport.write(b"a")
+        transport.write(memoryview(b"b"))
+        flush()
+        await asyncio.sleep(0)
+    transport.cork()
+    transport.write(b"HTTP")
+    transport.close()
+    assert written == [b"ab", b"ab", large, b"ab", b"H", b"TTP"]
