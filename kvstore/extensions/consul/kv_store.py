@@ -240,6 +240,30 @@ class KeyStore:
             charge(sum(map(len, texts)))
             return revision, ConsulResult(body=await joined(texts, pretty=False))
 
+    async def indexed_gets(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
+        """Runs a transaction that only gets a few keys or trees, and returns the JSON of its
+        results at the member's revision. Returns None if it needs `change`, as all failures do."""
+        only_gets = all(each.key and each.verb in ("get", "get-tree") for each in operations)
+        if not (only_gets and self._rendered(operations)):
+            return None
+        self._note(operations, None, denied=False)
+        await self.linearize()
+        return self._rendered(operations)
+
+    def _rendered(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
+        """Like `indexed_gets`, for the local state."""
+        keys: list[bytes] = []
+        for each in operations:
+            key = self._prefix + each.key
+            found = [key] if each.verb == "get" else self.index.under(key)
+            if found is None or len(keys) + len(found) > limits.TXN_OPERATIONS_MAX:
+                return None
+            keys += found
+        if self._denied(operations) or not all(map(self._may_read(), keys)):
+            return None
+        texts = [row.text for key in keys if (row := self.index.row(key)) is not None and row.text]
+        return texts if len(texts) == len(keys) else None
+
     async def key(self, key: bytes) -> ReadResult:
         """Reads one key from the local state. The result is empty if it does not exist."""
         parts, node = _parts(self._prefix, key), self._node

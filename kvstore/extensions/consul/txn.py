@@ -48,6 +48,9 @@ from kvstore.registry.catalog import CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
 
 _FAILED: Final = "Failed to parse body"
+_GETS_BODY: Final = (
+    b'{"Results":[{"KV":%b}],"Errors":null,"Index":%d,"LastContact":0,"KnownLeader":true}'
+)
 _OBJECTS: Final = {"Node": TXN_NODE, "Service": TXN_SERVICE, "Check": TXN_CHECK}
 
 
@@ -65,8 +68,8 @@ class TxnEndpoint:
 
         That includes denials, so one by an outdated authentication state is retried here.
         """
-        users = self._context.node.users
-        auth = users.state
+        node = self._context.node
+        auth = node.users.state
         items = time_sliced(_operation_list(await req.json(_FAILED)))
         operations = [each async for item in items for each in read_operations([item])]
         if not operations:
@@ -77,6 +80,9 @@ class TxnEndpoint:
         others = [
             (at, each) for at, each in enumerate(operations) if isinstance(each, ObjectOperation)
         ]
+        on_keys = [each for _, each in keys]
+        if not (others or req.has("pretty")) and (rows := await self._store.indexed_gets(on_keys)):
+            return ConsulResult(body=_GETS_BODY % (b'},{"KV":'.join(rows), node.revision))
         for _, each in others:
             note_change(
                 action=each.verb,
@@ -88,7 +94,7 @@ class TxnEndpoint:
                 check_status=each.fields.get("Status"),
             )
         catalog_ops = CatalogOperations(self._context, self._view, others) if others else None
-        revision, outcome = await self._store.change([each for _, each in keys], catalog_ops)
+        revision, outcome = await self._store.change(on_keys, catalog_ops)
         failed = [(keys[position][0], reason) for position, reason in outcome.errors]
         objects: list[tuple[int, Any]] = []
         if catalog_ops is not None:
@@ -100,7 +106,7 @@ class TxnEndpoint:
                 ]
                 await catalog_ops.finish()
         denied = any(isinstance(reason, DeniedError) for _, reason in failed)
-        if denied and may_retry and await users.is_outdated(auth):
+        if denied and may_retry and await node.users.is_outdated(auth):
             note_retry()
             return await self.run(req, may_retry=False)
         if failed:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import random
 from base64 import b64encode
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
+
+import pytest
 
 from kvstore.extensions.consul.app import make_app
+from kvstore.extensions.consul.kv_store import KeyStore
 from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import json_of
@@ -154,3 +159,29 @@ async def test_key_that_is_created_and_deleted_has_a_valid_index(tmp_path: Path)
     async with http_frontends(tmp_path, make_app) as frontends:
         (result,) = (await txn(frontends, kv("set", "a"), kv("delete", "a")))["Results"]
         assert result["KV"]["CreateIndex"] == result["KV"]["ModifyIndex"] > 0
+
+
+@pytest.mark.patches
+@on_loop
+async def test_gets_from_the_index_match_the_general_path(tmp_path: Path) -> None:
+    rng, keys = random.Random(76), ["a", "a/b", "a/c", 'é"<', "z"]
+    from_index, indexed_gets = [], KeyStore.indexed_gets
+
+    async def recorded(store: KeyStore, operations: Any) -> list[bytes] | None:
+        from_index.append(await indexed_gets(store, operations))
+        return from_index[-1]
+
+    async with http_frontends(tmp_path, make_app) as frontends:
+        await txn(frontends, *(kv("set", key, b"first") for key in keys))
+        for _ in range(15):
+            value = rng.choice((b"", b"v", b"w", bytes(20_000)))
+            verb = rng.choice(("set", "set", "set", "delete"))
+            await txn(frontends, kv(verb, rng.choice(keys), value, Flags=rng.choice((0, 2**63))))
+            gets = [kv(rng.choice(("get", "get-tree")), key) for key in rng.sample([*keys, ""], 2)]
+            with patch.object(KeyStore, "indexed_gets", recorded):
+                response = await frontends.put("/v1/txn", json=gets)
+            with patch.object(KeyStore, "indexed_gets", return_value=None):
+                expected = await frontends.put("/v1/txn", json=gets)
+            assert (response.status, response.body) == (expected.status, expected.body)
+    assert any(from_index)
+    assert None in from_index
