@@ -69,7 +69,7 @@ class BodyReader:
         """
         splitter = ObjectSplitter(self._max_bytes)
         if is_buffered(request, limits.BUFFERED_BYTES):
-            for text in splitter.feed(request.content.read_nowait()):
+            for text in splitter.feed(await self.read(request, caller)):
                 yield text
             splitter.end()
             return
