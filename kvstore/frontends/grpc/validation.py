@@ -169,9 +169,7 @@ def check_simple_txn(node: Node, request: rpc_pb2.TxnRequest, max_ops: int) -> b
                 return False
             body: Any = getattr(op, which) if which else None
             if which == "request_put":
-                cost = put_cost(body)
-                if cost > cost_bytes:
-                    cost_bytes = cost
+                cost_bytes = max(cost_bytes, put_cost(body))
             ops.append((which, body))
     check_quota(node, cost_bytes)
     compares = request.compare
@@ -341,7 +339,7 @@ def is_read_only(request: rpc_pb2.TxnRequest) -> bool:
 
 
 def _only_ranges(ops: Sequence[rpc_pb2.RequestOp]) -> bool:
-    for op in ops:  # noqa: SIM110 (a generator costs more than the check)
+    for op in ops[:]:  # noqa: SIM110 (a generator costs more than the check)
         if not op.HasField("request_range"):
             return False
     return True
@@ -351,7 +349,7 @@ def is_serializable(request: rpc_pb2.TxnRequest) -> bool:
     """Returns whether every range is serializable. This is also true for a transaction without
     operations."""
     return all(
-        op.request_range.serializable for ops in (request.success, request.failure) for op in ops
+        op.request_range.serializable for ops in (request.success, request.failure) for op in ops[:]
     )
 
 

@@ -143,10 +143,10 @@ def test_cached_count_is_specific_to_its_revision(bench: Bench) -> None:
 def test_count_cache_is_bounded() -> None:
     cache = CountCache()
     for revision in range(COUNT_CACHE_ENTRIES + 5):
-        cache.put(b"a", None, revision, revision)
-    assert cache.get(b"a", None, 4) is None
-    assert cache.get(b"a", None, 5) == 5
-    assert len(cache._counts) == COUNT_CACHE_ENTRIES
+        cache.fixed.put((b"a", None, revision), revision)
+    assert cache.fixed.get((b"a", None, 4)) is None
+    assert cache.fixed.get((b"a", None, 5)) == 5
+    assert len(cache.fixed) == COUNT_CACHE_ENTRIES
 
 
 def test_hashing_yields(many: Bench) -> None:
