@@ -22,7 +22,7 @@ node has exactly one pointer, so a table's records can be counted without a scan
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.store.storage.limits import KEY_BYTES_MAX
@@ -95,30 +95,31 @@ class LongKeys:
 
     def get(self, key: bytes) -> bytes | None:
         """Returns the value of a long key, or None."""
-        node = _ROOT
-        for tail, segment in _segments(key):
-            found = self._engine.get(tail, node + segment + _MARK)
-            if found is None:
-                return None
-            node = found
-        return self._engine.get(True, node + _remainder(key))
+        node, at = self._deepest_node(key)
+        return self._engine.get(True, node + key[at:]) if len(key) - at <= KEY_BYTES_MAX else None
 
     def put(self, key: bytes, value: bytes) -> None:
         """Writes a long key, creating nodes as needed."""
-        engine, node = self._engine, _ROOT
-        next_id = created = 0
-        for tail, segment in _segments(key):
-            pointer = node + segment + _MARK
-            # A newly created node has no children yet.
-            found = None if created else engine.get(tail, pointer)
-            if found is None:
-                next_id = next_id + 1 if created else self._unused_id()
-                created += 1
-                found = next_id.to_bytes(ID_BYTES, "big")
-                engine.put(tail, pointer, found)
-            node = found
-        engine.put(True, node + _remainder(key), value)
-        self._add_nodes(created)
+        node, at = self._deepest_node(key)
+        missing = list(_segments(key, at))
+        for next_id, (tail, segment) in enumerate(missing, self._unused_id() if missing else 0):
+            child = next_id.to_bytes(ID_BYTES, "big")
+            self._engine.put(tail, node + segment + _MARK, child)
+            node = child
+        self._engine.put(True, node + _remainder(key), value)
+        self._add_nodes(len(missing))
+
+    def _deepest_node(self, key: bytes) -> tuple[bytes, int]:
+        """Returns the last existing node on a key's path, and the offset of the key's rest."""
+        node = _ROOT
+        heads: list[bytes] = []
+        while (at := len(heads) * KEY_BYTES_MAX) + KEY_BYTES_MAX < len(key):
+            heads.append(key[at : at + KEY_BYTES_MAX])
+            child = self._engine.get(at > 0, node + heads[-1] + _MARK)
+            if child is None:
+                break
+            node = self._descend_chain(child, heads, _Bound(key, at + KEY_BYTES_MAX), None)[0]
+        return node, at
 
     def delete(self, key: bytes) -> bool:
         """Deletes a long key and any nodes that become empty."""
@@ -158,20 +159,7 @@ class LongKeys:
         engine = self._engine
         stack: list[_Level] = []
         heads = [head]
-        lower, upper = _bounds(head, start, stop)
-        if lower is not None and upper is not None:
-            # While both bounds pass through one segment, nothing else at its level is in range.
-            end = min(len(start), len(upper.key)) - KEY_BYTES_MAX
-            for offset in range(KEY_BYTES_MAX, end, KEY_BYTES_MAX):
-                segment = start[offset : offset + KEY_BYTES_MAX]
-                if not upper.key.startswith(segment, offset):
-                    break
-                if (child := engine.get(True, node + segment + _MARK)) is None:
-                    return
-                node = child
-                heads.append(segment)
-            offset = len(heads) * KEY_BYTES_MAX
-            lower, upper = _Bound(start, offset), _Bound(upper.key, offset)
+        node, lower, upper = self._descend_chain(node, heads, *_bounds(head, start, stop))
         at, bound_pointer = _first_at(node, lower)
         found = engine.at_or_after(True, at)
         while True:
@@ -190,7 +178,7 @@ class LongKeys:
                         heads.append(segment)
                         upper = upper and upper.below(segment)
                         lower = lower.below(segment) if lower and key == bound_pointer else None
-                        node = value if lower or upper else self._skip_chain(value, heads)
+                        node, lower, upper = self._descend_chain(value, heads, lower, upper)
                         at, bound_pointer = _first_at(node, lower)
                         found = engine.at_or_after(True, at)
                         continue
@@ -212,7 +200,7 @@ class LongKeys:
         engine = self._engine
         stack: list[_Level] = []
         heads = [head]
-        lower, upper = _bounds(head, start, stop)
+        node, lower, upper = self._descend_chain(node, heads, *_bounds(head, start, stop))
         at, bound_pointer = _last_below(node, upper)
         while True:
             found = engine.wrap(True, at)
@@ -227,7 +215,7 @@ class LongKeys:
                         heads.append(segment)
                         lower = lower and lower.below(segment)
                         upper = upper.below(segment) if upper and key == bound_pointer else None
-                        node = value if lower or upper else self._skip_chain(value, heads)
+                        node, lower, upper = self._descend_chain(value, heads, lower, upper)
                         at, bound_pointer = _last_below(node, upper)
                         continue
                 elif lower is None or rest >= lower.fragment:
@@ -241,16 +229,30 @@ class LongKeys:
             del heads[depth:]
             bound_pointer = None
 
-    def _skip_chain(self, node: bytes, heads: list[bytes]) -> bytes:
-        """Descends through nodes whose only record is a pointer to the next node in the database,
-        as most nodes of a key are. Appends their segments, and returns the node reached."""
-        for (key, child), (following, _) in pairwise(self._engine.records(node)):
-            is_pointer = key.startswith(node) and len(key) > ID_BYTES + KEY_BYTES_MAX
-            if not (is_pointer and following.startswith(child)):
+    def _descend_chain(
+        self, node: bytes, heads: list[bytes], lower: _Bound | None, upper: _Bound | None
+    ) -> tuple[bytes, _Bound | None, _Bound | None]:
+        """Descends in one pass through nodes whose only record points to the next node in the
+        database, as most nodes of a key do, for as long as the bounds pass through them.
+
+        Appends their segments to `heads`. Returns the node that it reaches, and the bounds there.
+        """
+        at = len(heads) * KEY_BYTES_MAX
+        lengths = [len(each.key) for each in (lower, upper) if each]
+        levels = (min(lengths) - at - 1) // KEY_BYTES_MAX if lengths else None
+        for (key, child), (following, _) in islice(pairwise(self._engine.records(node)), levels):
+            segment = key[ID_BYTES:-1]
+            if (
+                not (len(segment) == KEY_BYTES_MAX and key.startswith(node))
+                or not following.startswith(child)
+                or (lower and not lower.key.startswith(segment, at))
+                or (upper and not upper.key.startswith(segment, at))
+            ):
                 break
-            heads.append(key[ID_BYTES:-1])
+            heads.append(segment)
             node = child
-        return node
+            at += KEY_BYTES_MAX
+        return node, lower and _Bound(lower.key, at), upper and _Bound(upper.key, at)
 
     def _unused_id(self) -> int:
         last = self._engine.wrap(True, None)
@@ -268,9 +270,9 @@ def pointer_of(key: bytes) -> bytes:
     return key[:KEY_BYTES_MAX] + _MARK
 
 
-def _segments(key: bytes) -> Iterator[tuple[bool, bytes]]:
+def _segments(key: bytes, start: int = 0) -> Iterator[tuple[bool, bytes]]:
     """Yields (pointer is in the tail database, segment) for each full segment of a long key."""
-    for at in range(0, len(key) - KEY_BYTES_MAX, KEY_BYTES_MAX):
+    for at in range(start, len(key) - KEY_BYTES_MAX, KEY_BYTES_MAX):
         yield at > 0, key[at : at + KEY_BYTES_MAX]
 
 
