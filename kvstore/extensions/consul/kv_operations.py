@@ -49,7 +49,7 @@ class KvOperation(NamedTuple):
 class KvOutcome(NamedTuple):
     """The outcome of a list of operations."""
 
-    results: Sequence[tuple[int, ConsulEntry, bool]]
+    results: list[tuple[int, ConsulEntry, bool]]
     """Tuples of the operation's index, an entry, and whether to include the value."""
     errors: Sequence[tuple[int, PreconditionError]]
     """Errors with the indexes of their operations. Any error aborts the whole transaction."""

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import binascii
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from http import HTTPStatus
+from io import BytesIO
 from itertools import starmap
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.errors import EtcdError
@@ -44,6 +44,8 @@ from kvstore.model.interface import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.interface import PRINCIPAL, CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
+
+T = TypeVar("T")
 
 _FAILED: Final = "Failed to parse body"
 _GETS_BODY: Final = (
@@ -119,7 +121,7 @@ class TxnEndpoint:
                 keys[at][0],
                 {"KV": entry.to_json(with_value=value, revision=revision)},
             ),
-            outcome.results,
+            _drained(outcome.results),
         )
         fields: dict[str, Any] = {"Results": [], "Errors": None}
         if all(each.verb in READING for each in operations):
@@ -136,16 +138,21 @@ async def _body(
     """Serializes a response, yielding to the event loop between its results."""
     head, tail = json_body(fields | {"Results": [None]}, pretty=pretty).split(b"null", 1)
     indent = head[len(head.rstrip()) :]
-    # Only pretty JSON has line breaks, the last of which ends it.
-    items = [
-        json_body(each, pretty=pretty).rstrip().replace(b"\n", indent)
-        async for _, each in time_sliced(results)
-    ]
-    items[0] = head + items[0]
-    items[-1] += tail
-    if sum(map(len, items)) > limits.JOINED_INLINE_BYTES_MAX:  # such a join releases the GIL
-        return await asyncio.to_thread((b"," + indent).join, items)
-    return (b"," + indent).join(items)
+    # One buffer, because half a million separate items take too long to free.
+    body = BytesIO()
+    async for _, each in time_sliced(results):
+        # Only pretty JSON has line breaks, the last of which ends it.
+        text = json_body(each, pretty=pretty).rstrip().replace(b"\n", indent)
+        body.writelines((b"," + indent if body.tell() else head, text))
+    body.write(tail)
+    return body.getvalue()
+
+
+def _drained(items: list[T]) -> Iterator[T]:
+    """Yields a list's items and removes them, so that they are freed one at a time."""
+    items.reverse()
+    while items:
+        yield items.pop()
 
 
 def _operation_list(body: Any) -> list[Any]:

@@ -39,6 +39,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.nodes import ConsulNode
+from kvstore.frontends.http.time_slicing import TimeSlice
 from kvstore.model.instances import Instance
 from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName
 from kvstore.registry.interface import Catalog, CatalogEntry, Delta, Subscription
@@ -352,9 +353,12 @@ class ConsulView:
     def _index_batch(self) -> None:
         """Indexes one batch of changed instances and schedules the next."""
         self._scheduled = False
+        time_slice = TimeSlice()
         try:
             for name in list(islice(self._changed, limits.INDEXED_PER_ITERATION)):
                 self._index(name, self._changed.pop(name))
+                if time_slice.expired:  # decoding an instance with much metadata is slow
+                    break
         finally:  # all requests wait for this, so continue even if an instance raises
             if self._changed:
                 self._schedule()

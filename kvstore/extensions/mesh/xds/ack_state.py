@@ -57,8 +57,8 @@ class AckState:
         """Whether the client has a wildcard subscription."""
         self.named: set[str] = set()
         """The resources that the client subscribes to by name."""
-        self.unresolved: dict[str, None] = {}
-        """New subscriptions whose dependencies have not been looked up."""
+        self.unresolved: dict[str, bool] = {}
+        """New subscriptions that have not been processed, and whether to send each."""
         self.sent: dict[str, str] = {}
         """The last versions sent, which need not be sent again."""
         self.acked: dict[str, str] = {}

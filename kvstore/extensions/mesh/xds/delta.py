@@ -50,11 +50,10 @@ class DeltaSession(XdsSession):
             and not (request.subscribe or request.unsubscribe)
         ):
             self._subscribe_wildcard(state)
-        for name in request.subscribe:
-            if name == WILDCARD:
-                self._subscribe_wildcard(state)
-            else:
-                self._subscribe(state, name, knows=name in initial_versions)
+        if WILDCARD in request.subscribe:
+            self._subscribe_wildcard(state)
+        names = [name for name in request.subscribe if name != WILDCARD]
+        self._subscribe(state, names, initial_versions)
         if request.unsubscribe:
             for name in request.unsubscribe:
                 self._unsubscribe(state, name)

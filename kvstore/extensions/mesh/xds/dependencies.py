@@ -33,10 +33,10 @@ class Dependencies:
 
     def __init__(self, lookup: Lookup) -> None:
         self._lookup = lookup
-        self.names: Final[Mapping[ResourceType, dict[str, None]]] = {
+        self.names: Final[Mapping[ResourceType, dict[str, bool]]] = {
             kind: {} for kind in ResourceType
         }
-        """The names of all needed resources, by type."""
+        """The names of all needed resources, by type, and whether each is known not to exist."""
         self._leads_to: dict[Reference, tuple[Reference, ...]] = {}
         self._missing: set[Reference] = set()
         """Resources that have not been built yet, so their dependencies are unknown."""
@@ -56,9 +56,9 @@ class Dependencies:
             each = pending.pop()
             if each.name in self.names[each.type]:
                 continue
-            self.names[each.type][each.name] = None
             new.append(each)
             resource = self._lookup(each)
+            self.names[each.type][each.name] = resource is not None and not resource.version
             if resource is None:
                 self._missing.add(each)
             elif resource.refers_to:
@@ -73,6 +73,7 @@ class Dependencies:
         if resource is None or reference.name not in self.names[reference.type]:
             return []
         self._missing.discard(reference)
+        self.names[reference.type][reference.name] = not resource.version
         before = self._leads_to.get(reference, ())
         if before == resource.refers_to:
             return []

@@ -171,13 +171,13 @@ class XdsSession(ABC):
         for name in state.sent.keys() - state.named:
             state.drop(name)
 
-    def _subscribe(self, state: AckState, name: str, *, knows: bool = False) -> None:
-        """Subscribes the client to a resource, which is sent unless the client already `knows`
-        it."""
-        state.named.add(name)
-        if not knows:
-            state.resend(name)
-        state.unresolved[name] = None
+    def _subscribe(
+        self, state: AckState, names: Collection[str], known: Iterable[str] = ()
+    ) -> None:
+        """Subscribes the client to resources, and sends all but the `known` ones."""
+        state.named.update(names)
+        state.unresolved.update(dict.fromkeys(names, True))
+        state.unresolved.update(dict.fromkeys(state.unresolved.keys() & known, False))
 
     # ---- responses -----------------------------------------------------------------------------
 
@@ -197,8 +197,10 @@ class XdsSession(ABC):
     def _resolve(self, state: AckState) -> bool:
         """Adds some new subscriptions to `dependencies`. Returns whether those were the last."""
         for name in list(islice(state.unresolved, STEP_SUBSCRIPTIONS)):
-            del state.unresolved[name]
+            must_send = state.unresolved.pop(name)
             if name in state.named:
+                if must_send:
+                    state.resend(name)
                 self._expect(self.dependencies.add((Reference(state.kind, name),)))
         return not state.unresolved
 
@@ -238,7 +240,10 @@ class XdsSession(ABC):
         blocked = False
         is_routing = state.kind in _ROUTING_TYPES
         size = 0
+        is_absent = self.dependencies.names[state.kind].get
         for name in list(state.due):
+            if len(versions) >= STEP_RESOURCES and is_absent(name):
+                continue
             if name not in state.named and not self.wants(state, name):
                 if name not in state.sent:
                     del state.due[name]
@@ -250,8 +255,6 @@ class XdsSession(ABC):
                 blocked = True
             elif state.sent.get(name) == resource.version:
                 del state.due[name]
-            elif resource.version == ABSENT and len(versions) >= STEP_RESOURCES and complete:
-                continue
             elif is_routing and not self._may_send(state, name, resource):
                 blocked = True
             else:

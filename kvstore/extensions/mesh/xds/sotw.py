@@ -102,8 +102,7 @@ class SotwSession(XdsSession):
                 # explicitly.
                 state.due[name] = None
                 state.response_owed = True
-        for name in names - state.named:
-            self._subscribe(state, name)
+        self._subscribe(state, names - state.named)
         self.dependencies.may_have_unused = True
 
     def _push(self, state: AckState, *, may_remove: bool) -> Push | None:

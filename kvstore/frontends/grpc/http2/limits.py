@@ -118,7 +118,7 @@ SOCKET_BUFFER_BYTES = 256 * 1024
 ITERATION_BYTES = 1024 * 1024
 """Output bytes per connection and event loop iteration."""
 
-MESSAGE_COST_BYTES = 512
+MESSAGE_COST_BYTES = 1024
 """What each message of a session counts toward `ITERATION_BYTES`, in addition to its size."""
 
 ITERATION_STREAMS = 1024
