@@ -208,7 +208,13 @@ def test_view_may_be_ahead_of_cache() -> None:
 
 @pytest.mark.parametrize("keys", [1, 40, 700])
 @pytest.mark.parametrize(
-    "options", [{"keys_only": True}, {"limit": 10}, {"limit": 10, "keys_only": True}]
+    "options",
+    [
+        {"keys_only": True},
+        {"limit": 10},
+        {"limit": 10, "keys_only": True},
+        {"sort_order": "DESCEND"},
+    ],
 )
 def test_repeated_range_does_not_scan_while_keys_change(keys: int, options: dict[str, Any]) -> None:
     bench = Bench(MemoryStore(StateMachine.TABLES))

@@ -165,19 +165,19 @@ class LiveCounts:
         ):
             edge = self._boundaries[after]
         floor = floor_of(revision)
-        want = self._segment_keys
-        found, resume = walk(txn, start, edge, floor=floor, want=want, records=SLICE_COUNTED)
+        found, resume = walk(
+            txn, start, edge, floor=floor, want=self._segment_keys, records=SLICE_COUNTED
+        )
         if resume is not None and not resume.endswith(AFTER_ALL_STAMPS):
             # The scan stopped among a key's versions, so rewind to the first one. This still makes
             # progress, because STALE_RUN is much smaller than a slice.
             resume = resume[: -len(floor)]
-        count = len(found)
         reached = edge if resume is None else resume
         # A short range is not worth its own segment.
         is_part = reached != stop or self._boundaries[after - 1] == start
         if keep and (is_part or has_versions(found, COUNT_RANGE_KEYS)):
-            self._cache_count((start, reached), count, revision)
-        return count, None if reached == stop else reached
+            self._cache_count((start, reached), len(found), revision)
+        return len(found), None if reached == stop else reached
 
     def _cache_count(self, span: tuple[bytes, bytes | None], count: int, revision: int) -> None:
         """Caches the count of a span that lies within one segment."""

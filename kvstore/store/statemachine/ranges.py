@@ -48,7 +48,6 @@ from kvstore.store.statemachine.wire import pair
 from kvstore.store.storage.store import ReadTxn
 
 _ORDER_NONE: Final = RangeRequest.SortOrder.NONE
-_ASCEND: Final = RangeRequest.SortOrder.ASCEND
 _DESCEND: Final = RangeRequest.SortOrder.DESCEND
 _BY_KEY: Final = RangeRequest.SortTarget.KEY
 _BY_VERSION: Final = RangeRequest.SortTarget.VERSION
@@ -75,7 +74,7 @@ class RangeResult(NamedTuple):
     returned: int
     """The number of pairs in the body."""
     last_key: bytes
-    """The key of the last pair in the body; empty if there is none. In key order, the next page
+    """In ascending key order, the key of the last pair; empty if there is none. The next page
     starts at this key plus a zero byte."""
 
     @property
@@ -148,9 +147,10 @@ class RangeReader(NamedTuple):
     def _in_key_order(
         self, request: RangeRequest, bounds: tuple[bytes, bytes | None], revision: int
     ) -> Job[RangeResult]:
-        """Encodes pairs during the scan, for requests without sorting or filters."""
+        """Encodes pairs during the scan, for the requests that `_is_simple` accepts."""
         start, stop = bounds
         limit = max(request.limit, 0)
+        step = -1 if request.sort_order == _DESCEND else 1
         chunks: list[bytes] = []
         returned = spent = walks = 0
         last = b""
@@ -172,7 +172,7 @@ class RangeReader(NamedTuple):
                 run = self._from_store(
                     request, (position, stop), revision, want, cache if is_current else None, walks
                 )
-            chunks.append(b"".join(run.fields))
+            chunks.append(b"".join(run.fields if step == 1 else run.fields[::-1]))
             returned += len(run.fields)
             last = run.last or last
             spent += run.cost
@@ -187,6 +187,7 @@ class RangeReader(NamedTuple):
         last_key = key_of_ordered(last) if last else b""
         if more and self.counts is not None:
             self.counts.fixed.put((ordered_key(last_key + b"\0"), stop, revision), count - returned)
+        chunks = chunks[::step]
         return _result(chunks, count=count, more=more, returned=returned, last_key=last_key)
 
     def _from_store(
@@ -312,9 +313,9 @@ def select(
 
 
 def _is_simple(request: RangeRequest) -> bool:
-    """Returns whether the result is a contiguous part of the range in key order."""
-    order, target = request.sort_order, request.sort_target
-    return target == _BY_KEY and order in (_ORDER_NONE, _ASCEND) and not _is_filtered(request)
+    """Returns whether the result is the start of the range in key order, or all of it reversed."""
+    is_start = request.sort_order != _DESCEND or request.limit <= 0
+    return request.sort_target == _BY_KEY and is_start and not _is_filtered(request)
 
 
 def _is_filtered(request: RangeRequest) -> bool:
