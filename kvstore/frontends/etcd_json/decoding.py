@@ -199,7 +199,7 @@ def _integer(lowest: int, highest: int, value: Any) -> int:
     if type(value) is str:
         if not _NUMBER.fullmatch(value):
             raise ValueError
-        value = _decimal(value)
+        value = int(value) if len(value) <= _DIGITS_MAX and value.isdigit() else _decimal(value)
     if type(value) is Decimal:
         if value and not (0 <= value.adjusted() < _DIGITS_MAX and value == value.to_integral()):
             raise ValueError

@@ -109,8 +109,8 @@ class BodyReader:
 
 
 _WHITESPACE = b" \t\r\n"
-_OUTSIDE = re.compile(rb'["{}\[\]]')
-"""Characters that are significant outside strings."""
+_OUTSIDE = re.compile(rb'"[^"\\]*"|["{}\[\]]')
+"""A whole string without escapes, or a character that is significant outside strings."""
 _INSIDE = re.compile(rb'["\\]')
 """Characters that are significant inside strings."""
 
@@ -166,7 +166,7 @@ class ObjectSplitter:
                 self._quoted = not self._quoted
             elif mark in b"{[":
                 self._depth += 1
-            else:
+            elif mark in b"}]":
                 self._depth -= 1
                 if not self._depth:
                     text = bytes(buffer[: self._offset])
