@@ -177,6 +177,9 @@ async def test_keys_and_sessions(tmp_path):
         verbs = ("set", "a/2"), ("get", "b"), ("get-tree", "")
         done = await app.request("PUT", "txn", [{"KV": {"Verb": v, "Key": k}} for v, k in verbs])
         assert {each["KV"]["Key"] for each in json_of(done)["Results"]} == {"a/1", "a/2"}
+        gets = [{"KV": {"Verb": "get", "Key": "b"}}, {"KV": {"Verb": "get-tree", "Key": "a/"}}]
+        done = await app.request("PUT", "txn", gets)
+        assert [each["KV"]["Key"] for each in json_of(done)["Results"]] == ["a/1", "a/2"]
         assert await other.get("session/list") == []
         for verb in ("renew", "destroy"):
             assert await status(other, "PUT", f"session/{verb}/{session}") == 403

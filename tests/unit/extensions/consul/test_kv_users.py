@@ -46,6 +46,13 @@ async def test_permissions(tmp_path: Path) -> None:
         al = await users.token("al")
         assert await ask("GET", "kv/?keys", al) == (200, '["app/x"]')
         assert (await ask("GET", "kv/other", al))[0] == 403
+        for verb, key, expected in (
+            ("get", "app/x", 200),
+            ("get", "other", 409),
+            ("get-tree", "app", 409),  # although al may read every key that it has
+        ):
+            operation = {"KV": {"Verb": verb, "Key": key}}
+            assert (await ask("PUT", "txn", al, json=[operation]))[0] == expected
         # Permission on the value is enough, even if another user has set flags.
         assert await ask("PUT", "kv/app/x", al, data=b"y") == (200, "true")
         assert await ask("DELETE", "kv/app/x", al) == (200, "true")

@@ -90,6 +90,14 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
             results[case] = await state(api(follower))
         assert results == expected
 
+        # A transaction that only reads sees the write too.
+        await api(leader).put("kv/k?flags=1", b"")
+        for flags in (2, 3):
+            async with lagging(world.registries[follower]):
+                await api(leader).put(f"kv/k?flags={flags}", b"")
+            read = await api(follower).request("PUT", "txn", [{"KV": {"Verb": "get", "Key": "k"}}])
+            assert json_of(read)["Results"][0]["KV"]["Flags"] == flags
+
         # The same through the registry's own API.
         registry, instance = world.registries[follower].service, payment(1)
         await registry.register(instance, persistent=True)
