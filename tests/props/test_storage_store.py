@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from kvstore.store.storage.long_keys import LongKeys
 from kvstore.store.storage.store import ReadTxn, Store, TableSpec
 from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
+from tests.support.sizes import nightly
 
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True))
 
@@ -31,6 +33,7 @@ FRAGMENTS = (
     b"\0" * 400,
     b"\xff" * 400,
     b"a" * 399 + b"b",
+    b"a" * 2000,
 )
 long_key = st.lists(st.sampled_from(FRAGMENTS), min_size=1, max_size=5).map(b"".join)
 short_key = st.binary(min_size=1, max_size=3)
@@ -114,6 +117,23 @@ def test_store_matches_sorted_dict(kind: str, table: str, key: st.SearchStrategy
     run()
 
 
+@pytest.mark.parametrize("seed", [0, *map(nightly, range(1, 30))])
+def test_deep_keys_that_branch_at_any_level(seed: int) -> None:
+    rng = random.Random(seed)
+    stem = rng.randbytes(400 * 140)
+    cuts = [400 * rng.choice((1, 2, 5, 128, 129, 130, 140)) + rng.randint(-1, 1) for _ in range(8)]
+    keys = [stem[:at] + rng.randbytes(rng.choice((0, 1, 400, 1700))) for at in cuts]
+    model = {key: b"%d" % at for at, key in enumerate(keys[:6])}
+    with opened("lmdb") as store:
+        txn = store.write()
+        txn.put_many("long", model.items())
+        for key in list(model)[:2]:
+            check_everything(txn, "long", model)
+            check_bounds(txn, "long", model, rng.sample(keys, 4))
+            assert txn.delete("long", key) and model.pop(key)
+        txn.close()
+
+
 class Dicts:
     """Two dicts that implement the engine interface of `LongKeys` and enforce its key limit."""
 
@@ -127,8 +147,9 @@ class Dicts:
         found = min((k for k in self.databases[tail] if k >= key), default=None)
         return None if found is None else (found, self.databases[tail][found])
 
-    def records(self, start: bytes) -> list[tuple[bytes, bytes]]:
-        return sorted(each for each in self.databases[True].items() if each[0] >= start)
+    def records(self, start: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
+        keys = sorted(key for key in self.databases[True] if key >= start)[:count]
+        return keys, [self.databases[True][key] for key in keys]
 
     def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         found = max((k for k in self.databases[tail] if key is None or k < key), default=None)

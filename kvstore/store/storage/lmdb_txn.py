@@ -500,13 +500,14 @@ class _Databases:
         item = _check_around(self._spec, self._choose(tail)[1], self._cursor(tail), key)
         return None if item is None else (item[0], item[1][:_PAYLOAD_END])
 
-    def records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def records(self, start: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
+        cursor = self._tail_cursor
         self.at_or_after(True, start)
-        self._tail_cursor.set_range(start)
-        for key, stored in self._tail_cursor.iternext():
+        items = list(islice(cursor.iternext(), count)) if cursor.set_range(start) else []
+        for key, stored in items:
             if _extend(self._spec.tail_seed, key + stored) != RESIDUE:
                 _raise_corrupt(self._spec, key)
-            yield key, stored[:_PAYLOAD_END]
+        return [each[0] for each in items], [each[1][:_PAYLOAD_END] for each in items]
 
     def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         cursor = self._cursor(tail)

@@ -22,7 +22,7 @@ node has exactly one pointer, so a table's records can be counted without a scan
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice, pairwise
+from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.store.storage.limits import KEY_BYTES_MAX
@@ -31,6 +31,10 @@ ID_BYTES: Final = 8
 NODES: Final = b"\0"
 _ROOT: Final = b""
 _MARK: Final = b"\0"
+_CHAIN_LEVELS: Final = 128
+"""The most levels of the trie that are read and compared together."""
+_node_id: Final = itemgetter(slice(ID_BYTES))
+_pointer_segment: Final = itemgetter(slice(ID_BYTES, -1))
 
 
 class LongKeyEngine(Protocol):
@@ -45,8 +49,8 @@ class LongKeyEngine(Protocol):
     def at_or_after(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
         """Returns the first record with a key >= `key`."""
 
-    def records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the records of the second database with keys >= `start`, in order."""
+    def records(self, start: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
+        """Returns the first `count` keys >= `start` in the second database, and their values."""
 
     def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         """Returns the last record with a key < `key`, or the last of all if `key` is None."""
@@ -232,27 +236,31 @@ class LongKeys:
     def _descend_chain(
         self, node: bytes, heads: list[bytes], lower: _Bound | None, upper: _Bound | None
     ) -> tuple[bytes, _Bound | None, _Bound | None]:
-        """Descends in one pass through nodes whose only record points to the next node in the
-        database, as most nodes of a key do, for as long as the bounds pass through them.
+        """Descends many levels at a time, through nodes whose only record points to the next node
+        in the database, as most nodes of a key do. Stops before a bound leaves the path.
 
-        Appends their segments to `heads`. Returns the node that it reaches, and the bounds there.
+        Appends the segments to `heads`. Returns the node that it reaches, and the bounds there.
         """
-        at = len(heads) * KEY_BYTES_MAX
-        lengths = [len(each.key) for each in (lower, upper) if each]
-        levels = (min(lengths) - at - 1) // KEY_BYTES_MAX if lengths else None
-        for (key, child), (following, _) in islice(pairwise(self._engine.records(node)), levels):
-            segment = key[ID_BYTES:-1]
+        bounds = [each.key for each in (lower, upper) if each]
+        step = _CHAIN_LEVELS
+        while True:
+            at = len(heads) * KEY_BYTES_MAX
+            # Without a bound, the depth so far is the best estimate of what remains.
+            left = (min(map(len, bounds)) - at - 1) // KEY_BYTES_MAX if bounds else len(heads) - 1
+            if not (levels := min(left, step)):
+                return node, lower and _Bound(lower.key, at), upper and _Bound(upper.key, at)
+            keys, values = self._engine.records(node, levels + 1)
+            segments = list(map(_pointer_segment, keys[:levels]))
+            path = b"".join(segments)
             if (
-                not (len(segment) == KEY_BYTES_MAX and key.startswith(node))
-                or not following.startswith(child)
-                or (lower and not lower.key.startswith(segment, at))
-                or (upper and not upper.key.startswith(segment, at))
+                len(path) == levels * KEY_BYTES_MAX
+                and list(map(_node_id, keys)) == [node, *values[:levels]]
+                and all(each.startswith(path, at) for each in bounds)
             ):
-                break
-            heads.append(segment)
-            node = child
-            at += KEY_BYTES_MAX
-        return node, lower and _Bound(lower.key, at), upper and _Bound(upper.key, at)
+                heads += segments
+                node = values[levels - 1]
+            else:
+                step = levels // 2
 
     def _unused_id(self) -> int:
         last = self._engine.wrap(True, None)
