@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import binascii
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from http import HTTPStatus
-from io import BytesIO
 from itertools import starmap
 from operator import itemgetter
 from typing import Any, Final, TypeVar
@@ -47,6 +47,7 @@ from kvstore.store.statemachine.auth.acl import Access
 
 T = TypeVar("T")
 
+_PART_BYTES: Final = 2048
 _FAILED: Final = "Failed to parse body"
 _GETS_BODY: Final = (
     b'{"Results":[{"KV":%b}],"Errors":null,"Index":%d,"LastContact":0,"KnownLeader":true}'
@@ -138,14 +139,16 @@ async def _body(
     """Serializes a response, yielding to the event loop between its results."""
     head, tail = json_body(fields | {"Results": [None]}, pretty=pretty).split(b"null", 1)
     indent = head[len(head.rstrip()) :]
-    # One buffer, because half a million separate items take too long to free.
-    body = BytesIO()
+    parts, separator = [head], b""
     async for _, each in time_sliced(results):
         # Only pretty JSON has line breaks, the last of which ends it.
-        text = json_body(each, pretty=pretty).rstrip().replace(b"\n", indent)
-        body.writelines((b"," + indent if body.tell() else head, text))
-    body.write(tail)
-    return body.getvalue()
+        text = separator + json_body(each, pretty=pretty).rstrip().replace(b"\n", indent)
+        separator = b"," + indent
+        # Half a million separate parts would take too long to free.
+        parts.append(parts.pop() + text if len(parts[-1]) < _PART_BYTES else text)
+    if sum(map(len, parts)) > limits.JOINED_INLINE_BYTES_MAX:  # such a join releases the GIL
+        return await asyncio.to_thread(b"".join, [*parts, tail])
+    return b"".join([*parts, tail])
 
 
 def _drained(items: list[T]) -> Iterator[T]:

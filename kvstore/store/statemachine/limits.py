@@ -114,6 +114,8 @@ RANGE_CACHE_BYTES = 32 * 1024**2
 """The capacity of the range cache: about 100,000 pairs of 100 bytes."""
 RANGE_CACHE_KEYS_ONLY_BYTES = 16 * 1024**2
 """Its further capacity for pairs without values: about 100,000 keys of 25 bytes."""
+RANGE_CACHE_CHANGES_MAX = 3072
+"""A commit with more changes clears the cache, because applying them would hold the event loop."""
 RANGE_CACHE_BLOCKS = 4096
 """The maximum number of cached blocks. Every change locates its block by binary search."""
 RANGE_CACHE_KEYS = 4
