@@ -281,7 +281,8 @@ class ServiceReader:
         change_index = self.view.change_index
         if req.index and change_index.index(topic) <= req.index:
             with req.blocking() as seconds:
-                await change_index.wait(topic, req.index, seconds)
+                if await change_index.wait(topic, req.index, seconds):
+                    self._context.node.kv.watches.has_notified = True
             await self.view.settle()
             await req.authenticate(self._context.authenticator)
             req.permissions = self.permissions()

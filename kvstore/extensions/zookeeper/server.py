@@ -112,6 +112,7 @@ class ZooKeeperServer:
         ]
         if not triggered:
             return
+        self._node.kv.watches.has_notified = True
         with self._node.machine.peek() as view:
             tree = TreeView(view, self.tree.prefix)
             # A multi can have thousands of events with one long ACL.

@@ -28,6 +28,7 @@ from kvstore.store.node.deferred_replication import DeferredSender
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.limits import (
     APPLY_DELAY_S,
+    FOLLOWER_ACTIVE_S,
     LEARNER_ROUND_INTERVAL_S,
     LEARNERS_PER_ROUND,
     LOOP_STALL_S,
@@ -120,6 +121,8 @@ class MemberLoop:
         """Whether a WAL write has completed since the last turn."""
         self._apply_due = False
         """Whether committed entries have waited for `APPLY_DELAY_S` or are being applied."""
+        self._announce_at = 0.0
+        """The earliest time for the next read of `_announce_watchers`."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._next_tick = 0.0
         self._late_ticks = 0
@@ -274,10 +277,27 @@ class MemberLoop:
             busy |= core.hub.pump()
             if core.applier.idle and (self.background_awaited or not core.machine.swept):
                 busy |= self._delegate.background()
+        if core.hub.has_notified:
+            busy |= self._announce_watchers()
         if core.raft.has_lagging_learners and "learners" not in self._timers:
             # Wait a millisecond, so that this turn's client responses are sent first.
             self._timers["learners"] = self._loop.call_later(0.001, self._replicate_to_learners)
         return busy or core.has_work
+
+    def _announce_watchers(self) -> bool:
+        """Keeps the leader from delaying messages to a follower whose watchers receive changes.
+
+        A leader of any version delays nothing for `FOLLOWER_ACTIVE_S` after a forwarded read, so
+        the follower forwards one twice in that period. Learners do not, because there can be
+        hundreds. Returns whether a read was queued.
+        """
+        core, now = self.core, self._loop.time()
+        core.hub.has_notified = False
+        if now < self._announce_at or core.is_leader or core.member_id not in core.raft.conf.voters:
+            return False
+        self._announce_at = now + FOLLOWER_ACTIVE_S / 2
+        core.confirm(lambda _error: None, applied=False)
+        return True
 
     def _replicate_to_learners(self) -> None:
         """Replicates to one group of learners, and reschedules itself until all are up to date."""

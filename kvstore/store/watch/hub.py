@@ -59,6 +59,9 @@ class WatchHub:
         """The total size of queued responses. A shared response is counted once per stream."""
         self.events_total = 0
         """The number of events queued since startup (etcd_debugging_mvcc_events_total)."""
+        self.has_notified = False
+        """Whether a watcher has received a change since the member last cleared this flag. Front
+        ends that have their own watches set it too (see `MemberLoop._announce_watchers`)."""
         self._history = history
         self.revision = history.revision
         """The last published revision. Live watchers have all events up to it."""
@@ -262,6 +265,7 @@ class WatchHub:
                 stream.block(watcher)
             else:
                 stream.push(response)
+                self.has_notified = True
                 watcher.idle = False
 
     def _response(

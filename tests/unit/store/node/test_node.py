@@ -18,6 +18,7 @@ from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.node.errors import StopKind
+from kvstore.store.node.limits import FOLLOWER_ACTIVE_S, NOTICE_DELAY_S
 from kvstore.store.node.node import Node
 from kvstore.store.node.threads import Report, Worker
 from kvstore.store.statemachine import CommandKind
@@ -202,6 +203,33 @@ async def test_follower_batches_commits_unless_a_client_needs_them(
                 answer = await get(follower, b"2", serializable=client_kind == "local reader")
                 assert answer.count == 1
             await until_async(lambda: core.applier.applied_index > before)
+
+
+@on_loop
+async def test_follower_gets_no_delayed_messages_while_its_watchers_receive_changes(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
+        leader, follower = await _idle_cluster(nodes)
+        woken = asyncio.Event()
+        stream = follower.kv.watches.open(woken.set)
+        stream.request(rpc_pb2.WatchRequest(create_request={"key": b"watched"}))
+
+        async def event_latency_s() -> float:
+            stream.take(10, 2**20)
+            woken.clear()
+            for key in (b"other", b"other", b"watched"):
+                await put(leader, key)
+            began = leader.clock()
+            await woken.wait()
+            return leader.clock() - began
+
+        assert await event_latency_s() > NOTICE_DELAY_S / 2
+        for _ in range(10):
+            await asyncio.sleep(FOLLOWER_ACTIVE_S / 4)
+            assert await event_latency_s() < NOTICE_DELAY_S / 2
+        await asyncio.sleep(2 * FOLLOWER_ACTIVE_S)
+        assert await event_latency_s() > NOTICE_DELAY_S / 2
 
 
 @pytest.mark.patches
