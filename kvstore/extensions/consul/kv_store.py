@@ -57,7 +57,6 @@ from kvstore.extensions.consul.model.keys import (
     lease_of,
     note_of,
     prefix_end,
-    stored_session,
     stored_value,
 )
 from kvstore.extensions.consul.response import ConsulResult, SharedBody, bytes_of, to_api_error
@@ -554,7 +553,7 @@ def _versions(values: Sequence[StoredValue | None]) -> list[int]:
 
 
 def _session(stored: StoredValue | None) -> Session | None:
-    return None if stored is None else stored_session(stored.value)
+    return None if stored is None else Session.read(stored.value)
 
 
 # ---- building the store transaction --------------------------------------------------------------

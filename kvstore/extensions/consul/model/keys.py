@@ -32,7 +32,6 @@ import json
 import re
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -184,7 +183,6 @@ DELETE: Final = "delete"
 _COMPACT: Final = json.JSONEncoder(separators=(",", ":"))
 _LEASE_BITS: Final = 64
 _USUAL_ID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_CACHED_SESSION_BYTES_MAX: Final = 1024
 
 
 class Session(NamedTuple):
@@ -253,15 +251,6 @@ class Session(NamedTuple):
             )
         except (ValueError, TypeError, KeyError, RecursionError):
             return None
-
-
-_cached_session: Final = lru_cache(maxsize=1024)(Session.read)
-
-
-def stored_session(value: bytes) -> Session | None:
-    """Like `Session.read`, but remembers the sessions that were used last."""
-    is_small = len(value) <= _CACHED_SESSION_BYTES_MAX
-    return _cached_session(value) if is_small else Session.read(value)
 
 
 def _of(kind: type, fields: Mapping[str, Any], name: str) -> Any:
