@@ -27,19 +27,20 @@ from setuptools.errors import CompileError
 COMPILED = {
     "raft": "*",
     "kvstore/base": "bounded_cache protobuf_wire",
-    "kvstore/store/storage": (
-        "lmdb_txn checksummed fault_points wal wal_format wal_index wal_writer"
-    ),
-    "kvstore/store/statemachine": (
-        "apply batch command compaction write_txn prediction handlers change_journal key_sweep "
-        "dead_ranges leases folder_cache key_counts machine mvcc overwritten range_cache ranges "
-        "results tables txn view wire"
-    ),
+    "kvstore/store/storage": "fault_points",
+    "kvstore/store/storage/lmdb": "txn checksummed",
+    "kvstore/store/storage/wal": "log format index writer",
+    "kvstore/store/statemachine": "apply batch command write_txn prediction handlers "
+    "change_journal leases machine mvcc results tables txn wire",
+    "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
+    "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
     "kvstore/store/statemachine/znodes": "commands paths payloads reads records transaction",
     "kvstore/store/watch": "events hub index",
-    "kvstore/store/node": "results applier busy_polling commit_notices early_responses loop member "
-    "peer_rpc proposals read_index callbacks read_queue stages threads deferred_replication",
+    "kvstore/store/node": "results applier loop member peer_rpc callbacks stages threads",
+    "kvstore/store/node/reads": "read_index queue",
+    "kvstore/store/node/replication": "commit_notices deferred",
+    "kvstore/store/node/writes": "busy_polling early_responses proposals",
     "kvstore/store/node/leases": "calls deadlines pending stalls",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
@@ -48,16 +49,22 @@ COMPILED = {
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
-    "kvstore/extensions/consul": "agent app body_fields catalog change_index check_definitions "
-    "check_states filtering health key_index key_watches kv kv_operations kv_store lookups nodes "
-    "request response row_filter rows service_rows sessions txn view",
+    "kvstore/extensions/consul": "agent app txn",
+    "kvstore/extensions/consul/catalog": "endpoints change_index health lookups nodes rows "
+    "service_rows view",
+    "kvstore/extensions/consul/checks": "definitions states",
+    "kvstore/extensions/consul/http": "body_fields filtering request response row_filter",
+    "kvstore/extensions/consul/kv": "index watches endpoints operations store",
+    "kvstore/extensions/consul/sessions": "endpoints",
     "kvstore/extensions/consul/acl": "__init__",
     "kvstore/frontends/http": "authentication connection fast_path messages replays",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "instance_data keys services",
     "kvstore/model": "foreign_names instances names registration times",
-    "kvstore/registry": "catalog catalog_entries changes expiry feeds self_preservation heartbeats "
-    "lifecycle liveness lookups response_cache selection service write_path",
+    "kvstore/registry": "catalog catalog_entries changes lifecycle lookups response_cache "
+    "selection service write_path",
+    "kvstore/registry/health": "expiry self_preservation heartbeats liveness",
+    "kvstore/registry/watch": "feeds",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",
     "kvstore/extensions/zookeeper": "connection jute pipeline reads session watches",

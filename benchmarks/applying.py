@@ -19,7 +19,7 @@ from statistics import median
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.node.limits import HELD_ENTRIES
 from kvstore.store.statemachine import CommandKind, StateMachine, encode
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.types import Entry, EntryKind
 from tests.support.builds import ROOT
 

@@ -10,8 +10,8 @@ from benchmarks.company.xds_clients import PORT
 from benchmarks.registry.calls import Calls
 from benchmarks.registry.fleet import Fleet
 from benchmarks.registry.harness import REGISTRY, Api
-from kvstore.extensions.mesh.common_types import TLS_MODE
 from kvstore.extensions.mesh.envoy.messages import duration
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE
 from kvstore.pb import mesh_pb2
 from kvstore.pb import registry_pb2 as pb
 

@@ -6,7 +6,7 @@ import socket
 import ssl
 from dataclasses import dataclass
 
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.network.tls_contexts import web_context
 
 __all__ = ("PLAINTEXT", "ConnectionSettings")
 

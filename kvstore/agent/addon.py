@@ -10,7 +10,7 @@ from kvstore.agent.config import AgentConfig, ServiceConfig
 from kvstore.base.extension import declared
 
 if TYPE_CHECKING:
-    from kvstore.base.strict_yaml import Fields
+    from kvstore.base.parsing.strict_yaml import Fields
     from kvstore.client.aio import AsyncClient
     from kvstore.model.checks.probes import Target
     from kvstore.model.checks.scheduler import ProbeRunner

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.agent import limits
 from kvstore.base.extension import declared
-from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.model.checks.addresses import BadAddressError
 from kvstore.model.checks.addresses import split_address as split_host_and_ports
 from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S

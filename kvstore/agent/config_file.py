@@ -27,7 +27,13 @@ from kvstore.agent.config import (
     parse_probe,
     split_address,
 )
-from kvstore.base.strict_yaml import DocumentError, Fields, SourceNode, parse_yaml, read_yaml
+from kvstore.base.parsing.strict_yaml import (
+    DocumentError,
+    Fields,
+    SourceNode,
+    parse_yaml,
+    read_yaml,
+)
 from kvstore.model.checks.limits import (
     DEFAULT_HEALTHY_AFTER,
     DEFAULT_INTERVAL_S,

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig, suffixed_id
 from kvstore.agent.exits import AgentExit, StartError
-from kvstore.base.go_values import json_object
+from kvstore.base.parsing.go_values import json_object
 from kvstore.client.aio import AsyncClient
 from kvstore.client.errors import KvError
 from kvstore.model.fields import InstanceName

@@ -3,9 +3,15 @@
 from kvstore.base.async_import import load
 from kvstore.base.backoff import exponential_s
 from kvstore.base.fair_threads import FairExecutor
-from kvstore.base.listeners import BACKLOG, ConnectionListener, MakeProtocol, raise_file_limit
-from kvstore.base.name_lookups import connect, connect_async, resolve_async, try_addresses
-from kvstore.base.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.base.network.listeners import (
+    BACKLOG,
+    ConnectionListener,
+    MakeProtocol,
+    raise_file_limit,
+)
+from kvstore.base.network.name_lookups import connect, connect_async, resolve_async, try_addresses
+from kvstore.base.network.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.base.network.tls_contexts import member_context, new_context, web_context
 from kvstore.base.tasks import (
     TaskSet,
     cancel_and_wait,
@@ -14,7 +20,6 @@ from kvstore.base.tasks import (
     running,
     wait_event,
 )
-from kvstore.base.tls_contexts import member_context, new_context, web_context
 
 __all__ = (
     "BACKLOG",

@@ -5,7 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from kvstore.base.go_values import BadValueError, parse_bool, parse_duration, parse_int, parse_list
+from kvstore.base.parsing.go_values import (
+    BadValueError,
+    parse_bool,
+    parse_duration,
+    parse_int,
+    parse_list,
+)
 
 Value = str | bool | int | float | tuple[str, ...]
 """The value of a flag: a string, boolean, integer, duration in seconds, or list."""

@@ -18,7 +18,7 @@ from typing import Any, Final
 import click
 
 from kvstore.base.extension import prefix_flags
-from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.cli.exits import BAD_ARGS, exit_on_error
 from kvstore.cli.grpc_log import importing_grpc
 

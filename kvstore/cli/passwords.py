@@ -16,7 +16,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.base.text_files import parse_credential
+from kvstore.base.parsing.text_files import parse_credential
 from kvstore.cli.exits import bad_args, termination_interrupts
 
 _ARGUMENTS_FIELD = 48

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, Self, TypeVar
 
 from kvstore.client.call import Effect, Method, Unary
-from kvstore.client.endpoints import Endpoint, Rotation, parse_endpoints
 from kvstore.client.errors import (
     ClientClosedError,
     ConnectError,
@@ -26,7 +25,6 @@ from kvstore.client.errors import (
     TlsError,
     from_status,
 )
-from kvstore.client.forks import no_fork, reset_in_child, track_channel, unusable_reason
 from kvstore.client.limits import (
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
@@ -40,14 +38,16 @@ from kvstore.client.limits import (
 )
 from kvstore.client.logins import Login, Secret
 from kvstore.client.retry import Attempts, backoff_s, blames_endpoint
-from kvstore.client.tls import Pem, Tls
+from kvstore.client.transport.endpoints import Endpoint, Rotation, parse_endpoints
+from kvstore.client.transport.forks import no_fork, reset_in_child, track_channel, unusable_reason
+from kvstore.client.transport.tls import Pem, Tls
 from kvstore.client.wakeup import Wakeup
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from kvstore.client.insecure_tls import Tunnels
-    from kvstore.client.tls_diagnostics import TlsDiagnosis
+    from kvstore.client.transport.insecure_tls import Tunnels
+    from kvstore.client.transport.tls_diagnostics import TlsDiagnosis
     from kvstore.client.values import MembersResult
 
 __all__ = (
@@ -239,7 +239,7 @@ class ConnectionBase(ABC):
 
         After failed lookups, a channel backs off for up to two minutes, which no option changes.
         """
-        from kvstore.base.name_lookups import LOOKUPS, addresses_of, is_name
+        from kvstore.base.network.name_lookups import LOOKUPS, addresses_of, is_name
 
         def renew(lookup: Future[list[str]]) -> None:
             found = set() if lookup.exception() else set(lookup.result())
@@ -295,7 +295,7 @@ class ConnectionBase(ABC):
         now = self.clock()
         diagnosed_at, cause = self._tls_diagnoses.get(endpoint.text, (-math.inf, None))
         if now - diagnosed_at > TLS_DIAGNOSIS_INTERVAL_S:
-            from kvstore.client.tls_diagnostics import diagnose
+            from kvstore.client.transport.tls_diagnostics import diagnose
 
             cause = diagnose(endpoint, self.tls)
             self._tls_diagnoses[endpoint.text] = now, cause
@@ -310,7 +310,7 @@ class ConnectionBase(ABC):
         if not endpoint.secure:
             return endpoint.target
         if self._tunnels is None:
-            from kvstore.client.insecure_tls import Tunnels
+            from kvstore.client.transport.insecure_tls import Tunnels
 
             self._tunnels = Tunnels(self.tls)
             self.closing.subscribe(self._tunnels.close)

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kvstore.client.base import AnySignal, ConnectionBase
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.limits import (
     KEEP_ALIVE_FRACTION,
     KEEP_ALIVE_PARALLEL,
@@ -23,6 +22,7 @@ from kvstore.client.limits import (
     KEEP_ALIVE_TIMEOUT_MIN_S,
 )
 from kvstore.client.logins import Metadata
+from kvstore.client.transport.endpoints import Endpoint
 
 __all__ = ("KeepAliveSchedule", "LeaseBase", "Renewal", "is_due")
 

@@ -12,7 +12,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, TypeVar, cast
 
-from kvstore.client.forks import no_fork
+from kvstore.client.transport.forks import no_fork
 
 __all__ = (
     "LazyMethod",

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from kvstore import errors as catalogue
-from kvstore.base.text_files import read_credential, read_token
+from kvstore.base.parsing.text_files import read_credential, read_token
 from kvstore.client import lazy
 from kvstore.client.call import Unary
 from kvstore.client.errors import DeadlineError, KvError, LoginError, UnavailableError

@@ -20,7 +20,6 @@ from typing import Any
 from kvstore import errors as catalogue
 from kvstore.base.backoff import exponential_s
 from kvstore.client.call import Effect
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import (
     ConnectError,
     DeadlineError,
@@ -37,6 +36,7 @@ from kvstore.client.limits import (
     LEADERLESS_STREAM_S,
     RESPONSE_TIMEOUT_S,
 )
+from kvstore.client.transport.endpoints import Endpoint
 
 __all__ = ("Attempts", "LeaderPreference", "backoff_s", "blames_endpoint")
 

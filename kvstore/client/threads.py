@@ -19,8 +19,8 @@ from typing import Any, Self
 
 import grpc
 
-from kvstore.client.forks import install_hooks, is_patched, no_fork, untrack_channel
 from kvstore.client.limits import SHUTDOWN_TIMEOUT_S
+from kvstore.client.transport.forks import install_hooks, is_patched, no_fork, untrack_channel
 
 __all__ = (
     "Stream",

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 
 from kvstore.client.errors import KvError
-from kvstore.client.forks import reset_in_child
+from kvstore.client.transport.forks import reset_in_child
 
 __all__ = ("Wakeup",)
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvstore.base import fast_json
+from kvstore.base.parsing import fast_json
 from kvstore.model import fields, limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.checks.addresses import is_host

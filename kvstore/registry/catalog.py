@@ -26,7 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.extension import declared
-from kvstore.base.go_values import json_object
+from kvstore.base.parsing.go_values import json_object
 from kvstore.errors import STOPPED, EtcdError
 from kvstore.model import names
 from kvstore.model.fields import service_name
@@ -43,10 +43,10 @@ from kvstore.registry.catalog_entries import (
     Subscription,
 )
 from kvstore.registry.catalog_tables import KeyTable, TableCallback, TableSpec
+from kvstore.registry.health.self_preservation import SelfPreservationSettings
 from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
 from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, ResponseCache
-from kvstore.registry.self_preservation import SelfPreservationSettings
 from kvstore.registry.vacant_services import VacantServices
 from kvstore.store.statemachine import DELETE, Change, Job, StateView
 

@@ -15,7 +15,7 @@ Concurrent single-key changes are batched into one log entry:
 3. Each change has its own condition and outcome (`kvstore/store/statemachine/batch.py`). If an
    entry is rejected for its size or for lack of space, its changes are retried individually.
 
-A health change that a full store rejects is retried in the reserve (see `health_reserve`).
+A health change that a full store rejects is retried in the reserve (see `health.reserve`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL, note_instance, note_key, permit_key
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not_written
-from kvstore.registry.health_reserve import is_health_change, submit_health, use_reserve
+from kvstore.registry.health.reserve import is_health_change, submit_health, use_reserve
 from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.node.stages import Trace, TraceScope, current_traces
 from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome

@@ -14,7 +14,7 @@ from kvstore.registry.catalog_tables import StoredKey, TableSpec
 from kvstore.registry.changes import IF_TERM, InstanceUpdate, WriteBatcher
 from kvstore.registry.errors import CONTENDED, NO_CHECKERS, TERM_ENDED, no_instance, not_written
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
-from kvstore.registry.health_reserve import GROWTH_BYTES_MAX, put_in_reserve
+from kvstore.registry.health.reserve import GROWTH_BYTES_MAX, put_in_reserve
 from kvstore.registry.history import HistoryEvent
 from kvstore.registry.lifecycle import CRITICAL_TOO_LONG, after_override, after_report, deregistered
 from kvstore.registry.limits import WRITE_BATCH_ITEMS
@@ -22,7 +22,7 @@ from kvstore.registry.lookups import LookupResult
 from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, CacheSection
 from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 from kvstore.registry.service import RegistryService, address_and_ports
-from kvstore.registry.subscribers import AckTracker
+from kvstore.registry.watch.subscribers import AckTracker
 from kvstore.registry.write_path import ConflictError, WritePath
 
 __all__ = (

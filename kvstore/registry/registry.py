@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from kvstore.model.checks.target_policy import Network
 from kvstore.registry.catalog import Catalog
-from kvstore.registry.expiry import ExpiryManager
-from kvstore.registry.health_checker import HealthChecker
+from kvstore.registry.health.checker import HealthChecker
+from kvstore.registry.health.expiry import ExpiryManager
 from kvstore.registry.history import History
 from kvstore.registry.service import RegistryService
-from kvstore.store.node.cleanup import serve_clock
+from kvstore.store.node.maintenance.cleanup import serve_clock
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node

@@ -41,9 +41,10 @@ from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord
 from kvstore.registry.changes import InstanceUpdate, Writer
 from kvstore.registry.errors import NO_CHECKERS, NO_EXTENDED_CHECKERS, NO_TLS_CHECKERS, no_namespace
-from kvstore.registry.expiry import CONFIRMED
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
-from kvstore.registry.heartbeats import HeartbeatCallback, Heartbeats
+from kvstore.registry.health.expiry import CONFIRMED
+from kvstore.registry.health.heartbeats import HeartbeatCallback, Heartbeats
+from kvstore.registry.health.self_preservation import SelfPreservationSettings
 from kvstore.registry.history import History
 from kvstore.registry.lifecycle import (
     after_late_report,
@@ -55,9 +56,8 @@ from kvstore.registry.lifecycle import (
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, is_foreign, superseded, token_of, with_token
 from kvstore.registry.selection import HEALTHY, Selection
-from kvstore.registry.self_preservation import SelfPreservationSettings
-from kvstore.registry.subscribers import AckResult, AckTracker
-from kvstore.registry.watching import WatchManager
+from kvstore.registry.watch.subscribers import AckResult, AckTracker
+from kvstore.registry.watch.watching import WatchManager
 from kvstore.registry.write_path import ConflictError
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchItem, Principal

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from kvstore.base.name_lookups import LOOKUPS, addresses_of
+from kvstore.base.network.name_lookups import LOOKUPS, addresses_of
 from kvstore.base.tasks import running
 from kvstore.security.certificates import MESH
 

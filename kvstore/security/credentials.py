@@ -22,7 +22,7 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 
 from kvstore.base.atomic_files import file_stamp, write_atomic
-from kvstore.base.tls_contexts import key_file, new_context
+from kvstore.base.network.tls_contexts import key_file, new_context
 from kvstore.security.certificates import make_self_signed, pem, private_pem
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
 from kvstore.security.pem_files import (

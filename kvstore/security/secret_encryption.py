@@ -20,7 +20,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvstore.base.atomic_files import file_stamp
-from kvstore.base.text_files import decode
+from kvstore.base.parsing.text_files import decode
 from kvstore.security.pem_files import BadFileError, key_warning, read_file
 
 _LOG = logging.getLogger(__name__)

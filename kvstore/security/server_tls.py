@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.name_lookups import connect_async
+from kvstore.base.network.name_lookups import connect_async
 from kvstore.security.credentials import Credentials
 from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
 from kvstore.security.handshake_errors import describe_error

@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.base.listeners import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
-from kvstore.base.sockets import bind_tcp, bind_unix
+from kvstore.base.network.listeners import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
+from kvstore.base.network.sockets import bind_tcp, bind_unix
 from kvstore.frontends.grpc.http2.client_socket import ProtocolFactory
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.exits import ExitCode, ServerStopError

@@ -10,7 +10,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvstore.base.extension import installed
-from kvstore.base.go_values import (
+from kvstore.base.parsing.go_values import (
     BadValueError,
     format_duration,
     parse_duration,
@@ -354,7 +354,7 @@ def _check_methods(settings: Settings, notes: list[str]) -> tuple[str, ...]:
 
 
 def _rotation(text: str) -> Rotation:
-    from kvstore.base.strict_yaml import parse_json  # imports YAML, which few servers need
+    from kvstore.base.parsing.strict_yaml import parse_json  # imports YAML, which few servers need
 
     try:
         options = parse_json(text)

@@ -47,8 +47,8 @@ from kvstore.server.shutdown import (
 from kvstore.server.startup import GrpcServer, start_grpc_server
 from kvstore.server.systemd import Supervisor
 from kvstore.server.watchdog import Watchdog
-from kvstore.store.node.cleanup import cleaning_up
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.maintenance.cleanup import cleaning_up
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TLS_REQUIRED_FRAME, TcpNetwork
 from kvstore.store.storage.errors import StorageError

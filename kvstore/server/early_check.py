@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.layout import Layout
-from kvstore.store.storage.verification import verify_early
+from kvstore.store.storage.lmdb.verification import verify_early
 
 
 def start_store_check(data_dir: Path) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 
 from kvstore.base.flag import Flag, FlagSupport, FlagType
-from kvstore.base.go_values import BadValueError, parse_bool
+from kvstore.base.parsing.go_values import BadValueError, parse_bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from kvstore.base.async_import import load
 from kvstore.base.extension import declared
-from kvstore.base.listeners import BACKLOG
 from kvstore.base.metrics import Metrics
+from kvstore.base.network.listeners import BACKLOG
 from kvstore.base.tasks import in_background
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.base.extension import installed
-from kvstore.base.sockets import bind_tcp
+from kvstore.base.network.sockets import bind_tcp
 
 DEFAULT_BASE_PORT = 2379
 MAX_NODES = 7

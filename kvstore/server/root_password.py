@@ -7,7 +7,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from kvstore.base.text_files import read_credential
+from kvstore.base.parsing.text_files import read_credential
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.security.passwords import Passwords

@@ -20,7 +20,7 @@ from kvstore.base.flag import Flag, FlagSupport, FlagType, Value
 from kvstore.server.flags import ETCD_PREFIX, FLAGS, FLAGS_BY_NAME, OWN_PREFIX, env_name
 
 if TYPE_CHECKING:
-    from kvstore.base.strict_yaml import SourceNode
+    from kvstore.base.parsing.strict_yaml import SourceNode
 
 
 T = TypeVar("T")
@@ -250,7 +250,7 @@ def _from_environment(environ: Mapping[str, str], notes: list[str]) -> _Explicit
 
 def _from_file(path: Path, notes: list[str]) -> _ExplicitSettings:
     # Imported lazily, because most servers have no configuration file and YAML is slow to load.
-    from kvstore.base.strict_yaml import DocumentError, read_yaml
+    from kvstore.base.parsing.strict_yaml import DocumentError, read_yaml
 
     try:
         document = read_yaml(path, _MAX_CONFIG_BYTES)

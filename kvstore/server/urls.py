@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
-from kvstore.base.sockets import loopback_hosts
+from kvstore.base.network.sockets import loopback_hosts
 
 _TCP_SCHEMES = ("http", "https")
 _UNIX_SCHEMES = ("unix", "unixs")

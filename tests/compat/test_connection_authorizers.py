@@ -14,7 +14,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.instances import Instance
 from tests.compat.test_authorizers import AuthorizationServer
 from tests.support.envoys import Envoy, XdsServer, identity

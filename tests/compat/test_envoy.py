@@ -22,10 +22,10 @@ from jwt.algorithms import ECAlgorithm
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.instances import Instance
 from tests.support.certificates import CertificateAuthority
 from tests.support.envoys import Envoy, XdsServer, identity

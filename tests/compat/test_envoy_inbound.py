@@ -19,7 +19,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.gateways import ZONE, gateway_metadata

@@ -12,7 +12,7 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.ports import free_ports

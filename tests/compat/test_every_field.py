@@ -18,10 +18,10 @@ import grpc
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.manifest_parser import SCHEMA, read
-from kvstore.extensions.mesh.model import AnyResource, Kind
+from kvstore.extensions.mesh.manifests.parser import SCHEMA, read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind
 from kvstore.extensions.mesh.schema.fields import ListOf, MapOf, Message
 from tests.support import gateways
 from tests.support.certificates import CertificateAuthority

@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.network.tls_contexts import web_context
 from kvstore.model.instances import Instance
 from tests.support.gateway_api import (
     GatewayFixture,

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.network.tls_contexts import web_context
 from kvstore.client import Client, mesh
 from kvstore.extensions.mesh.status.summary import sections
 from tests.support.agents import GatewayAgent

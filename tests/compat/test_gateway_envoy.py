@@ -23,7 +23,7 @@ from jwt.algorithms import ECAlgorithm
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.network.tls_contexts import web_context
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import in_real_time
 from tests.support.gateways import ZONE, Gateway

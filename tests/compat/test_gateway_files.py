@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.network.tls_contexts import web_context
 from kvstore.client import Client, mesh
 from tests.support.agents import GatewayAgent
 from tests.support.certificates import CertificateAuthority, IssuedCertificate

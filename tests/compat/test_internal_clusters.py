@@ -31,7 +31,7 @@ from kvstore.extensions.mesh.envoy.messages import finished
 from kvstore.extensions.mesh.envoy.names import INTERNAL_CLUSTERS, PROXY
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer
 from tests.support.ports import free_ports

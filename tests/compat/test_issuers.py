@@ -17,9 +17,9 @@ from kvstore.client import Client, mesh
 from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
 from kvstore.extensions.mesh.envoy import tokens
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from tests.support.agents import CALLING_SERVICE, Agent, GatewayAgent
 from tests.support.envoys import Envoy, XdsServer, envoy
 from tests.support.issuers import Issuer

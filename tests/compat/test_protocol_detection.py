@@ -15,9 +15,9 @@ import pytest
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.model import AnyResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.reauthorization import ActiveRules, OpenStream
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.instances import Instance
 from tests.support.envoys import Envoy, XdsServer, identity
 from tests.support.ports import free_ports

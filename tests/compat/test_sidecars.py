@@ -20,7 +20,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.registry import Health, Selection, Status
-from kvstore.extensions.mesh.common_types import TLS_MODE
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.collectors import OtlpCollector, ZipkinCollector
 from tests.support.envoys import envoy

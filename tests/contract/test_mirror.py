@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from kvstore.extensions.consul.nodes import ttl_key
+from kvstore.extensions.consul.catalog.nodes import ttl_key
 from tests.support.api_data import COMMAND, ApiMember, api_member, mirroring
 from tests.support.builds import ROOT
 from tests.support.time_limits import until, within_s

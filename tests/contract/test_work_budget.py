@@ -30,7 +30,7 @@ import msgpack
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
-from kvstore.extensions.consul.snapshot_archive import KEY, Record, encode_record, write_archive
+from kvstore.extensions.consul.snapshot.archive import KEY, Record, encode_record, write_archive
 from kvstore.frontends.grpc.service import message_types
 from tests.contract.declarations import DNS, GRPC, HTTP, LISTENERS
 from tests.contract.drivers import new_name

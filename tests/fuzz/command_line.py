@@ -27,8 +27,8 @@ from kvstore.store.statemachine.machine import StateMachine
 from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.layout import Layout, StoreMark, boot_id
-from kvstore.store.storage.lmdb_store import LmdbStore
-from kvstore.store.storage.wal import Wal, WalIdentity
+from kvstore.store.storage.lmdb.store import LmdbStore
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.types import Entry, EntryKind, HardState
 from tests.fuzz.configuration import argv_of
 from tests.fuzz.on_disk import TARGETS as ON_DISK

@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvstore.agent.config import ConfigError
-from kvstore.base.go_values import (
+from kvstore.base.parsing.go_values import (
     BadValueError,
     format_duration,
     parse_bool,
@@ -18,9 +18,9 @@ from kvstore.base.go_values import (
     parse_int,
     parse_list,
 )
-from kvstore.base.text_files import parse_credential
+from kvstore.base.parsing.text_files import parse_credential
 from kvstore.cli.options import DURATION
-from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.client.transport.endpoints import Endpoint, parse_endpoints
 from kvstore.extensions.consul.acl.rules import parse_rules
 from kvstore.extensions.consul.config_files.files import Definitions, parse_definitions
 from kvstore.extensions.consul.config_files.services import services_of

@@ -6,25 +6,25 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from kvstore.extensions.consul.body_fields import AGENT_SERVICE, read
-from kvstore.extensions.consul.catalog_operations import ObjectOperation, PendingCatalog
-from kvstore.extensions.consul.check_definitions import parse_service_checks
-from kvstore.extensions.consul.check_states import after_check_update, checks_of, with_checks
-from kvstore.extensions.consul.filtering import HEALTH_SERVICE, read_filter
-from kvstore.extensions.consul.kv_operations import (
+from kvstore.extensions.consul.catalog.nodes import ConsulNode
+from kvstore.extensions.consul.catalog.operations import ObjectOperation, PendingCatalog
+from kvstore.extensions.consul.checks.definitions import parse_service_checks
+from kvstore.extensions.consul.checks.states import after_check_update, checks_of, with_checks
+from kvstore.extensions.consul.http.body_fields import AGENT_SERVICE, read
+from kvstore.extensions.consul.http.filtering import HEALTH_SERVICE, read_filter
+from kvstore.extensions.consul.http.request import json_of
+from kvstore.extensions.consul.kv.operations import (
     TREES,
     VERBS,
     KvOperation,
     PendingKeys,
     PreconditionError,
 )
-from kvstore.extensions.consul.kv_store import transaction
+from kvstore.extensions.consul.kv.store import transaction
 from kvstore.extensions.consul.model.keys import ConsulEntry, Session, StoredEntry, new_id
 from kvstore.extensions.consul.model.services import instance_of, service_of
-from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.extensions.consul.prepared_queries import find_query, read_query, stored_query
-from kvstore.extensions.consul.request import json_of
-from kvstore.extensions.consul.sessions import read_session
+from kvstore.extensions.consul.sessions.endpoints import read_session
 from kvstore.extensions.consul.txn import read_operations
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.instances import Status, check, decode, encode

@@ -7,9 +7,9 @@ import json
 
 import msgpack
 
+from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.model.services import instance_of
-from kvstore.extensions.consul.nodes import ConsulNode
-from kvstore.extensions.consul.snapshot_archive import (
+from kvstore.extensions.consul.snapshot.archive import (
     KEY,
     NODE,
     QUERY,
@@ -20,7 +20,7 @@ from kvstore.extensions.consul.snapshot_archive import (
     read_records,
     write_archive,
 )
-from kvstore.extensions.consul.snapshot_state import validate
+from kvstore.extensions.consul.snapshot.state import validate
 from kvstore.model.instances import encode
 from kvstore.model.names import ValidationError
 from tests.fuzz.registry import Target, stateless

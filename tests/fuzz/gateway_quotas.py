@@ -8,7 +8,7 @@ from typing import Any
 
 import msgpack
 
-from kvstore.base.strict_yaml import DocumentError
+from kvstore.base.parsing.strict_yaml import DocumentError
 from kvstore.errors import EtcdError
 from kvstore.extensions.mesh.quotas.file import read_callers
 from kvstore.extensions.mesh.quotas.index import PlanIndex

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 
-from kvstore.extensions.mesh.diff import diff
 from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.explain import explain
 from kvstore.extensions.mesh.explain.descriptions import describe_subject
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import decode, encode, read
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.manifests.diff import diff
+from kvstore.extensions.mesh.manifests.parser import decode, encode, read
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.names import ValidationError
 from tests.fuzz.registry import RejectedError, Target, stateless
 from tests.support.sample_mesh import SHOP

@@ -10,9 +10,9 @@ import json
 from importlib.util import find_spec
 from pathlib import Path
 
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.names import ValidationError
 from tests.fuzz.mesh import WORDS
 from tests.fuzz.registry import RejectedError, Target, stateless

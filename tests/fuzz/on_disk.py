@@ -23,7 +23,6 @@ from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, spl
 from kvstore.store.statemachine.auth.state import AuthState, Role, Token, User
 from kvstore.store.statemachine.command import CommandError, CommandKind
 from kvstore.store.storage.backup import unwrap
-from kvstore.store.storage.checksummed import append_checksum, table_seed
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import (
     SnapshotCorruptError,
@@ -32,7 +31,8 @@ from kvstore.store.storage.errors import (
     WalMissingError,
 )
 from kvstore.store.storage.layout import StoreMark, StoreTrust
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.checksummed import append_checksum, table_seed
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import (
     SnapshotHeader,
     SnapshotWriter,
@@ -41,8 +41,7 @@ from kvstore.store.storage.snapshot import (
     verify,
 )
 from kvstore.store.storage.store import EngineInfo, TableSpec
-from kvstore.store.storage.wal import Wal, WalIdentity
-from kvstore.store.storage.wal_format import (
+from kvstore.store.storage.wal.format import (
     BATCH_MAGIC,
     HEAD,
     HEADER_BYTES,
@@ -51,6 +50,7 @@ from kvstore.store.storage.wal_format import (
     RECORD_OVERHEAD_BYTES,
     segment_name,
 )
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.unit.store.storage.fake_disk import FakeDisk

@@ -14,7 +14,7 @@ import google_crc32c
 import msgpack
 import pytest
 
-from kvstore.base.go_values import BadValueError, format_duration, parse_duration, parse_int
+from kvstore.base.parsing.go_values import BadValueError, format_duration, parse_duration, parse_int
 from kvstore.cli.commands.txn import parse_compare, parse_operation
 from kvstore.cli.direct.http2 import Http2Client, StatusError
 from kvstore.cli.exits import CliError
@@ -57,10 +57,10 @@ from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError, WalCorruptError
 from kvstore.store.storage.layout import Layout, StoreMark, StoreTrust, boot_id
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import verify
 from kvstore.store.storage.store import TableSpec
-from kvstore.store.storage.wal_format import HEADER_BYTES, HEADER_MAGIC, decode_header
+from kvstore.store.storage.wal.format import HEADER_BYTES, HEADER_MAGIC, decode_header
 from raft.errors import WireError
 from raft.messages import from_wire
 from raft.types import Entry, EntryKind

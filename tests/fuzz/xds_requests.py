@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.errors import EtcdError
 from kvstore.extensions.mesh.envoy.resources import ResourceType
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.support.sample_mesh import SHOP
 

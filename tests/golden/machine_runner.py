@@ -83,7 +83,7 @@ from kvstore.store.statemachine import (
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
 from kvstore.store.statemachine.command import login_payload
-from kvstore.store.statemachine.compaction import keep_hash
+from kvstore.store.statemachine.compaction.sweep import keep_hash
 from kvstore.store.statemachine.features import KNOWN, features_payload
 from kvstore.store.statemachine.leases import checkpoints_payload
 from kvstore.store.storage.store import Store

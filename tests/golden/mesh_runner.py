@@ -15,8 +15,8 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.resources import Reference, Resource, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.model import AnyResource
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.names import ServiceName
 
 _MAPS = ("json_format", "typed_per_filter_config", "context_extensions", "policies")

@@ -18,7 +18,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
 from kvstore.extensions.mesh.envoy.gateway import key_in_url, keys
 from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
 from tests.golden.mesh_runner import render
 from tests.support import gateways

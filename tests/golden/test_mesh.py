@@ -16,7 +16,7 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
 from tests.golden.mesh_runner import render
 from tests.support.sample_mesh import SHOP, sidecar

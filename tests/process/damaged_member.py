@@ -33,7 +33,7 @@ from kvstore.store.node.host import OsHost
 from kvstore.store.statemachine import CommandKind, StateMachine, StateView, encode, run
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.wal import WalIdentity
+from kvstore.store.storage.wal.log import WalIdentity
 from raft.types import Entry, EntryKind, HardState
 from tests.sim.prng import Prng
 

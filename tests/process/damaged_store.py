@@ -22,7 +22,7 @@ from kvstore.store.node.host import OsHost
 from kvstore.store.statemachine import StateMachine, run
 from kvstore.store.statemachine.command import CommandKind, encode
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.types import Entry, EntryKind
 from tests.sim.single_member import SoloMember, solo_config
 

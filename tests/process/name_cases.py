@@ -26,9 +26,9 @@ import uvloop
 from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
 from kvstore.agent.kubernetes.api import Api, ApiAccess
 from kvstore.client import AsyncClient, Client, KvError, NoLeaderError, mesh
-from kvstore.client.endpoints import Endpoint
-from kvstore.client.insecure_tls import Tunnels
-from kvstore.client.tls import Tls
+from kvstore.client.transport.endpoints import Endpoint
+from kvstore.client.transport.insecure_tls import Tunnels
+from kvstore.client.transport.tls import Tls
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.local_agent.dns import DnsForwarder
 from kvstore.extensions.consul.local_agent.members import Members

@@ -14,7 +14,7 @@ from kvstore.client import Client
 from kvstore.client.errors import KvError
 from kvstore.client.registry import Check, Health, HttpCheck, Instance, Selection, Status
 from kvstore.model.names import CHECKERS_PREFIX, InstanceName, checker_of_key
-from kvstore.registry.health_checker import responsible
+from kvstore.registry.health.checker import responsible
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until, within_s
 

@@ -16,7 +16,7 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.storage.wal_witness import WITNESS_NAME
+from kvstore.store.storage.wal.witness import WITNESS_NAME
 from tests.process.lmdb_pages import PAGE_BYTES, regions
 from tests.sim import counts
 from tests.support import commits, nightly_seeds

@@ -30,7 +30,8 @@ TIMES = pytest.mark.parametrize("times", [2, pytest.param(100, marks=pytest.mark
 PRELUDE = """
 import asyncio, contextlib, gc, os, queue, signal, socket, sys, threading, time, traceback
 from concurrent.futures import ThreadPoolExecutor
-from kvstore.client import AsyncClient, Client, ClientClosedError, forks
+from kvstore.client import AsyncClient, Client, ClientClosedError
+from kvstore.client.transport import forks
 
 ENDPOINT, TIMES = sys.argv[1], int(sys.argv[2])
 NAME = f"fork-{os.getpid()}"

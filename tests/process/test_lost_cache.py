@@ -32,7 +32,7 @@ _HEAD = """
 import os, subprocess, sys, time
 from pathlib import Path
 from kvstore.store.storage.errors import StoreCorruptError
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.store import TableSpec
 

@@ -22,8 +22,8 @@ import pytest
 from google.protobuf import descriptor_pool
 
 from kvstore.client import AsyncClient, Client, KvError
-from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.registry.deadlines import timeout_s
+from kvstore.client.transport.endpoints import parse_endpoints
 from kvstore.extensions.mesh.agent.envoy.members import _by_preference
 from kvstore.frontends.grpc.authorization import RULES
 from kvstore.frontends.grpc.service import message_types

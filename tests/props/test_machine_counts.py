@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.store.statemachine import StateMachine, StateView, run
-from kvstore.store.statemachine.key_counts import LiveCounts
+from kvstore.store.statemachine.reads.key_counts import LiveCounts
 from kvstore.store.statemachine.tables import range_bounds
 from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
@@ -91,7 +91,7 @@ def test_cached_counts_match_full_scan(seed: int, length: int) -> None:
         small.enter_context(tiny_slices())
         small.enter_context(patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 12))
         for name, value in _BOUNDS.items():
-            small.enter_context(patch(f"kvstore.store.statemachine.key_counts.{name}", value))
+            small.enter_context(patch(f"kvstore.store.statemachine.reads.key_counts.{name}", value))
         for _ in range(length):
             _write(rng, bench)
             for _ in range(2):

@@ -71,12 +71,12 @@ def test_skipping_deleted_keys_changes_no_result(seed: int, length: int) -> None
     limits = {
         "mvcc.STALE_RUN": rng.choice((1, 3)),
         "mvcc.SLICE_RECORDS": rng.choice((9, 1000)),
-        "ranges.SLICE_VALUES": 9,
-        "key_counts.SLICE_COUNTED": 9,
-        "dead_ranges.DEAD_RANGES": rng.choice((2, 100)),
-        "dead_ranges.DEAD_RECENT": rng.choice((3, 100)),
-        "dead_ranges.DEAD_BOUND_BYTES": 30,
-        "dead_ranges.DEAD_SCAN_MIN": rng.choice((1, 30)),
+        "reads.ranges.SLICE_VALUES": 9,
+        "reads.key_counts.SLICE_COUNTED": 9,
+        "compaction.dead_ranges.DEAD_RANGES": rng.choice((2, 100)),
+        "compaction.dead_ranges.DEAD_RECENT": rng.choice((3, 100)),
+        "compaction.dead_ranges.DEAD_BOUND_BYTES": 30,
+        "compaction.dead_ranges.DEAD_SCAN_MIN": rng.choice((1, 30)),
         "write_txn.DEAD_STEP_KEYS": rng.choice((1, 1000)),
     }
     bench = Bench(MemoryStore(StateMachine.TABLES))
@@ -99,4 +99,6 @@ def test_skipping_deleted_keys_changes_no_result(seed: int, length: int) -> None
             if rng.random() < 0.05:
                 bench.compact(machine.revision)
                 machine.sweep(rng.randrange(1, 50))
-            assert len(machine._dead._starts) <= 2 * limits["dead_ranges.DEAD_RANGES"] + len(_KEYS)
+            assert len(machine._dead._starts) <= 2 * limits[
+                "compaction.dead_ranges.DEAD_RANGES"
+            ] + len(_KEYS)

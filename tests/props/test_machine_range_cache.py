@@ -25,8 +25,8 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.store.statemachine import StateMachine, StateView, run
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import RANGE_CACHE_BYTES
-from kvstore.store.statemachine.range_cache import PairCache, RangeCache
-from kvstore.store.statemachine.ranges import RangeReader, RangeResult
+from kvstore.store.statemachine.reads.range_cache import PairCache, RangeCache
+from kvstore.store.statemachine.reads.ranges import RangeReader, RangeResult
 from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench, tiny_slices

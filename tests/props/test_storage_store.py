@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.store.storage.lmdb_store import LmdbStore
-from kvstore.store.storage.long_keys import LongKeys
+from kvstore.store.storage.lmdb.long_keys import LongKeys
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import ReadTxn, Store, TableSpec
 from tests.props.example_counts import examples
 from tests.support.memory_store import MemoryStore

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.store.storage.errors import WalCorruptError
-from kvstore.store.storage.wal import Wal, WalIdentity, log_exists
+from kvstore.store.storage.wal.log import Wal, WalIdentity, log_exists
 from raft.types import EMPTY_HARD_STATE, Entry, HardState
 from tests.props.example_counts import examples
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk

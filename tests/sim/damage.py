@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvstore.store.storage.limits import SECTOR_BYTES
-from kvstore.store.storage.wal_format import parse_name
-from kvstore.store.storage.wal_witness import WITNESS_NAME, read_witness
+from kvstore.store.storage.wal.format import parse_name
+from kvstore.store.storage.wal.witness import WITNESS_NAME, read_witness
 from tests.sim.disk import CrashPolicy, VirtualDisk
 from tests.sim.prng import Prng
 from tests.sim.process import Process

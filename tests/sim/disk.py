@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.store.storage.limits import SECTOR_BYTES
-from kvstore.store.storage.wal_scan import Scan
+from kvstore.store.storage.wal.scan import Scan
 from raft.types import Entry
 from tests.sim.directory_tree import DirectoryTree
 from tests.sim.prng import Prng

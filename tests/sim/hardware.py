@@ -10,7 +10,12 @@ import errno
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.base.listeners import FILES_MIN, FILES_RECOMMENDED, ReservedFiles, reserved_files
+from kvstore.base.network.listeners import (
+    FILES_MIN,
+    FILES_RECOMMENDED,
+    ReservedFiles,
+    reserved_files,
+)
 from tests.sim.disk import CrashPolicy, Hang
 from tests.sim.prng import Prng
 from tests.sim.process import Process

@@ -14,30 +14,31 @@ from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.base.listeners import ReservedFiles
+from kvstore.base.network.listeners import ReservedFiles
 from kvstore.extensions.zookeeper import server as zookeeper_server
 from kvstore.extensions.zookeeper import session as zookeeper
 from kvstore.extensions.zookeeper import watches as zookeeper_watches
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.grpc.services.watch import WatchService
 from kvstore.registry.catalog import CatalogEntry as InstanceEntry
-from kvstore.registry.expiry import ExpiryManager
-from kvstore.registry.feeds import Feed
-from kvstore.registry.self_preservation import SelfPreservation
+from kvstore.registry.health.expiry import ExpiryManager
+from kvstore.registry.health.self_preservation import SelfPreservation
+from kvstore.registry.watch.feeds import Feed
 from kvstore.store.node.data import log_repair
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.free_space import DiskMonitor
-from kvstore.store.node.join_check import JoinChecker
 from kvstore.store.node.kv import KeyValues
 from kvstore.store.node.leases.calls import LeaseCalls, Renewal
 from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.membership_propagation import MembershipPropagation
+from kvstore.store.node.membership.join_check import JoinChecker
+from kvstore.store.node.membership.propagation import MembershipPropagation
 from kvstore.store.node.transport import JoinState, JoinStatus
-from kvstore.store.statemachine import compaction, handlers, machine
+from kvstore.store.statemachine import handlers, machine
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.command import CommandKind, read_expiry
+from kvstore.store.statemachine.compaction import sweep as compaction
 from kvstore.store.statemachine.leases import expire
 from kvstore.store.statemachine.meta import save_state
 from kvstore.store.statemachine.tables import LEASE_KEYS, Version, lease_id
@@ -46,11 +47,12 @@ from kvstore.store.statemachine.znodes import Code, NodeEvent, OpResult, TreeVie
 from kvstore.store.statemachine.znodes import commands as znode_commands
 from kvstore.store.statemachine.znodes import reads as znode_reads
 from kvstore.store.statemachine.znodes.transaction import TreeTransaction
-from kvstore.store.storage import wal, wal_scan
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.store import WriteTxn
-from kvstore.store.storage.wal import WalBatch
-from kvstore.store.storage.wal_writer import SegmentWriter
+from kvstore.store.storage.wal import log as wal
+from kvstore.store.storage.wal import scan as wal_scan
+from kvstore.store.storage.wal.log import WalBatch
+from kvstore.store.storage.wal.writer import SegmentWriter
 from kvstore.store.watch import encoding
 from kvstore.store.watch.hub import WatchHub
 from kvstore.store.watch.stream import WatchStream
@@ -315,7 +317,7 @@ def _feeds_drop_changes() -> Patches:
 def _self_preservation_not_enforced() -> Patches:
     return [
         patch.object(SelfPreservation, "__contains__", lambda self, instance: False),
-        patch("kvstore.registry.liveness.Liveness.hold", lambda self, leases: None),
+        patch("kvstore.registry.health.liveness.Liveness.hold", lambda self, leases: None),
     ]
 
 
@@ -453,7 +455,9 @@ def _bootstraps_twice() -> Patches:
 
     return [
         patch("kvstore.store.node.data.bootstrap.wait_for_former_peers", no_wait),
-        patch("kvstore.store.node.peer_history.PeerHistoryCheck.admits", lambda *_: True),
+        patch(
+            "kvstore.store.node.membership.peer_history.PeerHistoryCheck.admits", lambda *_: True
+        ),
     ]
 
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvstore.registry.self_preservation import SelfPreservationSettings
+from kvstore.registry.health.self_preservation import SelfPreservationSettings
 from tests.sim.network import NetworkParams
 from tests.sim.prng import Prng
 from tests.sim.secrets import replacements
@@ -154,10 +154,10 @@ _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.node.applier.LONG_BATCH_SLICES", (2,)),
     ("kvstore.store.peers.snapshot_transfer.CHUNK_BYTES", (512, 4096)),
     ("kvstore.store.node.lifecycle.SWEEP_SLICE_REVISIONS", (1, 7)),
-    ("kvstore.store.node.member_checks.HEALTHY_CONNECTION_S", (0.2, 1.0)),
+    ("kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S", (0.2, 1.0)),
     ("kvstore.store.node.timing.REQUEST_TIMEOUT_BASE_S", (0.5, 1.5)),
-    ("kvstore.store.node.proposals.PROPOSE_CHUNK_BYTES", (64,)),
-    ("kvstore.store.node.read_index.READ_RETRY_S", (0.05,)),
+    ("kvstore.store.node.writes.proposals.PROPOSE_CHUNK_BYTES", (64,)),
+    ("kvstore.store.node.reads.read_index.READ_RETRY_S", (0.05,)),
     ("kvstore.store.watch.limits.BUFFERED_RESPONSES_MAX", (4,)),
     ("kvstore.store.watch.limits.ROUND_EVENTS_MAX", (1, 5)),
     ("kvstore.store.watch.limits.ROUND_REVISIONS_MAX", (1, 3)),
@@ -176,7 +176,7 @@ _RARE_IN_REGISTRY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.registry.limits.WRITE_BATCH_ITEMS", (1, 3)),
     ("kvstore.registry.limits.WRITE_SLICE_ITEMS", (1, 2)),
     ("kvstore.registry.limits.HEARTBEAT_CHUNK", (1, 2)),
-    ("kvstore.registry.heartbeats.HEARTBEAT_CHUNK", (1, 2)),
+    ("kvstore.registry.health.heartbeats.HEARTBEAT_CHUNK", (1, 2)),
     ("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", (1, 3)),
     ("kvstore.registry.lookups.READING_SLICE_INSTANCES", (1, 3)),
     ("kvstore.registry.history.HISTORY_SLICE_RECORDS", (1, 5)),
@@ -370,11 +370,13 @@ def _members(params: Params, rng: Prng) -> None:
     if sweep.chance(1, 2):
         # Otherwise simulated stores are too small to use the key-order sweep.
         for name, choices in _KEY_SWEEP_LIMITS:
-            params.bounds[f"kvstore.store.statemachine.key_sweep.{name}"] = sweep.pick(choices)
+            params.bounds[f"kvstore.store.statemachine.compaction.key_sweep.{name}"] = sweep.pick(
+                choices
+            )
     if rng.fork("deleted keys").chance(1, 2):
         # Otherwise simulated stores have too few deleted keys to index them.
         params.bounds["kvstore.store.statemachine.mvcc.STALE_RUN"] = 2
-        params.bounds["kvstore.store.statemachine.dead_ranges.DEAD_SCAN_MIN"] = 3
+        params.bounds["kvstore.store.statemachine.compaction.dead_ranges.DEAD_SCAN_MIN"] = 3
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))
@@ -499,7 +501,7 @@ def _growth(params: Params, rng: Prng) -> None:
     params.nodes, params.grows_to = 1, rng.pick((3, 3, 4))
     params.heartbeat_ms = rng.pick((50, 100))
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
-    params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 1.0
+    params.bounds["kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S"] = 1.0
 
 
 def _learners(params: Params, rng: Prng) -> None:
@@ -508,10 +510,12 @@ def _learners(params: Params, rng: Prng) -> None:
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.slow_disk_per_mille = params.client_loss_rate = 0
     params.clients, params.lease_clients = 3, 1
-    params.bounds["kvstore.store.node.learner_relay.LEARNER_FAN_OUT"] = rng.between(1, 2)
+    params.bounds["kvstore.store.node.replication.learner_relay.LEARNER_FAN_OUT"] = rng.between(
+        1, 2
+    )
     # With few learners, the leader would otherwise reach each one before its source does.
     params.bounds["kvstore.store.node.loop.LEARNERS_PER_ROUND"] = 1
-    params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
+    params.bounds["kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S"] = 0.2
 
 
 def _membership(params: Params, rng: Prng) -> None:
@@ -519,7 +523,7 @@ def _membership(params: Params, rng: Prng) -> None:
     params.nodes, params.heartbeat_ms = rng.pick((1, 3, 3)), rng.pick((50, 100))
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.rates |= MEMBERSHIP_KINDS
-    params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = 0.2
+    params.bounds["kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S"] = 0.2
 
 
 def _zookeeper(params: Params, rng: Prng) -> None:

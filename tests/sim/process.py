@@ -33,7 +33,7 @@ from kvstore.store.node.member import MemberCore
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import DiskError, StorageError
-from kvstore.store.storage.wal import Wal
+from kvstore.store.storage.wal.log import Wal
 from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
 from tests.sim.clock import Clock

@@ -112,7 +112,9 @@ def directed(members: int, seed: int = 1, **settings: Any) -> Iterator[DirectedC
     """Yields a cluster whose members have been connected long enough to be considered active.
     `settings` override fields of `NodeConfig`."""
     params = Params(seed, "short", 10**9, members, heartbeat_ms=100)
-    params.bounds["kvstore.store.node.member_checks.HEALTHY_CONNECTION_S"] = _HEALTHY_CONNECTION_S
+    params.bounds["kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S"] = (
+        _HEALTHY_CONNECTION_S
+    )
     hooks = sys.get_asyncgen_hooks()
     # Async generators of killed processes never finish; see `run`.
     sys.set_asyncgen_hooks(finalizer=lambda _: None)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.store.storage.disk import Disk, File
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.limits import SECTOR_BYTES
-from kvstore.store.storage.wal_witness import WITNESS_NAME
+from kvstore.store.storage.wal.witness import WITNESS_NAME
 from tests.sim.virtual_file import Inode
 
 if TYPE_CHECKING:

@@ -17,15 +17,15 @@ from kvstore.store.node.data.bootstrap import open_member
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.limits import SNAPSHOT_FILES_RETAINED
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.proposals import RequestIds
 from kvstore.store.node.threads import Report
 from kvstore.store.node.timing import Timing
 from kvstore.store.node.transport import PeerNetwork
+from kvstore.store.node.writes.proposals import RequestIds
 from kvstore.store.statemachine import StateMachine, StateView
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.store import Store, TableSpec
-from kvstore.store.storage.wal import WalBatch
+from kvstore.store.storage.wal.log import WalBatch
 from kvstore.store.watch.hub import WatchHub
 from raft.config import Config
 from raft.node import RaftNode

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.store.statemachine import run
 from kvstore.store.statemachine.command import CommandKind
-from kvstore.store.statemachine.view import StateView
+from kvstore.store.statemachine.reads.view import StateView
 from tests.sim.prng import Prng
 
 __all__ = ("Model", "Request", "draw", "pairs_of")

@@ -24,7 +24,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.store.statemachine.command import CommandKind, expiry_payload
 from kvstore.store.statemachine.tables import LEASES, META, REVISIONS, lease_id, revision_key
 from kvstore.store.storage.errors import DiskError
-from kvstore.store.storage.wal import Wal, WalIdentity
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.messages import Append, AppendReply, Heartbeat, RequestVote, VoteReply
 from raft.types import HardState
 from tests.sim.disk import CrashPolicy, VirtualDisk

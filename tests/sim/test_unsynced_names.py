@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.store.storage.disk import make_directory
 from kvstore.store.storage.errors import DiskError
-from kvstore.store.storage.wal import Wal, WalIdentity
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.types import EMPTY_HARD_STATE, Entry, EntryKind
 from tests.sim.disk import CrashPolicy, ProcessDied, VirtualDisk
 from tests.sim.prng import Prng

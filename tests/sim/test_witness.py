@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.limits import WITNESS_SYNC_S
-from kvstore.store.storage.wal_witness import WITNESS_NAME, read_witness
+from kvstore.store.storage.wal.witness import WITNESS_NAME, read_witness
 from tests.sim.scripted_cluster import directed
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.store.storage.errors import WalCorruptError
-from kvstore.store.storage.wal import Wal, WalIdentity
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.types import EMPTY_HARD_STATE, Entry, EntryKind, HardState
 from tests.sim.disk import CrashPolicy, VirtualDisk
 from tests.sim.prng import Prng

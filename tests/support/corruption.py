@@ -18,7 +18,7 @@ from subprocess import CompletedProcess
 
 import grpc
 
-from kvstore.store.storage.wal_format import HEADER_BYTES
+from kvstore.store.storage.wal.format import HEADER_BYTES
 from tests.support.fault_cluster import EXIT_CORRUPT, HEALTHY_S, FaultCluster, cli
 from tests.support.nemesis import Fault, kill
 from tests.support.rpc import Rpc

@@ -25,7 +25,7 @@ from kvstore.frontends.dns import time_budget
 from kvstore.frontends.dns.time_budget import TimeBudget
 from kvstore.store.node import threads
 from kvstore.store.node.host import OsHost
-from kvstore.store.storage import lmdb_store
+from kvstore.store.storage.lmdb import store as lmdb_store
 
 T = TypeVar("T")
 Test = Callable[..., Coroutine[Any, Any, None]]

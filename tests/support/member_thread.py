@@ -11,9 +11,9 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from kvstore.cli.main import cli
-from kvstore.extensions.mesh.common_types import GATEWAY_LABELS, TLS_MODE
 from kvstore.extensions.mesh.ext_authz.service import QuotaService
 from kvstore.extensions.mesh.proxies import Proxy
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS, TLS_MODE
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.model.names import ServiceName

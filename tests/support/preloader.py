@@ -63,7 +63,7 @@ MODULES = (
     "kvstore.extensions.ui.app",
     "kvstore.extensions.ui.mount",
     "kvstore.extensions.ui.peer_methods",
-    "kvstore.extensions.zookeeper.bridge",
+    "kvstore.extensions.zookeeper.bridge.bridge",
     "kvstore.extensions.zookeeper.component",
     "kvstore.extensions.zookeeper.importing",
     "kvstore.extensions.zookeeper.listener",

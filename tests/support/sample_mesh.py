@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from kvstore.extensions.mesh.common_types import TLS_MODE
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient, client_of_node
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 

@@ -8,7 +8,7 @@ from itertools import islice
 from kvstore.store.node.data.backups import in_chunks
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine.change_journal import JournalRecord
-from kvstore.store.statemachine.view import StateView
+from kvstore.store.statemachine.reads.view import StateView
 
 
 def journal_since(view: StateView, revision: int, limit: int) -> list[JournalRecord]:

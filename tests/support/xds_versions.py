@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient, client_of_node
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from tests.support.builds import ROOT
 from tests.support.gateways import gateway_metadata
 from tests.support.policies.generator import Generator

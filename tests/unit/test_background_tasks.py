@@ -16,7 +16,7 @@ import pytest
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.store import AclStore
-from kvstore.extensions.consul.orphans import delete_orphaned_notes
+from kvstore.extensions.consul.kv.orphans import delete_orphaned_notes
 from kvstore.extensions.mesh.services import retention
 from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
@@ -51,18 +51,18 @@ NODE = {"Node": "n", "Address": "10.0.0.1"}
 
 CASES = {
     "store/node/member.py": "test_deposed_leader_expires_and_compacts_nothing",
-    "store/node/maintenance.py": "test_deposed_leader_expires_and_compacts_nothing",
-    "store/node/space.py": "test_deposed_leader_expires_and_compacts_nothing",
-    "registry/expiry.py": "test_deposed_leader_expires_and_compacts_nothing",
-    "registry/health_checker.py": "test_replaced_checker_reports_nothing",
-    "extensions/consul/check_expiry.py": "test_consul_reaper_spares_what_has_recovered",
-    "extensions/consul/session_checks.py": "test_consul_reaper_spares_what_has_recovered",
-    "extensions/consul/orphans.py": "test_cleanups_spare_rewritten_records",
+    "store/node/maintenance/maintenance.py": "test_deposed_leader_expires_and_compacts_nothing",
+    "store/node/maintenance/space.py": "test_deposed_leader_expires_and_compacts_nothing",
+    "registry/health/expiry.py": "test_deposed_leader_expires_and_compacts_nothing",
+    "registry/health/checker.py": "test_replaced_checker_reports_nothing",
+    "extensions/consul/checks/expiry.py": "test_consul_reaper_spares_what_has_recovered",
+    "extensions/consul/sessions/checks.py": "test_consul_reaper_spares_what_has_recovered",
+    "extensions/consul/kv/orphans.py": "test_cleanups_spare_rewritten_records",
     "extensions/consul/acl/store.py": "test_cleanups_spare_rewritten_records",
     "extensions/mesh/services/retention.py": "test_cleanups_spare_rewritten_records",
     "extensions/zookeeper/tree.py": "test_zookeeper_reaper_spares_nodes_in_use",
-    "extensions/zookeeper/bridge_registrar.py": "test_bridge_does_not_repeat_an_undone_removal",
-    "extensions/zookeeper/bridge_nodes.py": "test_bridge_does_not_repeat_an_undone_removal",
+    "extensions/zookeeper/bridge/registrar.py": "test_bridge_does_not_repeat_an_undone_removal",
+    "extensions/zookeeper/bridge/nodes.py": "test_bridge_does_not_repeat_an_undone_removal",
     "extensions/backups/job.py": "extensions/backups/test_schedule.py "
     "test_retention_deletes_only_predecessors",
     "agent/importer/importer.py": "../process/test_import.py "
@@ -76,12 +76,12 @@ CASES = {
 
 WITHOUT_SUCH_TASKS = {
     # They write on behalf of a request or of a task above.
-    *("extensions/consul/snapshot_restore.py", "extensions/mesh/ui/mesh.py"),
+    *("extensions/consul/snapshot/restore.py", "extensions/mesh/ui/mesh.py"),
     *("extensions/mesh/services/identity.py", "extensions/mesh/services/identity_store.py"),
     *("extensions/zookeeper/session.py", "frontends/grpc/authentication.py"),
-    *("frontends/grpc/keys.py", "registry/changes.py", "registry/health_reserve.py"),
-    *("registry/heartbeats.py", "store/node/member_changes.py", "store/node/kv.py"),
-    *("extensions/consul/registration.py", "store/node/users.py"),
+    *("frontends/grpc/keys.py", "registry/changes.py", "registry/health/reserve.py"),
+    *("registry/health/heartbeats.py", "store/node/membership/changes.py", "store/node/kv.py"),
+    *("extensions/consul/catalog/registration.py", "store/node/users.py"),
     # They only add or update.
     *("extensions/mesh/ext_authz/grant_server.py", "extensions/mesh/ext_authz/usage_recorder.py"),
     "server/root_password.py",

@@ -43,7 +43,7 @@ ALLOWED = {
     "kvstore/extensions/doctor/collection.py": 1,
     "kvstore/extensions/doctor/probe.py": 4,
     # grpcio takes the deadline for connecting as a time of day.
-    "kvstore/client/forks.py": 1,
+    "kvstore/client/transport/forks.py": 1,
     "kvstore/client/registry/stubs.py": 1,
     # HTTP responses have a Date header.
     "kvstore/frontends/http/messages.py": 1,
@@ -65,7 +65,7 @@ ALLOWED = {
     "kvstore/extensions/mesh/agent/identity.py": 1,
     "kvstore/agent/kubernetes/exec_plugin.py": 1,
     "kvstore/frontends/grpc/authentication.py": 1,
-    "kvstore/client/tls_diagnostics.py": 1,
+    "kvstore/client/transport/tls_diagnostics.py": 1,
     "kvstore/security/credentials.py": 3,
     "kvstore/security/tls_acceptor.py": 1,
     "kvstore/security/certificate_info.py": 1,

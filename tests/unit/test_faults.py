@@ -26,7 +26,7 @@ from kvstore.store.statemachine.command import encode
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DiskError, StoreFailedError, StoreFullError
 from kvstore.store.storage.fault_points import disk_point, store_point
-from kvstore.store.storage.wal import Wal, WalIdentity
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.types import Entry
 from tests.support.builds import environment
 from tests.support.memory_store import MemoryStore

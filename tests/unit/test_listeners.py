@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.base import listeners
-from kvstore.base.listeners import (
+from kvstore.base.network import listeners
+from kvstore.base.network.listeners import (
     ConnectionCounts,
     ConnectionListener,
     can_accept,
@@ -23,7 +23,7 @@ from kvstore.base.listeners import (
     raise_file_limit,
     reserved_files,
 )
-from kvstore.base.sockets import bind_name, bind_tcp, bind_unix
+from kvstore.base.network.sockets import bind_name, bind_tcp, bind_unix
 from tests.support.time_limits import until_async
 
 uvloop = pytest.importorskip("uvloop")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -84,7 +85,7 @@ CORE_INTERFACE = {
     "kvstore.agent.importer.interface",
     "kvstore.agent.interface",
     "kvstore.agent.runtime_interface",
-    "kvstore.base.aiohttp_resolver",
+    "kvstore.base.network.aiohttp_resolver",
     "kvstore.base.async_interface",
     "kvstore.base.atomic_files",
     "kvstore.base.audit_events",
@@ -92,15 +93,15 @@ CORE_INTERFACE = {
     "kvstore.base.bounded_cache",
     "kvstore.base.extension",
     "kvstore.base.extras",
-    "kvstore.base.fast_json",
+    "kvstore.base.parsing.fast_json",
     "kvstore.base.flag",
-    "kvstore.base.go_values",
+    "kvstore.base.parsing.go_values",
     "kvstore.base.metric_aliases",
     "kvstore.base.metrics",
     "kvstore.base.protobuf_wire",
     "kvstore.base.sanitize",
-    "kvstore.base.strict_yaml",
-    "kvstore.base.text_files",
+    "kvstore.base.parsing.strict_yaml",
+    "kvstore.base.parsing.text_files",
     "kvstore.base.versions",
     "kvstore.cli.backup_files",
     "kvstore.cli.import_sources",
@@ -140,15 +141,16 @@ CLIENT_INTERFACE = {
     "kvstore.client.aio.platform",
     "kvstore.client.base",
     "kvstore.client.call",
-    "kvstore.client.endpoints",
+    "kvstore.client.transport.endpoints",
     "kvstore.client.identities",
     "kvstore.client.mesh",
     "kvstore.client.operations",
     "kvstore.client.registry",
     "kvstore.client.registry.operations",
-    "kvstore.client.tls",
+    "kvstore.client.transport.tls",
 }
 FUNCTION_LINES_MAX = 100
+DIRECTORY_MODULES_MAX = 30
 
 
 @cache
@@ -297,7 +299,7 @@ def test_listeners_are_opened_in_one_module() -> None:
     used = [
         f"{path.relative_to(ROOT)}:{node.lineno}: {node.attr}"
         for path in sources("kvstore")
-        if path != ROOT / "kvstore/base/listeners.py" and "client" not in path.parts
+        if path != ROOT / "kvstore/base/network/listeners.py" and "client" not in path.parts
         for node in attributes_in(path, SERVERS)
     ]
     assert not used, "\n".join(used)
@@ -374,7 +376,7 @@ def test_no_import_cycles_between_modules() -> None:
 
 def test_layer_check_rejects_forbidden_imports() -> None:
     assert not allowed("raft.core", "kvstore.errors")
-    assert not allowed("kvstore.store.storage.wal", "kvstore.store.statemachine.machine")
+    assert not allowed("kvstore.store.storage.wal.log", "kvstore.store.statemachine.machine")
     assert not allowed("kvstore.frontends.grpc.services.kv", "kvstore.store.statemachine.machine")
     assert not allowed("kvstore.client.kv", "kvstore.store.node.node")
     assert not allowed("kvstore.cli.main", "kvstore.store.node.node")
@@ -438,6 +440,12 @@ def check_public_names(path: Path, tree: ast.Module) -> None:
     assert not missing, f"{path.relative_to(ROOT)}: public but not in __all__: {sorted(missing)}"
 
 
+def test_directories_have_limited_size() -> None:
+    """A larger directory needs subpackages by subject."""
+    sizes = Counter(str(path.parent.relative_to(ROOT)) for path in sources("raft", "kvstore"))
+    assert {name: size for name, size in sizes.items() if size > DIRECTORY_MODULES_MAX} == {}
+
+
 def test_functions_have_limited_length() -> None:
     long = [
         f"{path.relative_to(ROOT)}: {name} ({lines} lines)"
@@ -453,12 +461,16 @@ MESH_WITH_IO = {"agent", "cli", "component.py", "ext_authz", "services", "ui", "
 PURE_MODULES = {
     "kvstore/model": "instances limits names times foreign_names",
     "kvstore/model/checks": "limits spec thresholds",
-    "kvstore/registry": "lifecycle liveness self_preservation",
+    "kvstore/registry": "lifecycle",
+    "kvstore/registry/health": "liveness self_preservation",
     "kvstore/frontends/dns": "answers consul_zone limits records settings wire",
     "kvstore/extensions/zookeeper": "jute messages",
     "kvstore/extensions/eureka": "model",
-    "kvstore/extensions/consul": "body_fields check_definitions check_states filtering limits "
-    "nodes rows dns/answers model/instance_data model/services model/prepared_queries",
+    "kvstore/extensions/consul": "limits dns/answers model/instance_data model/services "
+    "model/prepared_queries",
+    "kvstore/extensions/consul/catalog": "nodes rows",
+    "kvstore/extensions/consul/checks": "definitions states",
+    "kvstore/extensions/consul/http": "body_fields filtering",
 }
 IMPURE_IMPORTS = {"time", "random", "secrets", "uuid", "asyncio", "threading", "socket", "datetime"}
 CALENDAR_ONLY = ROOT / "kvstore/model/times.py"

@@ -31,7 +31,7 @@ LOG_LEVEL = click.option(
 def detect_local_address(endpoints: Iterable[str]) -> str:
     """Returns the local IP address used to reach the first routable endpoint. Raises
     ConfigError."""
-    from kvstore.client.endpoints import outgoing_address, parse_endpoints
+    from kvstore.client.transport.endpoints import outgoing_address, parse_endpoints
 
     targets = [each.target for each in parse_endpoints(endpoints)]
     with contextlib.suppress(ValueError):

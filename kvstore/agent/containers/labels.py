@@ -25,7 +25,7 @@ from kvstore.agent.config import (
     parse_ports,
 )
 from kvstore.agent.containers.container import PREFIX, Container
-from kvstore.base.go_values import parse_list
+from kvstore.base.parsing.go_values import parse_list
 from kvstore.model.checks.limits import (
     DEFAULT_HEALTHY_AFTER,
     DEFAULT_INTERVAL_S,

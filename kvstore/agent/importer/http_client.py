@@ -13,8 +13,8 @@ import aiohttp
 
 from kvstore.agent.importer import limits
 from kvstore.agent.importer.source import SourceError
-from kvstore.base.aiohttp_resolver import tcp_connector
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.network.aiohttp_resolver import tcp_connector
+from kvstore.base.network.tls_contexts import web_context
 
 _OK: Final = 200
 _DENIED: Final = (401, 403)

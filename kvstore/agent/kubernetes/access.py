@@ -13,9 +13,9 @@ from urllib.parse import quote
 
 from kvstore.agent.kubernetes.exec_plugin import ExecPlugin
 from kvstore.agent.kubernetes.kubeconfig import Kubeconfig, Section
-from kvstore.base.text_files import read_token
-from kvstore.client.tls import Tls
-from kvstore.client.tls_diagnostics import context_of
+from kvstore.base.parsing.text_files import read_token
+from kvstore.client.transport.tls import Tls
+from kvstore.client.transport.tls_diagnostics import context_of
 
 _POD_FILES: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 

@@ -19,8 +19,8 @@ import aiohttp
 from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes.access import ApiAccess
 from kvstore.agent.kubernetes.exec_plugin import TEXT_CHARS, Credential
-from kvstore.base.aiohttp_resolver import tcp_connector
-from kvstore.base.go_values import json_object
+from kvstore.base.network.aiohttp_resolver import tcp_connector
+from kvstore.base.parsing.go_values import json_object
 
 PAGE: Final = 500
 """Page size for lists."""

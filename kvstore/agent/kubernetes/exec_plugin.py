@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.agent.importer.source import SourceError
 from kvstore.agent.kubernetes.kubeconfig import Section
-from kvstore.base.strict_yaml import SourceNode
+from kvstore.base.parsing.strict_yaml import SourceNode
 
 PLUGIN_TIMEOUT_S: Final = 60.0
 """Timeout for a credential plugin."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.base.strict_yaml import DocumentError, SourceNode, parse_yaml_stream
+from kvstore.base.parsing.strict_yaml import DocumentError, SourceNode, parse_yaml_stream
 
 _FILE_BYTES_MAX: Final = 4 * 1024**2
 _KINDS: Final = ("context", "cluster", "user")

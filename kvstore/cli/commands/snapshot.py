@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, Final
 
 import click
 
-from kvstore.base.go_values import parse_list
+from kvstore.base.parsing.go_values import parse_list
 from kvstore.cli.backup_files import backup_source, revision_option, warn
 from kvstore.cli.context import Session, takes_one_argument
 from kvstore.cli.exits import IO, CliError, bad_args

@@ -18,7 +18,7 @@ from typing import Any, TextIO
 import click
 
 from kvstore import client
-from kvstore.base.go_values import ESCAPE, BadValueError, unescape
+from kvstore.base.parsing.go_values import ESCAPE, BadValueError, unescape
 from kvstore.cli.context import Session, text_input
 from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
 from kvstore.cli.options import TextCommand

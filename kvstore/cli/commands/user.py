@@ -7,7 +7,7 @@ import sys
 import click
 
 from kvstore import client
-from kvstore.base.text_files import parse_credential
+from kvstore.base.parsing.text_files import parse_credential
 from kvstore.cli.context import Session, takes_one_argument
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ClientCommand, Decorator, TextGroup

@@ -19,9 +19,9 @@ from kvstore.cli.direct.http2 import Http2Client, NotProcessedError, StatusError
 from kvstore.errors import Code
 
 if TYPE_CHECKING:
-    from kvstore.client.endpoints import Endpoint
     from kvstore.client.logins import Metadata
-    from kvstore.client.tls import Tls
+    from kvstore.client.transport.endpoints import Endpoint
+    from kvstore.client.transport.tls import Tls
 
 
 _READ_BYTES: Final = 1 << 18
@@ -221,7 +221,7 @@ class Channel:
         return sock, http2
 
     def _handshake(self, sock: socket.socket) -> socket.socket:
-        from kvstore.client.tls_diagnostics import context_of, server_name_of
+        from kvstore.client.transport.tls_diagnostics import context_of, server_name_of
 
         context = context_of(self._tls)
         context.hostname_checks_common_name = False  # grpcio has its own rule for those

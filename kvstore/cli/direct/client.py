@@ -25,8 +25,8 @@ from kvstore.errors import Code
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.platform import Transport
-    from kvstore.client.endpoints import Endpoint
     from kvstore.client.logins import Metadata
+    from kvstore.client.transport.endpoints import Endpoint
 
 
 T = TypeVar("T")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.base.go_values import BadValueError, format_duration, parse_timestamp
+from kvstore.base.parsing.go_values import BadValueError, format_duration, parse_timestamp
 from kvstore.cli.exits import bad_args
 from kvstore.client.registry.instances import rfc3339
 
@@ -29,7 +29,7 @@ def clock(unix_ms: int) -> str:
 
 
 def parse_moment(text: str, now_ms: int) -> int:
-    """Wraps `kvstore.base.go_values.parse_timestamp` to raise CliError."""
+    """Wraps `kvstore.base.parsing.go_values.parse_timestamp` to raise CliError."""
     try:
         return parse_timestamp(text, now_ms)
     except BadValueError as error:

@@ -16,15 +16,15 @@ from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar
 
 import grpc
 
-from kvstore.base.name_lookups import LOOKUPS
+from kvstore.base.network.name_lookups import LOOKUPS
 from kvstore.base.tasks import TaskSet
 from kvstore.client.base import ConnectionBase, may_be_tls, unknown_if_write
 from kvstore.client.call import Effect, Method, Unary
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError
-from kvstore.client.forks import untrack_channel
 from kvstore.client.logins import Metadata
 from kvstore.client.threads import finite_timeout
+from kvstore.client.transport.endpoints import Endpoint
+from kvstore.client.transport.forks import untrack_channel
 
 __all__ = (
     "CLOSED_CHANNEL",

@@ -11,8 +11,8 @@ import grpc
 from kvstore.client.aio.connection import AsyncConnection, AsyncStreamLoop
 from kvstore.client.aio.platform import CLOSED_CHANNEL
 from kvstore.client.aio.updates import AsyncUpdates
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import KvError, UnavailableError, WatchCanceled
+from kvstore.client.transport.endpoints import Endpoint
 from kvstore.client.values import Event, RangeResult, WatchResponse
 from kvstore.client.watching import WATCH, WatchCursor
 from kvstore.errors import Code

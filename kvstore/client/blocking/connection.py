@@ -22,12 +22,12 @@ from kvstore.client.blocking.platform import (
     cancel,
 )
 from kvstore.client.call import Method, Unary
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, DeadlineError, KvError
 from kvstore.client.lazy import wraps_lazily
 from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.client.logins import Metadata
 from kvstore.client.retry import LeaderPreference
+from kvstore.client.transport.endpoints import Endpoint
 
 if TYPE_CHECKING:
     from kvstore.client.recipes.steps import RecipeGenerator

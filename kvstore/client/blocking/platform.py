@@ -22,9 +22,7 @@ import grpc
 
 from kvstore.client.base import ConnectionBase, method_on
 from kvstore.client.call import Effect, Method, Unary
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
-from kvstore.client.forks import no_fork, reset_in_child, track_stream
 from kvstore.client.logins import Metadata
 from kvstore.client.threads import (
     Stream,
@@ -36,6 +34,8 @@ from kvstore.client.threads import (
     spawn_from_signal_handler,
     start_thread,
 )
+from kvstore.client.transport.endpoints import Endpoint
+from kvstore.client.transport.forks import no_fork, reset_in_child, track_stream
 
 __all__ = (
     "CLOSED_CHANNEL",

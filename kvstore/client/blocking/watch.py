@@ -12,8 +12,8 @@ import grpc
 from kvstore.client.blocking.connection import Connection, StreamLoop
 from kvstore.client.blocking.platform import CLOSED_CHANNEL
 from kvstore.client.blocking.updates import Updates
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import KvError, UnavailableError, WatchCanceled
+from kvstore.client.transport.endpoints import Endpoint
 from kvstore.client.values import Event, RangeResult, WatchResponse
 from kvstore.client.watching import WATCH, WatchCursor
 from kvstore.errors import Code

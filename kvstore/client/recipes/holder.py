@@ -23,7 +23,6 @@ from kvstore.client.errors import (
     LockTimeoutError,
     PreconditionError,
 )
-from kvstore.client.forks import reset_in_child
 from kvstore.client.keys import Key, to_bytes
 from kvstore.client.recipes.steps import (
     Bounded,
@@ -50,6 +49,7 @@ from kvstore.client.recipes.wait_queue import (
     resign,
 )
 from kvstore.client.retry import backoff_s
+from kvstore.client.transport.forks import reset_in_child
 from kvstore.client.txn import Compare, CreateRevision
 
 __all__ = ("Clock", "HolderBase", "HolderRecipe", "PartyRecipe")

@@ -19,7 +19,6 @@ from typing import TypeAlias
 
 from kvstore.client import operations
 from kvstore.client.errors import KvError, LeaseLostError, LockTimeoutError
-from kvstore.client.forks import reset_in_child
 from kvstore.client.keys import Key, to_bytes
 from kvstore.client.recipes.holder import Clock, HolderBase, HolderRecipe
 from kvstore.client.recipes.steps import (
@@ -42,6 +41,7 @@ from kvstore.client.recipes.wait_queue import (
     queue_prefix,
     unexpected_response,
 )
+from kvstore.client.transport.forks import reset_in_child
 from kvstore.client.txn import Compare, CreateRevision, Delete, Get, Put, Txn
 from kvstore.client.values import KeyValue, RangeResult, TxnResult
 

@@ -11,9 +11,9 @@ from enum import StrEnum
 from types import TracebackType
 from typing import Self
 
-from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.errors import CircuitOpenError
 from kvstore.client.registry.failures import Failure, judge
+from kvstore.client.transport.forks import reset_in_child
 
 __all__ = ("BreakerState", "CircuitBreaker", "Permit")
 

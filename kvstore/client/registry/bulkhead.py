@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Self
 
-from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.errors import BulkheadFullError
+from kvstore.client.transport.forks import reset_in_child
 
 __all__ = ("Bulkhead", "BulkheadPermit")
 

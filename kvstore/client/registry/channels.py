@@ -20,13 +20,13 @@ import grpc
 
 from kvstore.base.tasks import TaskSet
 from kvstore.client.base import check_process
-from kvstore.client.forks import no_fork, reset_in_child, track_channel
 from kvstore.client.limits import LOOKUP_INTERVAL_S
 from kvstore.client.registry.limits import CHANNEL_LINGER_S, SPARE_CHANNEL_S
 from kvstore.client.registry.resolving import ResolverBase
 from kvstore.client.registry.values import Instance
 from kvstore.client.registry.view import Change
 from kvstore.client.threads import close_channels
+from kvstore.client.transport.forks import no_fork, reset_in_child, track_channel
 
 __all__ = ("AsyncChannelPool", "ChannelPool")
 

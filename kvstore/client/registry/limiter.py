@@ -8,9 +8,9 @@ import time
 from collections.abc import Callable
 from typing import Self
 
-from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.errors import RateLimitedError
+from kvstore.client.transport.forks import reset_in_child
 
 __all__ = ("RateLimiter", "RateLimitPermit")
 

@@ -12,7 +12,6 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.limits import (
     CONNECTION_FAILURES_MAX,
     PROBE_INTERVAL_MAX_S,
@@ -25,6 +24,7 @@ from kvstore.client.registry.limits import (
     UNLIMITED_PROBE_PERIOD,
 )
 from kvstore.client.registry.values import Instance
+from kvstore.client.transport.forks import reset_in_child
 
 __all__ = ("Liveness",)
 

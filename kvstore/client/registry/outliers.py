@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from kvstore.client.forks import reset_in_child
+from kvstore.client.transport.forks import reset_in_child
 
 __all__ = ("OutlierPolicy", "Outliers")
 

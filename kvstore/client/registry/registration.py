@@ -18,9 +18,7 @@ from math import ceil, inf
 from typing import Generic, NamedTuple, TypeVar
 
 from kvstore.base.backoff import exponential_s
-from kvstore.client.endpoints import Endpoint, outgoing_address
 from kvstore.client.errors import KvError
-from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.limits import (
     HEARTBEAT_BATCH_MAX,
     HEARTBEAT_BATCH_WINDOW,
@@ -33,6 +31,8 @@ from kvstore.client.registry.limits import (
 )
 from kvstore.client.registry.results import RegisterResult
 from kvstore.client.registry.values import Check, Instance, Owner, Status
+from kvstore.client.transport.endpoints import Endpoint, outgoing_address
+from kvstore.client.transport.forks import reset_in_child
 from kvstore.errors import Code
 from kvstore.model.addresses import is_wildcard
 

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 from kvstore.client.base import check_process
 from kvstore.client.errors import KvError
-from kvstore.client.forks import reset_in_child
 from kvstore.client.registry.balancers import Balancer, RoundRobin
 from kvstore.client.registry.deadlines import deadline_at, timeout_s
 from kvstore.client.registry.errors import NoInstanceError
@@ -39,6 +38,7 @@ from kvstore.client.registry.results import Update
 from kvstore.client.registry.retries import RetryBudget, RetryPolicy
 from kvstore.client.registry.values import Instance, Selection
 from kvstore.client.registry.view import EMPTY, Change, View, apply_update
+from kvstore.client.transport.forks import reset_in_child
 from kvstore.errors import Code
 
 __all__ = ("Attempt", "CallPlan", "ResolverBase", "ResolverOptions", "subscriber_name")

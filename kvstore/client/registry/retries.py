@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvstore.base.backoff import exponential_s
-from kvstore.client.forks import reset_in_child
+from kvstore.client.transport.forks import reset_in_child
 
 __all__ = ("NO_RETRY", "RetryBudget", "RetryPolicy")
 

@@ -20,7 +20,6 @@ from typing import Any, Self
 
 import grpc
 
-from kvstore.client.forks import no_fork, track_stream, yield_to_fork
 from kvstore.client.registry.channels import AsyncChannelPool, ChannelPool, _core, _state
 from kvstore.client.registry.deadlines import timeout_s
 from kvstore.client.registry.failures import Failure, judge
@@ -28,6 +27,7 @@ from kvstore.client.registry.limits import READY_TIMEOUT_S
 from kvstore.client.registry.retries import NO_RETRY
 from kvstore.client.registry.values import Instance
 from kvstore.client.threads import StreamClosedError
+from kvstore.client.transport.forks import no_fork, track_stream, yield_to_fork
 
 __all__ = ("AsyncServiceChannel", "ServiceChannel")
 

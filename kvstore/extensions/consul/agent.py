@@ -16,35 +16,40 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.base.go_values import BadValueError, parse_bool
+from kvstore.base.parsing.go_values import BadValueError, parse_bool
 from kvstore.extensions.consul.acl import (
     Authorizer,
     is_service_visible,
     is_visible,
     rules_of,
 )
-from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, CHECK_UPDATE, read
-from kvstore.extensions.consul.check_definitions import (
-    STATUSES,
-    parse_agent_check,
-    parse_service_checks,
-)
-from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS
-from kvstore.extensions.consul.lookups import ServiceReader, by_id, rows_of
-from kvstore.extensions.consul.model.services import instance_of, service_name_of
-from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
-from kvstore.extensions.consul.registration import Registrar
-from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import DENIED, EMPTY, ConsulResult, bytes_of, json_body
-from kvstore.extensions.consul.row_filter import filter_of
-from kvstore.extensions.consul.rows import (
+from kvstore.extensions.consul.catalog.lookups import ServiceReader, by_id, rows_of
+from kvstore.extensions.consul.catalog.nodes import ALIVE, ConsulNode
+from kvstore.extensions.consul.catalog.registration import Registrar
+from kvstore.extensions.consul.catalog.rows import (
     agent_service,
     node_checks,
     service_checks,
     worst,
     worst_of,
 )
-from kvstore.extensions.consul.view import topic_of
+from kvstore.extensions.consul.catalog.view import topic_of
+from kvstore.extensions.consul.checks.definitions import (
+    STATUSES,
+    parse_agent_check,
+    parse_service_checks,
+)
+from kvstore.extensions.consul.http.body_fields import (
+    AGENT_CHECK,
+    AGENT_SERVICE,
+    CHECK_UPDATE,
+    read,
+)
+from kvstore.extensions.consul.http.filtering import AGENT_SERVICES, CHECKS
+from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
+from kvstore.extensions.consul.http.response import DENIED, EMPTY, ConsulResult, bytes_of, json_body
+from kvstore.extensions.consul.http.row_filter import filter_of
+from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.interface import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced

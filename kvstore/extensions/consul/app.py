@@ -18,27 +18,23 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from kvstore.base.async_interface import in_background
-from kvstore.base.go_values import BadValueError, parse_duration
+from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
-from kvstore.extensions.consul.catalog import CatalogEndpoints
-from kvstore.extensions.consul.check_expiry import CheckReaper
+from kvstore.extensions.consul.catalog.endpoints import CatalogEndpoints
+from kvstore.extensions.consul.catalog.health import HealthEndpoints
+from kvstore.extensions.consul.catalog.lookups import ServiceReader
+from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, NameReservedError
+from kvstore.extensions.consul.catalog.registration import Registrar
+from kvstore.extensions.consul.catalog.view import ConsulView
+from kvstore.extensions.consul.checks.expiry import CheckReaper
 from kvstore.extensions.consul.cluster import AutopilotEndpoints, ClusterEndpoints
 from kvstore.extensions.consul.events import EventEndpoints
-from kvstore.extensions.consul.forwarding import DatacenterForwarder, WrongDatacenterError
-from kvstore.extensions.consul.health import HealthEndpoints
-from kvstore.extensions.consul.key_watches import KeyWatches
-from kvstore.extensions.consul.kv import KvEndpoints
-from kvstore.extensions.consul.kv_store import KeyStore
-from kvstore.extensions.consul.lock_delays import LockDelays
-from kvstore.extensions.consul.lookups import ServiceReader
-from kvstore.extensions.consul.nodes import SECRET_HEADER, NameReservedError
-from kvstore.extensions.consul.prepared_queries import QueryEndpoints
-from kvstore.extensions.consul.registration import Registrar
-from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import (
+from kvstore.extensions.consul.http.forwarding import DatacenterForwarder, WrongDatacenterError
+from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.extensions.consul.http.response import (
     DENY_BY_DEFAULT,
     ConsulResult,
     error_response,
@@ -46,12 +42,16 @@ from kvstore.extensions.consul.response import (
     respond,
     to_api_error,
 )
-from kvstore.extensions.consul.session_checks import SessionChecks
-from kvstore.extensions.consul.sessions import SessionEndpoints
-from kvstore.extensions.consul.snapshot import SnapshotEndpoints
+from kvstore.extensions.consul.kv.endpoints import KvEndpoints
+from kvstore.extensions.consul.kv.store import KeyStore
+from kvstore.extensions.consul.kv.watches import KeyWatches
+from kvstore.extensions.consul.prepared_queries import QueryEndpoints
+from kvstore.extensions.consul.sessions.checks import SessionChecks
+from kvstore.extensions.consul.sessions.endpoints import SessionEndpoints
+from kvstore.extensions.consul.sessions.lock_delays import LockDelays
+from kvstore.extensions.consul.snapshot.endpoints import SnapshotEndpoints
 from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.txn import TxnEndpoint
-from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import (
     Access,

@@ -18,9 +18,9 @@ from kvstore.extensions.consul.acl import (
     Authorizer,
     is_visible,
 )
-from kvstore.extensions.consul.nodes import node_id
-from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import ConsulResult
+from kvstore.extensions.consul.catalog.nodes import node_id
+from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
+from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.grpc.interface import APPLIED_METHOD, RaftPosition, fetch_position
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext

@@ -17,7 +17,7 @@ from kvstore.extensions.consul.federation.datacenters import (
     DatacentersSettings,
 )
 from kvstore.extensions.consul.flags import ConsulSettings
-from kvstore.extensions.consul.orphans import delete_orphaned_notes
+from kvstore.extensions.consul.kv.orphans import delete_orphaned_notes
 from kvstore.frontends.grpc.interface import Call, GrpcService, rpc
 from kvstore.pb import consul_pb2 as pb
 from kvstore.registry.interface import PRINCIPAL

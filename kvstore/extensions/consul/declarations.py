@@ -33,8 +33,8 @@ def expire_checks(context: ComponentContext) -> None:
         while not catalog.table(CONSUL_CATALOG_PREFIX).by_key:
             await changed.wait()
             changed.clear()
-        await load("kvstore.extensions.consul.check_expiry")
-        from kvstore.extensions.consul.check_expiry import run_without_api
+        await load("kvstore.extensions.consul.checks.expiry")
+        from kvstore.extensions.consul.checks.expiry import run_without_api
 
         await run_without_api(context.http_context())
 

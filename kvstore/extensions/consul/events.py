@@ -22,12 +22,12 @@ from kvstore.extensions.consul.acl import (
     Authorizer,
     is_record_visible,
 )
-from kvstore.extensions.consul.filtering import Pattern, PatternError
-from kvstore.extensions.consul.key_watches import KeyWatches, RevisionedResult
-from kvstore.extensions.consul.lookups import serialize
+from kvstore.extensions.consul.catalog.lookups import serialize
+from kvstore.extensions.consul.http.filtering import Pattern, PatternError
+from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.extensions.consul.http.response import ConsulResult
+from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
-from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult
 from kvstore.extensions.consul.storage import Leases, read_ranges, write
 from kvstore.frontends.grpc.interface import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError

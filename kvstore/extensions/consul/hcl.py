@@ -9,7 +9,7 @@ import json
 import re
 from typing import Any, Final, NoReturn
 
-from kvstore.base.go_values import ESCAPE, unescape
+from kvstore.base.parsing.go_values import ESCAPE, unescape
 
 _INTERPOLATION: Final = r"\$\{(?:[^{}]|\{[^{}]*+\})*+\}"
 """HCL 1 keeps `${…}` verbatim, including any quotes, backslashes and line breaks in it."""

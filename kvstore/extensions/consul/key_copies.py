@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from kvstore.extensions.consul.check_definitions import CheckDefinition
-from kvstore.extensions.consul.check_states import definitions_of, leased_checks
+from kvstore.extensions.consul.catalog.nodes import ALIVE, TTL_PREFIX, ConsulNode, ttl_key
+from kvstore.extensions.consul.checks.definitions import CheckDefinition
+from kvstore.extensions.consul.checks.states import definitions_of, leased_checks
 from kvstore.extensions.consul.model.instance_data import consul_data, node_of
 from kvstore.extensions.consul.model.keys import (
     DELAYS,
@@ -27,7 +28,6 @@ from kvstore.extensions.consul.model.keys import (
     note_of,
 )
 from kvstore.extensions.consul.model.prepared_queries import lookup_name
-from kvstore.extensions.consul.nodes import ALIVE, TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.model.instances import Instance
 from kvstore.model.interface import NODES_PREFIX, node_of_key
 from kvstore.model.key_copies import (

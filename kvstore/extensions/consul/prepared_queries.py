@@ -20,10 +20,18 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     Authorizer,
 )
-from kvstore.extensions.consul.body_fields import QUERY_SERVICE, STORED_QUERY_SERVICE
+from kvstore.extensions.consul.catalog.lookups import ServiceReader
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
-from kvstore.extensions.consul.lookups import ServiceReader
+from kvstore.extensions.consul.http.body_fields import QUERY_SERVICE, STORED_QUERY_SERVICE
+from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
+from kvstore.extensions.consul.http.response import (
+    DENIED,
+    ConsulResult,
+    bytes_of,
+    json_body,
+    server_error,
+)
 from kvstore.extensions.consul.model import prepared_queries as model
 from kvstore.extensions.consul.model.keys import SESSIONS, lease_of
 from kvstore.extensions.consul.model.prepared_queries import (
@@ -37,14 +45,6 @@ from kvstore.extensions.consul.model.prepared_queries import (
     render_template,
     stored_query,
     ttl_s_of,
-)
-from kvstore.extensions.consul.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.response import (
-    DENIED,
-    ConsulResult,
-    bytes_of,
-    json_body,
-    server_error,
 )
 from kvstore.extensions.consul.storage import read_ranges, unchanged_since, write
 from kvstore.frontends.grpc.interface import delete_op, put_op

@@ -14,29 +14,30 @@ from typing import Any, Final, TypeVar
 
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.errors import EtcdError
-from kvstore.extensions.consul import catalog_operations, limits
+from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl import (
     Authorizer,
 )
-from kvstore.extensions.consul.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
-from kvstore.extensions.consul.catalog_operations import (
+from kvstore.extensions.consul.catalog import operations as catalog_operations
+from kvstore.extensions.consul.catalog.operations import (
     ObjectOperation,
     PendingCatalog,
     ResultBuilder,
     catalog_service,
 )
-from kvstore.extensions.consul.kv_operations import (
+from kvstore.extensions.consul.catalog.view import ConsulView
+from kvstore.extensions.consul.http.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
+from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.extensions.consul.http.response import ConsulResult, bytes_of, json_body, to_api_error
+from kvstore.extensions.consul.kv.operations import (
     READING,
     DeniedError,
     InvalidOperationError,
     KvOperation,
     PreconditionError,
 )
-from kvstore.extensions.consul.kv_store import KeyStore
+from kvstore.extensions.consul.kv.store import KeyStore
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
-from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult, bytes_of, json_body, to_api_error
-from kvstore.extensions.consul.view import ConsulView
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext, rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced

@@ -11,7 +11,7 @@ from functools import partial
 
 from kvstore.base.sanitize import without_credentials
 from kvstore.cli.interface import Session
-from kvstore.client.endpoints import Endpoint
+from kvstore.client.transport.endpoints import Endpoint
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 from kvstore.extensions.doctor.probe import BACKUP_LISTING_S, Probe
 from kvstore.pb import rpc_pb2

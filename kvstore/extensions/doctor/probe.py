@@ -20,7 +20,7 @@ from kvstore.client import (
     TlsError,
 )
 from kvstore.client.call import Effect, Unary, as_is
-from kvstore.client.endpoints import Endpoint
+from kvstore.client.transport.endpoints import Endpoint
 from kvstore.errors import EtcdError
 from kvstore.extensions.doctor.observations import (
     BackupCheck,

@@ -1,10 +1,10 @@
 """A service mesh and an API gateway, built on Envoy and configured like Istio.
 
 The modules of this package parse, validate and merge Istio and Gateway API resources, and perform
-no I/O. Start with the types in `model`. `manifest_parser` builds them from manifests and stored
-JSON, using the fields that the types declare (`schema.fields`). `precedence` decides which resource
-applies where, and `lint` warns about likely misconfiguration. `envoy`, `proxyless` and
-`call_policy` translate resources for each client type.
+no I/O. Start with the types in `resources.model`. `manifests.parser` builds them from manifests and
+stored JSON, using the fields that the types declare (`schema.fields`). `policy.precedence` decides
+which resource applies where, and `lint` warns about likely misconfiguration. `envoy`, `proxyless`
+and `policy.call_policy` translate resources for each client type.
 
 These subpackages connect them to the rest of kvstore:
 

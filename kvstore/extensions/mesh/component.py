@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from kvstore.base.go_values import format_duration
+from kvstore.base.parsing.go_values import format_duration
 from kvstore.extensions.mesh.ext_authz.service import QuotaService
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.gateway import GatewayService

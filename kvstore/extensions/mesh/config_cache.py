@@ -14,10 +14,10 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.extensions.mesh.manifest_parser import decode
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import decode
 from kvstore.extensions.mesh.names import DEFAULT_SCOPE, Scope, resource_of_key
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.interface import ValidationError
 
 

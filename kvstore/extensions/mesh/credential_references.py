@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import CREDENTIALS_LABEL, is_visible, matches_labels
 from kvstore.extensions.mesh.credentials import Credential
-from kvstore.extensions.mesh.gateway import Gateway, Server, ServerTlsMode
 from kvstore.extensions.mesh.gateway_api.values import KubernetesGateway, ListenerSet
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, credential_error
-from kvstore.extensions.mesh.gateway_selection import serves_listeners
-from kvstore.extensions.mesh.model import AnyResource, MeshResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.traffic import DestinationRule
+from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.common_types import (
+    CREDENTIALS_LABEL,
+    is_visible,
+    matches_labels,
+)
+from kvstore.extensions.mesh.resources.gateway import Gateway, Server, ServerTlsMode
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
+from kvstore.extensions.mesh.resources.traffic import DestinationRule
 
 MODES_WITHOUT_CREDENTIALS: Final = (ServerTlsMode.PASSTHROUGH, ServerTlsMode.ISTIO_MUTUAL)
 

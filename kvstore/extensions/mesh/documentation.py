@@ -14,8 +14,8 @@ from pathlib import Path
 
 from kvstore.extensions.mesh.gateway_api import schema as gateway_api
 from kvstore.extensions.mesh.lint.targets import UNSUPPORTED_FIELDS, UNSUPPORTED_KINDS, ClientType
-from kvstore.extensions.mesh.manifest_parser import SCHEMA
-from kvstore.extensions.mesh.model import Kind
+from kvstore.extensions.mesh.manifests.parser import SCHEMA
+from kvstore.extensions.mesh.resources.model import Kind
 from kvstore.extensions.mesh.schema.annotations import ANNOTATIONS, PREFIX
 from kvstore.extensions.mesh.schema.fields import (
     Field,

@@ -12,16 +12,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvstore.extensions.mesh.common_types import (
+from kvstore.extensions.mesh.credentials import Credential, CredentialUse
+from kvstore.extensions.mesh.names import ResourceName
+from kvstore.extensions.mesh.policy.gateway_selection import serves
+from kvstore.extensions.mesh.policy.workloads import ServiceView
+from kvstore.extensions.mesh.resources.common_types import (
     CREDENTIALS_LABEL,
     GATEWAY_LABELS,
     GATEWAY_SERVICE,
     Labels,
 )
-from kvstore.extensions.mesh.credentials import Credential, CredentialUse
-from kvstore.extensions.mesh.gateway_selection import serves
-from kvstore.extensions.mesh.names import ResourceName
-from kvstore.extensions.mesh.workloads import ServiceView
 
 REPORT_KEY: Final = "kvstore/gateway-report"
 """The metadata key of the report."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.base.go_values import json_object
+from kvstore.base.parsing.go_values import json_object
 from kvstore.extensions.mesh.quotas.names import (
     CLIENTS_PREFIX,
     GATEWAY_PREFIX,

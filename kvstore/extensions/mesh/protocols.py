@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import Protocol, protocol_of
+from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
 
 
 class WellKnown(NamedTuple):

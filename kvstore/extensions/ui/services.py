@@ -7,7 +7,7 @@ from typing import Any
 
 from aiohttp import web
 
-from kvstore.base.go_values import BadValueError, parse_timestamp
+from kvstore.base.parsing.go_values import BadValueError, parse_timestamp
 from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json

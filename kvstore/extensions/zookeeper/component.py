@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.base.async_interface import SMALL_BYTES, load
 from kvstore.base.extension import prefix_flags
-from kvstore.base.text_files import read_text
+from kvstore.base.parsing.text_files import read_text
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import jaas_users
@@ -222,8 +222,8 @@ async def _serving(
         server.start()
         stack.push_async_callback(server.stop)
         if settings.services_path:
-            await load("kvstore.extensions.zookeeper.bridge")
-            from kvstore.extensions.zookeeper.bridge import Bridge
+            await load("kvstore.extensions.zookeeper.bridge.bridge")
+            from kvstore.extensions.zookeeper.bridge.bridge import Bridge
 
             bridge = Bridge(node, context.registry.catalog, server.tree, settings.services_path)
             server.write_policy = bridge.ownership

@@ -17,7 +17,7 @@ from kvstore.frontends.dns.time_budget import BackgroundWorker, Scheduler
 from kvstore.frontends.dns.udp import UdpEndpoint
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
-from kvstore.store.node.busy_polling import cpu_quota
+from kvstore.store.node.writes.busy_polling import cpu_quota
 
 
 class DnsServer:

@@ -10,8 +10,8 @@ from functools import partial
 from time import perf_counter, sleep
 from typing import cast
 
-from kvstore.base.listeners import ConnectionListener
-from kvstore.base.request_budget import BufferReservation
+from kvstore.base.network.listeners import ConnectionListener
+from kvstore.base.network.request_budget import BufferReservation
 from kvstore.errors import EtcdError
 from kvstore.frontends.dns.limits import TCP_CONNECTIONS_MAX, TCP_IDLE_S
 from kvstore.frontends.dns.metrics import DnsCounters

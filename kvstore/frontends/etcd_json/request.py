@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 from aiohttp import web
 
-from kvstore.base.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.base.network.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.grpc.http2.client_socket import peer_name

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 
-from kvstore.base.sockets import bind_name, bind_unix, loopback_hosts
+from kvstore.base.network.sockets import bind_name, bind_unix, loopback_hosts
 
 _ADVICE = {
     errno.EADDRINUSE: "address already in use; stop the other process or choose another port",

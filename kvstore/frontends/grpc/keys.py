@@ -15,7 +15,7 @@ from kvstore.frontends.grpc.validation import check_quota, put_cost
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.node.read_queue import Caller
+from kvstore.store.node.reads.queue import Caller
 from kvstore.store.node.results import Response
 from kvstore.store.node.users import MEMBER
 

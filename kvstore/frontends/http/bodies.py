@@ -1,9 +1,9 @@
 """Reads request bodies within the limits shared by all front ends.
 
 A body is decompressed only on demand, and a large one is read only from an authenticated client. It
-is charged to the budget in `kvstore.base.request_budget` while it is being received, and again
-while a large body is parsed. Errors are raised as EtcdError, which each front end converts to its
-own format.
+is charged to the budget in `kvstore.base.network.request_budget` while it is being received, and
+again while a large body is parsed. Errors are raised as EtcdError, which each front end converts to
+its own format.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from aiohttp import web
 
-from kvstore.base.request_budget import (
+from kvstore.base.network.request_budget import (
     READ_TIMEOUT_S,
     SMALL_BYTES,
     BufferReservation,

@@ -14,8 +14,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from kvstore.base.listeners import connection_counts
 from kvstore.base.metrics import Metrics
+from kvstore.base.network.listeners import connection_counts
 from kvstore.errors import DISK_STALLED
 from kvstore.frontends.http.fast_path import served_by_port
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET

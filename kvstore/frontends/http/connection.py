@@ -20,7 +20,7 @@ from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 from kvstore.base.extension import without_secret_path
-from kvstore.base.request_budget import (
+from kvstore.base.network.request_budget import (
     READ_TIMEOUT_S,
     BufferReservation,
     read_timeout_s,

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.base.listeners import can_accept
 from kvstore.base.metrics import Metrics
+from kvstore.base.network.listeners import can_accept
 from kvstore.errors import DISK_STALLED, EtcdError
 from kvstore.frontends.grpc.interceptors import is_restricted_learner
 from kvstore.pb import rpc_pb2

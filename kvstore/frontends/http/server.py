@@ -16,7 +16,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.base.bounded_cache import BoundedCache
-from kvstore.base.listeners import ConnectionListener
+from kvstore.base.network.listeners import ConnectionListener
 from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.frontends.http.connection import HttpConnection, Site
 from kvstore.frontends.http.fast_path import FastPath, TracingMiddleware

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from kvstore.base.request_budget import READ_TIMEOUT_S, BufferReservation, read_timeout_s
+from kvstore.base.network.request_budget import READ_TIMEOUT_S, BufferReservation, read_timeout_s
 from kvstore.errors import Code, EtcdError
 
 _MESSAGE_TIMEOUT: Final = EtcdError(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
-from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.registry.values import DEFAULT_NAMESPACE, Check
+from kvstore.client.transport.endpoints import parse_endpoints
 from kvstore.model.names import check_instance_id, check_service
 
 __all__ = ("RegistrationOptions", "check_options")

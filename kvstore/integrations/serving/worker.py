@@ -23,7 +23,6 @@ from types import FrameType
 from typing import Any
 
 from kvstore.client import Client, KvError
-from kvstore.client.endpoints import outgoing_address, parse_endpoints
 from kvstore.client.registry.blocking.registration import Registration
 from kvstore.client.registry.limits import (
     DEREGISTER_TIMEOUT_S,
@@ -32,6 +31,7 @@ from kvstore.client.registry.limits import (
     REGISTER_RETRY_MAX_S,
     REGISTER_TIMEOUT_S,
 )
+from kvstore.client.transport.endpoints import outgoing_address, parse_endpoints
 from kvstore.integrations.serving.options import RegistrationOptions, check_options
 from kvstore.integrations.serving.servers import (
     Server,

@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import SplitResult, urljoin
 
 from kvstore.base.async_import import load
-from kvstore.base.name_lookups import try_addresses
-from kvstore.base.tls_contexts import new_context, web_context
+from kvstore.base.network.name_lookups import try_addresses
+from kvstore.base.network.tls_contexts import new_context, web_context
 from kvstore.model.checks import limits
 from kvstore.model.checks.grpc_health import PROTOCOL, GrpcStatusError, NotGrpcError, check_health
 from kvstore.model.checks.spec import (

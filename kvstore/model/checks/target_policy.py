@@ -26,8 +26,8 @@ from ipaddress import (
 )
 from typing import Final, TypeAlias
 
-from kvstore.base.listeners import is_own_listener
-from kvstore.base.name_lookups import LookupExecutor, resolve_async
+from kvstore.base.network.listeners import is_own_listener
+from kvstore.base.network.name_lookups import LookupExecutor, resolve_async
 from kvstore.model.checks import limits
 from kvstore.model.checks.spec import BadCheckError, HttpProbe
 

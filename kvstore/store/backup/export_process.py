@@ -20,7 +20,7 @@ from typing import Final
 from kvstore.store.backup.buckets import NUMBER
 from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreFailedError
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, COPY_PIPE_BYTES
-from kvstore.store.storage.lmdb_store import LmdbStore, read_all
+from kvstore.store.storage.lmdb.store import LmdbStore, read_all
 from kvstore.store.storage.subprocesses import enter_background, start_module
 
 _WRITE_BYTES: Final = 256 * 1024
@@ -103,7 +103,7 @@ def _main(path: Path) -> int:
     from kvstore.store.backup.bbolt_writer import BoltWriter
     from kvstore.store.backup.exporting import exported_buckets
     from kvstore.store.statemachine import StateMachine
-    from kvstore.store.storage.verification import verify_content
+    from kvstore.store.storage.lmdb.verification import verify_content
 
     enter_background()
     time_marks = sys.stdin.buffer.read()

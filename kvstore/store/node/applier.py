@@ -29,7 +29,6 @@ from typing import Final
 
 from kvstore.base import faults
 from kvstore.base.metrics import FastHistogram, exponential
-from kvstore.store.node.early_responses import ResultPredictor
 from kvstore.store.node.leases.deadlines import Lessor
 from kvstore.store.node.limits import (
     APPLY_BATCH_BYTES,
@@ -49,7 +48,8 @@ from kvstore.store.node.limits import (
     REPLICATED_LOG_BYTES,
     SLOW_APPLY_S,
 )
-from kvstore.store.node.proposals import Proposals
+from kvstore.store.node.writes.early_responses import ResultPredictor
+from kvstore.store.node.writes.proposals import Proposals
 from kvstore.store.statemachine import (
     ApplyBatch,
     ApplyResult,

@@ -15,16 +15,16 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Protocol
 
-from kvstore.store.node.busy_polling import BusyPolling, has_cpu_quota
 from kvstore.store.node.threads import ThreadWorker, Worker
+from kvstore.store.node.writes.busy_polling import BusyPolling, has_cpu_quota
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.layout import Layout
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.repacking import repack
+from kvstore.store.storage.lmdb.store import LmdbStore
+from kvstore.store.storage.lmdb.verification import verify_content, verify_for_start
 from kvstore.store.storage.page_cache import cache_id
-from kvstore.store.storage.repacking import repack
 from kvstore.store.storage.store import Store, TableSpec
-from kvstore.store.storage.verification import verify_content, verify_for_start
 
 
 class Lock(Protocol):

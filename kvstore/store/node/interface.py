@@ -1,9 +1,14 @@
 """A running member, for an extension's part of it."""
 
 from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.cleanup import Ages, cleaning_up, earliest_clock_ms, median_clock_ms
 from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MAX_RENEWALS_PER_CALL, SLICE_S
+from kvstore.store.node.maintenance.cleanup import (
+    Ages,
+    cleaning_up,
+    earliest_clock_ms,
+    median_clock_ms,
+)
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS, MALFORMED_REQUEST
 from kvstore.store.node.results import ReadResult

@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient
-from kvstore.store.node.read_queue import Caller, Reading
+from kvstore.store.node.reads.queue import Caller, Reading
 from kvstore.store.statemachine import ApplyResult, Change, Principal, StateMachine
 
 T = TypeVar("T")

@@ -25,14 +25,14 @@ from kvstore.store.node.limits import (
     MAX_RESPONSES_IN_THREAD_BYTES,
     MAX_STREAM_CHUNK_KEYS,
 )
-from kvstore.store.node.read_queue import Caller, Read, Reading
+from kvstore.store.node.reads.queue import Caller, Read, Reading
 from kvstore.store.node.results import BatchResult, ReadResult, decode_batch_result
 from kvstore.store.node.users import Users, is_denied
 from kvstore.store.statemachine import MEMBER, Change, Job, Principal, StateView
 from kvstore.store.statemachine.batch import largest, with_final_ttls
 from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
 from kvstore.store.statemachine.quota import batch_cost
-from kvstore.store.statemachine.ranges import RangeResult
+from kvstore.store.statemachine.reads.ranges import RangeResult
 
 T = TypeVar("T")
 _Page = tuple[int, RangeResult]

@@ -38,9 +38,8 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.peer_history import PeerHistoryCheck
+from kvstore.store.node.membership.peer_history import PeerHistoryCheck
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient, serve_call
-from kvstore.store.node.proposals import RequestIds
 from kvstore.store.node.threads import Report, Worker
 from kvstore.store.node.timing import Timing
 from kvstore.store.node.transport import (
@@ -50,6 +49,7 @@ from kvstore.store.node.transport import (
     PeerNetwork,
     undecided,
 )
+from kvstore.store.node.writes.proposals import RequestIds
 from kvstore.store.statemachine import Member, StateMachine, StateView
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store

@@ -23,8 +23,6 @@ from typing import Any, Final, Protocol
 
 from kvstore.base.metrics import Metrics
 from kvstore.errors import LEADER_CHANGED, EtcdError
-from kvstore.store.node.commit_notices import CommitNotifier
-from kvstore.store.node.deferred_replication import DeferredSender
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.limits import (
     APPLY_DELAY_S,
@@ -34,10 +32,12 @@ from kvstore.store.node.limits import (
     LOOP_STALL_S,
 )
 from kvstore.store.node.member import MemberCore, Work
+from kvstore.store.node.replication.commit_notices import CommitNotifier
+from kvstore.store.node.replication.deferred import DeferredSender
 from kvstore.store.node.threads import Worker
 from kvstore.store.statemachine.command import UnknownCommandError
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
-from kvstore.store.storage.wal import Wal, WalBatch
+from kvstore.store.storage.wal.log import Wal, WalBatch
 from raft.errors import LogLost
 from raft.messages import Append, AppendReply, CommitNotice, Message
 from raft.node import Persist

@@ -22,7 +22,7 @@ Rules:
    membership change. After a crash, the store's applied index is more recent anyway.
 5. The state and the applied index change in one transaction. Raft is notified only afterwards.
 
-See `member_checks` for the membership rules, and `data` for files and startup.
+See `membership.checks` for the membership rules, and `data` for files and startup.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ from kvstore.store.node.leases.checkpoints import LeaseCheckpointer
 from kvstore.store.node.leases.deadlines import Lessor
 from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
-from kvstore.store.node.proposals import Pending, Proposals, RequestIds
-from kvstore.store.node.read_index import ReadRounds
-from kvstore.store.node.read_queue import Read, ReadJobs
+from kvstore.store.node.reads.queue import Read, ReadJobs
+from kvstore.store.node.reads.read_index import ReadRounds
 from kvstore.store.node.stages import StageRecorder
 from kvstore.store.node.timing import Timing, timeout_error
+from kvstore.store.node.writes.proposals import Pending, Proposals, RequestIds
 from kvstore.store.statemachine import MEMBER, ApplyResult, Principal, StateMachine
 from kvstore.store.statemachine.command import CommandKind, encode, encode_as, expiry_payload
 from kvstore.store.statemachine.features import AUTH, ZOOKEEPER, ZOOKEEPER_DISABLED
-from kvstore.store.storage.wal import WalBatch
+from kvstore.store.storage.wal.log import WalBatch
 from kvstore.store.watch.hub import WatchHub
 from raft.errors import ConfChangeRejected, DropReason, ProposalDropped
 from raft.messages import Message

@@ -18,8 +18,8 @@ from kvstore.store.node.kv import KeyValues
 from kvstore.store.node.leases.calls import LeaseCalls
 from kvstore.store.node.leases.pending import PendingRenewals
 from kvstore.store.node.lifecycle import launch
-from kvstore.store.node.maintenance import Maintenance
-from kvstore.store.node.member_changes import Membership
+from kvstore.store.node.maintenance.maintenance import Maintenance
+from kvstore.store.node.membership.changes import Membership
 from kvstore.store.node.results import encode_header
 from kvstore.store.node.status import StatusReports
 from kvstore.store.node.transport import PeerNetwork

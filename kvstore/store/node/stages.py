@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.errors import EtcdError
 from kvstore.store.node.callbacks import Done
-from kvstore.store.node.read_queue import Read
+from kvstore.store.node.reads.queue import Read
 from kvstore.store.statemachine import ApplyResult, Job, StateView
 from raft.types import Entry
 

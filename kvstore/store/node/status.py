@@ -13,7 +13,7 @@ from kvstore.pb.names import alarm_name
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.lifecycle import MemberRuntime
-from kvstore.store.node.maintenance import CLUSTER_VERSION
+from kvstore.store.node.maintenance.maintenance import CLUSTER_VERSION
 from kvstore.store.node.results import NodeStatus, RaftPosition, ReadResult
 from kvstore.store.node.stages import StageRecorder
 from kvstore.store.statemachine import StateMachine

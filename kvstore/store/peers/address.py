@@ -8,7 +8,7 @@ import ssl
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from kvstore.base.name_lookups import connect_async
+from kvstore.base.network.name_lookups import connect_async
 from kvstore.security.settings import SecureDialer
 
 REMOVED = "was removed from the cluster"

@@ -20,7 +20,7 @@ from kvstore.base import faults
 from kvstore.base.metrics import Metrics
 from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
-from kvstore.store.node.member_checks import cluster_id_of
+from kvstore.store.node.membership.checks import cluster_id_of
 from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, PeerRejectedError
 from kvstore.store.peers.channel import Channel
 from kvstore.store.peers.dialer import Dialer

@@ -8,7 +8,7 @@ A peer is accepted if its handshake names this cluster and this member, and it i
 member nor a removed one. This member may lag behind the entry that added a peer, and that peer may
 be the leader, the only source of that entry. An unknown peer is therefore accepted and dialed back
 at the address that it provides, and Raft decides which of its messages to accept. If the peer could
-belong to another history, it is verified first (`node.peer_history`).
+belong to another history, it is verified first (`node.membership.peer_history`).
 """
 
 from __future__ import annotations

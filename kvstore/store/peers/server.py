@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvstore.base import faults
-from kvstore.base.listeners import ConnectionListener
 from kvstore.base.metrics import FastCounter
-from kvstore.base.sockets import bind_name, bind_unix
+from kvstore.base.network.listeners import ConnectionListener
+from kvstore.base.network.sockets import bind_name, bind_unix
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import TlsWrapper
 from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember

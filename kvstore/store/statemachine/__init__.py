@@ -42,10 +42,10 @@ from kvstore.store.statemachine.quota import (
     cost_bytes,
     records_limit_bytes,
 )
-from kvstore.store.statemachine.ranges import RangeResult
+from kvstore.store.statemachine.reads.ranges import RangeResult
+from kvstore.store.statemachine.reads.view import StateView
 from kvstore.store.statemachine.results import DELETE, PUT, ApplyResult, Change, Login
 from kvstore.store.statemachine.tables import prefix_end
-from kvstore.store.statemachine.view import StateView
 from kvstore.store.statemachine.write_txn import Lease, LostLock
 
 __all__ = (

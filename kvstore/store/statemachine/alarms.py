@@ -2,7 +2,7 @@
 
 NOSPACE rejects everything that may add data: puts, transactions that can put, lease grants, and the
 puts in a batch. CORRUPT rejects compactions and all changes to keys and leases. An alarm can always
-be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.health_reserve`).
+be cleared. A RESERVE_BATCH is exempt from NOSPACE (see `kvstore.registry.health.reserve`).
 
 An alarm that a member has raised as `automatic` may be cleared in the same way. Any other alarm
 needs an operator, as does an automatic one that an operator has activated too.

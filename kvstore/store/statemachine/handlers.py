@@ -34,7 +34,7 @@ from kvstore.store.statemachine.command import (
     read_expiry,
     read_member_attributes,
 )
-from kvstore.store.statemachine.compaction import keeps_hash
+from kvstore.store.statemachine.compaction.sweep import keeps_hash
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS, REVISION_GAPS_PREFIX
 from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction, save_correction

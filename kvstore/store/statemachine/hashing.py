@@ -6,8 +6,8 @@ on the sweep's progress.
 As in etcd, the HashKV of a revision does not change when that revision is compacted. The sweep
 deletes the underlying history, so it first computes the hash and stores it, which reads the whole
 store. etcd does this for every compaction. Here it is done only if the hash of that revision has
-been requested (`compaction.keep_hash`), since the difference is otherwise unobservable. The flag is
-in the log entry, so all members behave identically. Older versions ignore that field.
+been requested (`compaction.sweep.keep_hash`), since the difference is otherwise unobservable. The
+flag is in the log entry, so all members behave identically. Older versions ignore that field.
 """
 
 from __future__ import annotations

@@ -23,11 +23,16 @@ from kvstore.base import faults
 from kvstore.store.statemachine import membership
 from kvstore.store.statemachine.apply import ApplyBatch
 from kvstore.store.statemachine.auth.state import AuthState
-from kvstore.store.statemachine.compaction import Superseding, look_ahead, remove, retarget
+from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
+from kvstore.store.statemachine.compaction.key_sweep import (
+    KeySweep,
+    is_key_sweep_cheaper,
+    was_interrupted,
+)
+from kvstore.store.statemachine.compaction.overwritten import Overwritten
+from kvstore.store.statemachine.compaction.sweep import Superseding, look_ahead, remove, retarget
 from kvstore.store.statemachine.config import StateMachineConfig
-from kvstore.store.statemachine.dead_ranges import DeadRanges
 from kvstore.store.statemachine.hashing import HistoryHash, next_hash
-from kvstore.store.statemachine.key_sweep import KeySweep, is_key_sweep_cheaper, was_interrupted
 from kvstore.store.statemachine.leases import load_leases
 from kvstore.store.statemachine.limits import (
     SLICE_BYTES,
@@ -46,12 +51,11 @@ from kvstore.store.statemachine.meta import (
     save_state,
     save_sweep,
 )
-from kvstore.store.statemachine.overwritten import Overwritten
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, EMPTY_STORE_BYTES, packed_bytes
-from kvstore.store.statemachine.range_cache import RangeCache
-from kvstore.store.statemachine.ranges import CountCache
+from kvstore.store.statemachine.reads.range_cache import RangeCache
+from kvstore.store.statemachine.reads.ranges import CountCache
+from kvstore.store.statemachine.reads.view import StateView
 from kvstore.store.statemachine.tables import JOURNAL, REVISIONS, TABLES, Version
-from kvstore.store.statemachine.view import StateView
 from kvstore.store.statemachine.write_txn import Lease, LostLock, PendingState
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import Store, TableSpec, WriteTxn

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvstore.store.statemachine.dead_ranges import DeadRanges
+from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
 from kvstore.store.statemachine.limits import SLICE_RECORDS, STALE_RUN
 from kvstore.store.statemachine.tables import (
     AFTER_ALL_STAMPS,

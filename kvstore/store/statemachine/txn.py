@@ -24,7 +24,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import SLICE_OPERATIONS, SLICE_VALUES
 from kvstore.store.statemachine.mvcc import fetch, newest, stored
-from kvstore.store.statemachine.ranges import RangeReader, select
+from kvstore.store.statemachine.reads.ranges import RangeReader, select
 from kvstore.store.statemachine.tables import Version, range_bounds, read_version
 from kvstore.store.statemachine.write_txn import ABSENT, PendingState
 

@@ -19,8 +19,8 @@ from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.auth.state import EMPTY as NO_USERS
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.change_journal import EMPTY, ChangeCause, Journal, JournalExtent
+from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
 from kvstore.store.statemachine.config import StateMachineConfig
-from kvstore.store.statemachine.dead_ranges import DeadRanges
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     CHANGES_MAX,
@@ -32,7 +32,7 @@ from kvstore.store.statemachine.limits import (
 )
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.statemachine.mvcc import fetch, index_deleted_keys, newest, stored, walk
-from kvstore.store.statemachine.ranges import RangeReader
+from kvstore.store.statemachine.reads.ranges import RangeReader
 from kvstore.store.statemachine.results import DELETE, PUT, Change, Login, new_change
 from kvstore.store.statemachine.tables import (
     KEYS,

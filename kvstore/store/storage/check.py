@@ -22,13 +22,13 @@ from kvstore.store.storage.errors import (
     WalMissingError,
 )
 from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark
-from kvstore.store.storage.lmdb_engine import check_engine, engine_name
-from kvstore.store.storage.lmdb_pages import PageVerifier
+from kvstore.store.storage.lmdb.engine import check_engine, engine_name
+from kvstore.store.storage.lmdb.pages import PageVerifier
+from kvstore.store.storage.lmdb.verification import open_image
 from kvstore.store.storage.page_cache import cache_id
 from kvstore.store.storage.snapshot import snapshots, verify
 from kvstore.store.storage.store import TableSpec, database_names
-from kvstore.store.storage.verification import open_image
-from kvstore.store.storage.wal_scan import scan_log
+from kvstore.store.storage.wal.scan import scan_log
 
 _PROBLEMS_MAX: Final = 10
 """The maximum number of problems reported per file. By then the file is clearly bad."""

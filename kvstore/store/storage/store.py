@@ -1,6 +1,6 @@
 """The interface of the ordered store that underlies the state machine.
 
-Servers use `lmdb_store.LmdbStore`. Tests and the simulator use an in-memory implementation
+Servers use `lmdb.store.LmdbStore`. Tests and the simulator use an in-memory implementation
 (tests/support/memory_store.py). One conformance suite
 (tests/unit/store/storage/test_store_conformance*.py) verifies both against this contract:
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from urllib.parse import quote
 
-from kvstore.extensions.consul.nodes import node_id
+from kvstore.extensions.consul.catalog.nodes import node_id
 from kvstore.model.foreign_names import label_of
 from tests.compat.consul_differential.acl_policies import (
     EVENTS,

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from kvstore.extensions.consul.nodes import node_id
+from kvstore.extensions.consul.catalog.nodes import node_id
 from tests.compat.consul_differential import filter_expressions as values
 from tests.compat.consul_differential.catalog_reads import AGENT, Reader
 from tests.compat.consul_differential.pair import Pair, Response, Side

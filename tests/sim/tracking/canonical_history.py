@@ -30,7 +30,7 @@ from kvstore.store.statemachine.command import Command, CommandKind, read_batch,
 from kvstore.store.statemachine.quota import txn_cost
 from kvstore.store.statemachine.results import DELETE, ApplyResult, Change
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.wal_scan import scan_log
+from kvstore.store.storage.wal.scan import scan_log
 from raft.types import Entry
 from tests.linear.history import KV, Event, deleted
 from tests.sim.observer import ViolationError

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from kvstore.store.storage.errors import DiskError
-from kvstore.store.storage.wal_format import (
+from kvstore.store.storage.wal.format import (
     BATCH_MAGIC,
     HEAD,
     HEADER_BYTES,

@@ -14,10 +14,10 @@ from kvstore.store.statemachine import StateMachine, StateView
 from kvstore.store.statemachine.auth.principal import Principal, split, unpack
 from kvstore.store.statemachine.command import Command, CommandKind, decode
 from kvstore.store.statemachine.meta import save_state
-from kvstore.store.statemachine.range_cache import RangeCache
-from kvstore.store.statemachine.ranges import CountCache
+from kvstore.store.statemachine.reads.range_cache import RangeCache
+from kvstore.store.statemachine.reads.ranges import CountCache
 from kvstore.store.storage.errors import StorageError, WalCorruptError
-from kvstore.store.storage.wal_scan import Scan, scan_log
+from kvstore.store.storage.wal.scan import Scan, scan_log
 from raft.types import Entry, EntryKind
 from tests.sim.tracking import users
 from tests.support.memory_store import MemoryWriteTxn

@@ -16,8 +16,8 @@ from unittest.mock import patch
 
 from kvstore.client import Client, mesh
 from kvstore.extensions.mesh.agent.envoy.process import DRAIN_FLAGS
-from kvstore.extensions.mesh.common_types import APP_PORTS_KEY
 from kvstore.extensions.mesh.envoy.inspector import TCP_ALPN
+from kvstore.extensions.mesh.resources.common_types import APP_PORTS_KEY
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.model.instances import Instance, Status

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.base.fast_json import loads
+from kvstore.base.parsing.fast_json import loads
 
 DOCUMENTS = (
     b'{"b":1,"a":[true,false,null],"b":{"":"x"}}\r\n',

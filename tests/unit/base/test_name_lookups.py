@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.base import name_lookups
-from kvstore.base.name_lookups import LOOKUPS, LookupExecutor, is_name
+from kvstore.base.network import name_lookups
+from kvstore.base.network.name_lookups import LOOKUPS, LookupExecutor, is_name
 from tests.support.time_limits import until, within_s
 
 

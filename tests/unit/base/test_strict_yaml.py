@@ -6,7 +6,7 @@ import codecs
 
 import pytest
 
-from kvstore.base.strict_yaml import (
+from kvstore.base.parsing.strict_yaml import (
     DocumentError,
     SourceNode,
     decode_text,

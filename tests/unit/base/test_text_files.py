@@ -5,7 +5,7 @@ import base64
 import pytest
 
 from kvstore.agent.kubernetes.access import _bearer
-from kvstore.base.text_files import read_token
+from kvstore.base.parsing.text_files import read_token
 from kvstore.client.logins import Login
 from kvstore.extensions.consul.federation.credentials import load_token
 from kvstore.extensions.mesh.cli.gateway.key import _read_key

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.base.tls_contexts import new_context, web_context
+from kvstore.base.network.tls_contexts import new_context, web_context
 from tests.support.certificates import CertificateAuthority
 
 SOURCES = Path(kvstore.__file__).parent
@@ -83,4 +83,4 @@ def test_no_other_module_creates_contexts() -> None:
         for call in calls_in(path)
         if makes_its_own(call)
     }
-    assert makers == {"base/tls_contexts.py"}
+    assert makers == {"base/network/tls_contexts.py"}

@@ -26,9 +26,9 @@ import pytest
 
 from kvstore.cli.direct import channel
 from kvstore.cli.direct.http2 import OK_TRAILERS, Http2Client
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.registry import Check, Instance
-from kvstore.client.tls import Tls
+from kvstore.client.transport.endpoints import Endpoint
+from kvstore.client.transport.tls import Tls
 from tests.support.both_transports import run_direct, same
 from tests.support.member_thread import MemberThread, member_thread
 from tests.support.time_limits import within_s

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from kvstore.client.endpoints import Endpoint, Rotation, parse_endpoints
+from kvstore.client.transport.endpoints import Endpoint, Rotation, parse_endpoints
 
 
 @pytest.mark.parametrize(

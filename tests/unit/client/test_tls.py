@@ -18,9 +18,9 @@ import grpc
 import pytest
 
 from kvstore.client import AsyncClient, Client, KvError, TlsError
-from kvstore.client.endpoints import Endpoint
-from kvstore.client.tls import Tls
-from kvstore.client.tls_diagnostics import diagnose
+from kvstore.client.transport.endpoints import Endpoint
+from kvstore.client.transport.tls import Tls
+from kvstore.client.transport.tls_diagnostics import diagnose
 from kvstore.pb import rpc_pb2 as pb
 from tests.support.builds import environment
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
@@ -215,7 +215,7 @@ def test_replaced_certificate_is_used_without_a_new_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for limit in ("HANDSHAKE_S", "TLS_ALERT_WAIT_S"):  # a slow server gets no diagnosis
-        monkeypatch.setattr(f"kvstore.client.tls_diagnostics.{limit}", 30)
+        monkeypatch.setattr(f"kvstore.client.transport.tls_diagnostics.{limit}", 30)
     own, theirs = ca.issue("al"), other.issue("al")
     with server(ca.issue("n1"), clients=other) as port:
         endpoint = f"https://127.0.0.1:{port}"
@@ -235,9 +235,9 @@ def test_replaced_certificate_is_used_without_a_new_client(
 FORKS = """
 import os, sys
 from pathlib import Path
-from kvstore.client.endpoints import Endpoint
-from kvstore.client.tls import Tls
-from kvstore.client.insecure_tls import Tunnels
+from kvstore.client.transport.endpoints import Endpoint
+from kvstore.client.transport.tls import Tls
+from kvstore.client.transport.insecure_tls import Tunnels
 
 socket = Tunnels(Tls(verify=False)).target(Endpoint.parse("https://h")).removeprefix("unix:")
 child = os.fork()

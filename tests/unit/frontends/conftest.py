@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from kvstore.base.request_budget import REQUEST_BUDGET
+from kvstore.base.network.request_budget import REQUEST_BUDGET
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -15,9 +15,9 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvstore.base import request_budget
-from kvstore.base.request_budget import REQUEST_BUDGET, SMALL_BYTES
-from kvstore.base.sockets import bind_tcp
+from kvstore.base.network import request_budget
+from kvstore.base.network.request_budget import REQUEST_BUDGET, SMALL_BYTES
+from kvstore.base.network.sockets import bind_tcp
 from kvstore.errors import USER_EMPTY, EtcdError
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, read_body
 from kvstore.frontends.http.messages import new_application

@@ -20,7 +20,7 @@ from aiohttp import web
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import app as consul_app
 from kvstore.extensions.consul import limits as consul_limits
-from kvstore.extensions.consul import service_rows
+from kvstore.extensions.consul.catalog import service_rows
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.eureka import app as eureka_app
 from kvstore.extensions.eureka import lists as eureka_lists

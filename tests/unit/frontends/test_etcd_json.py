@@ -15,8 +15,8 @@ import aiohttp
 import pytest
 from google.protobuf import json_format
 
-from kvstore.base import request_budget
 from kvstore.base.metrics import Metrics
+from kvstore.base.network import request_budget
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.etcd_json.api import EtcdJsonApi, find_routes
 from kvstore.frontends.etcd_json.decoding import read

@@ -12,8 +12,8 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.base import listeners
 from kvstore.base.metrics import FastHistogram, Metrics
+from kvstore.base.network import listeners
 from kvstore.base.versions import build_id
 from kvstore.errors import DISK_SPACE_LOW, DISK_STALLED, TIMEOUT, EtcdError
 from kvstore.frontends.http.app import make_app

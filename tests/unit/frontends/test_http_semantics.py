@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 from multidict import CIMultiDict
 
-from kvstore.base import request_budget
-from kvstore.base.request_budget import REQUEST_BUDGET, BufferReservation
+from kvstore.base.network import request_budget
+from kvstore.base.network.request_budget import REQUEST_BUDGET, BufferReservation
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.eureka.formats import JSON, XML, negotiate_format
 from kvstore.frontends.http.headers import accepts_gzip

@@ -37,7 +37,7 @@ from kvstore.client.registry import (
 )
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.registry import selection
-from kvstore.registry.feeds import Batch
+from kvstore.registry.watch.feeds import Batch
 from tests.support.event_loops import in_real_time, on_loop
 from tests.unit.extensions.mesh.xds.client import Client as XdsClient
 from tests.unit.frontends.grpc.serving import transport

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import strategies as st
 
 from kvstore.model.names import InstanceName
-from kvstore.registry.health_checker import responsible
+from kvstore.registry.health.checker import responsible
 from tests.support.sizes import for_examples
 
 MEMBERS = st.frozensets(st.integers(1, 2**64 - 1), max_size=7)

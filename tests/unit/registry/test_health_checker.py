@@ -22,7 +22,7 @@ from kvstore.model.names import (
     checker_key,
 )
 from kvstore.registry import limits
-from kvstore.registry.health_checker import HealthChecker
+from kvstore.registry.health.checker import HealthChecker
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import on_loop

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import strategies as st
 
+from kvstore.registry.health.liveness import Liveness, TrackedLease
 from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
-from kvstore.registry.liveness import Liveness, TrackedLease
 from tests.support.sizes import for_examples
 
 ALL = 1 << 30

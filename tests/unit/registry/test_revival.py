@@ -10,7 +10,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.model.instances import Status
-from kvstore.registry import expiry
+from kvstore.registry.health import expiry
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.sizes import nightly

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.model.names import ValidationError
-from kvstore.registry.self_preservation import (
+from kvstore.registry.health.self_preservation import (
     DecisionKind,
     SelfPreservation,
     SelfPreservationSettings,

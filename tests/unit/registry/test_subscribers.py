@@ -11,9 +11,9 @@ import pytest
 from kvstore.errors import Code, EtcdError
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.pb import rpc_pb2
-from kvstore.registry.feeds import Batch, Scope, Subscriber
 from kvstore.registry.registry import Registry
 from kvstore.registry.selection import HEALTHY, Selection
+from kvstore.registry.watch.feeds import Batch, Scope, Subscriber
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster

@@ -15,9 +15,9 @@ from kvstore.errors import NO_LEADER, EtcdError
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from kvstore.registry import limits
-from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress, Scope, Subscriber
 from kvstore.registry.selection import EVERYTHING, HEALTHY, HealthFilter, Selection
 from kvstore.registry.service import RegistryService
+from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Progress, Scope, Subscriber
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from kvstore.base.tls_contexts import key_file
+from kvstore.base.network.tls_contexts import key_file
 from kvstore.security.credentials import Credentials, self_signed_pair, server_context
 from kvstore.security.pem_files import (
     BadFileError,

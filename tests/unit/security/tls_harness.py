@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
-from kvstore.base.tls_contexts import web_context
+from kvstore.base.network.tls_contexts import web_context
 from kvstore.security.credentials import Credentials
 from kvstore.security.server_tls import TlsDialer
 from kvstore.security.settings import TlsSettings, certificate_user

@@ -24,9 +24,9 @@ from kvstore.server import daemon
 from kvstore.server.exits import ExitCode
 from kvstore.server.shutdown import startup_code
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.corruption_check import CorruptionChecker
 from kvstore.store.node.errors import StopKind, StopReason
-from kvstore.store.node.member_changes import Membership
+from kvstore.store.node.maintenance.corruption_check import CorruptionChecker
+from kvstore.store.node.membership.changes import Membership
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.errors import DiskError
@@ -189,7 +189,7 @@ serve.serve(["--name=a", "--data-dir=${name}.data"])
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment()
     ).stdout.split()
     assert path == "a.data"
-    assert "kvstore.store.storage.verification" in modules
+    assert "kvstore.store.storage.lmdb.verification" in modules
     assert "kvstore.store.node.node" not in modules
 
 

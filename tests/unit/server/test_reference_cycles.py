@@ -17,7 +17,7 @@ from types import FunctionType
 from benchmarks.company.xds_clients import PORT, Proxy, ProxylessClient
 from kvstore.client import Client
 from kvstore.client.registry import Instance
-from kvstore.extensions.consul.filtering import CHECKS, read_filter
+from kvstore.extensions.consul.http.filtering import CHECKS, read_filter
 from kvstore.model.names import InstanceName
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import within_s

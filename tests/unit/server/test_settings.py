@@ -6,7 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.base.go_values import BadValueError, format_duration, parse_bool, parse_duration
+from kvstore.base.parsing.go_values import (
+    BadValueError,
+    format_duration,
+    parse_bool,
+    parse_duration,
+)
 from kvstore.server.config import build_config
 from kvstore.server.settings import Settings, UsageError, read_settings
 

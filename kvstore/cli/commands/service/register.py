@@ -164,7 +164,7 @@ def _split_address(instance: Instance) -> Instance:
 
 def _detect_local_address(endpoints: tuple[str, ...]) -> str:
     """Returns the local IP address used to reach the first routable endpoint."""
-    from kvstore.client.endpoints import outgoing_address, parse_endpoints
+    from kvstore.client.transport.endpoints import outgoing_address, parse_endpoints
 
     try:
         return outgoing_address(*(each.target for each in parse_endpoints(endpoints)))

@@ -12,7 +12,6 @@ from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import AutoStarted
 from kvstore.client.aio.platform import Lock, Signal, Task, current_task, look_up, run_concurrently
 from kvstore.client.base import check_process
-from kvstore.client.endpoints import outgoing_address
 from kvstore.client.errors import ClientClosedError, InvalidRequestError, KvError
 from kvstore.client.registry import operations
 from kvstore.client.registry.limits import (
@@ -31,6 +30,7 @@ from kvstore.client.registry.registration import (
 from kvstore.client.registry.results import DeregisterResult, RegisterResult
 from kvstore.client.registry.sigterm import SigtermHandler
 from kvstore.client.registry.values import Instance, Status
+from kvstore.client.transport.endpoints import outgoing_address
 
 __all__ = ("AsyncHeartbeater", "AsyncRegistration")
 

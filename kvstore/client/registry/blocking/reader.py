@@ -10,11 +10,11 @@ import grpc
 
 from kvstore.client.blocking.connection import Connection, StreamLoop
 from kvstore.client.blocking.platform import CLOSED_CHANNEL
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosedError, KvError, UnavailableError
 from kvstore.client.registry.acks import AckSender
 from kvstore.client.registry.results import Update
 from kvstore.client.registry.stream import Position
+from kvstore.client.transport.endpoints import Endpoint
 from kvstore.errors import Code
 
 __all__ = ("Reader", "Sink")

@@ -18,7 +18,6 @@ from kvstore.client.blocking.platform import (
     look_up,
     run_concurrently,
 )
-from kvstore.client.endpoints import outgoing_address
 from kvstore.client.errors import ClientClosedError, InvalidRequestError, KvError
 from kvstore.client.registry import operations
 from kvstore.client.registry.limits import (
@@ -37,6 +36,7 @@ from kvstore.client.registry.registration import (
 from kvstore.client.registry.results import DeregisterResult, RegisterResult
 from kvstore.client.registry.sigterm import SigtermHandler
 from kvstore.client.registry.values import Instance, Status
+from kvstore.client.transport.endpoints import outgoing_address
 
 __all__ = ("Heartbeater", "Registration")
 

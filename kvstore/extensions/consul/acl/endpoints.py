@@ -19,12 +19,12 @@ from kvstore.extensions.consul.acl.store import (
     AclStore,
     Fields,
 )
-from kvstore.extensions.consul.body_fields import ACL_QUESTION, ACL_RECORDS, read
-from kvstore.extensions.consul.change_index import ChangeIndex
-from kvstore.extensions.consul.lookups import serialize
+from kvstore.extensions.consul.catalog.change_index import ChangeIndex
+from kvstore.extensions.consul.catalog.lookups import serialize
+from kvstore.extensions.consul.http.body_fields import ACL_QUESTION, ACL_RECORDS, read
+from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, prefix_end
-from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import ConsulResult
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext

@@ -30,7 +30,7 @@ from kvstore.extensions.consul.acl.rules import (
     rules_for_everything,
     service_identity,
 )
-from kvstore.extensions.consul.body_fields import ACL_RECORDS, read
+from kvstore.extensions.consul.http.body_fields import ACL_RECORDS, read
 from kvstore.frontends.grpc.interface import MemberBarrier, check_quota
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.interface import ConfigError, limits
-from kvstore.base.strict_yaml import decode_text
+from kvstore.base.parsing.strict_yaml import decode_text
 from kvstore.extensions.consul.hcl import parse_hcl
 
 _SUFFIXES: Final = (".json", ".hcl")

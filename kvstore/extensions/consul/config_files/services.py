@@ -13,8 +13,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.interface import ConfigError, ServiceConfig, limits
-from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, STORED_SERVICE, read
-from kvstore.extensions.consul.check_definitions import (
+from kvstore.extensions.consul.checks.definitions import (
     CheckRequest,
     parse_service_checks,
     registry_check_name,
@@ -24,6 +23,12 @@ from kvstore.extensions.consul.config_files.files import (
     Definitions,
     merged_blocks,
     objects_of,
+)
+from kvstore.extensions.consul.http.body_fields import (
+    AGENT_CHECK,
+    AGENT_SERVICE,
+    STORED_SERVICE,
+    read,
 )
 from kvstore.extensions.consul.limits import FAILED_AGENT_S
 from kvstore.extensions.consul.model.instance_data import AGENT_MANAGED, CONSUL_KEY, consul_data

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from sys import intern
 from typing import Any, Final
 
-from kvstore.base.go_values import json_object
+from kvstore.base.parsing.go_values import json_object
 from kvstore.extensions.consul.model.instance_data import (
     consul_data,
     consul_status,

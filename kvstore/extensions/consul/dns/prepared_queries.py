@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from kvstore.base.go_values import json_object
-from kvstore.extensions.consul.check_states import checks_of
+from kvstore.base.parsing.go_values import json_object
+from kvstore.extensions.consul.catalog.nodes import ConsulNode
+from kvstore.extensions.consul.checks.states import checks_of
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.key_cache import sync_keys
@@ -27,7 +28,6 @@ from kvstore.extensions.consul.model.prepared_queries import (
     ttl_s_of,
 )
 from kvstore.extensions.consul.model.services import service_of
-from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.frontends.dns.interface import (
     CombinedDependency,
     DnsAnswer,

@@ -12,7 +12,7 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-from kvstore.base import text_files
+from kvstore.base.parsing import text_files
 from kvstore.security.interface import TlsSettings
 
 _CA_FLAG: Final = "remote-datacenter-ca-file"

@@ -28,7 +28,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.extensions.consul.acl import ANONYMOUS_ID
 from kvstore.extensions.consul.acl.rules import parse_rules
 from kvstore.extensions.consul.acl.store import HIDDEN, ID_FIELDS, LINK_FIELDS, RESERVED, Fields
-from kvstore.extensions.consul.body_fields import ACL_RECORDS, read
+from kvstore.extensions.consul.http.body_fields import ACL_RECORDS, read
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.pb import consul_pb2 as pb
 from kvstore.store.statemachine.auth.acl import Access

@@ -19,6 +19,7 @@ from kvstore.agent.importer.importer import DEFAULT_PREFIX, read_local
 from kvstore.agent.importer.interface import SourceError, SourceSnapshot, limits
 from kvstore.base.async_interface import running
 from kvstore.client.aio import AsyncClient
+from kvstore.extensions.consul.catalog.nodes import ALIVE, ConsulNode
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import SESSIONS, ConsulEntry, Session
@@ -28,7 +29,6 @@ from kvstore.extensions.consul.model.services import (
     service_id_of,
     status_of,
 )
-from kvstore.extensions.consul.nodes import ALIVE, ConsulNode
 from kvstore.model.instances import Instance, Status
 from kvstore.model.interface import NODES_PREFIX, ValidationError, node_key, node_of_key
 

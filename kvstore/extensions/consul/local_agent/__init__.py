@@ -37,6 +37,7 @@ from kvstore.agent.interface import (
 )
 from kvstore.base.async_interface import BACKLOG, cancel_and_wait, member_context, raise_file_limit
 from kvstore.cli.interface import Session
+from kvstore.extensions.consul.catalog.nodes import ConsulNode, agent_id
 from kvstore.extensions.consul.config_files.files import Definitions, read_definitions
 from kvstore.extensions.consul.config_files.services import host_definitions
 from kvstore.extensions.consul.local_agent.api import LocalApi
@@ -44,7 +45,6 @@ from kvstore.extensions.consul.local_agent.dns import DnsForwarder
 from kvstore.extensions.consul.local_agent.members import Members, Resource
 from kvstore.extensions.consul.local_agent.state import TOKEN_KINDS, LocalState
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
-from kvstore.extensions.consul.nodes import ConsulNode, agent_id
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import HttpServer, application_of
 from kvstore.model.checks.probe_interface import Prober, ProbeRunner, Scheduler

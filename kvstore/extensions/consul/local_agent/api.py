@@ -26,14 +26,29 @@ from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import agent as member_api
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, CHECK_UPDATE, read
-from kvstore.extensions.consul.check_definitions import STATUSES
-from kvstore.extensions.consul.check_states import CheckState
+from kvstore.extensions.consul.catalog.rows import Row, check_row, worst, worst_of
+from kvstore.extensions.consul.checks.definitions import STATUSES
+from kvstore.extensions.consul.checks.states import CheckState
 from kvstore.extensions.consul.cluster import CONSUL_VERSION, DEBUG_CONFIG
 from kvstore.extensions.consul.config_files.services import embedded_checks
 from kvstore.extensions.consul.events import index_of
-from kvstore.extensions.consul.filtering import AGENT_SERVICES, CHECKS, Pattern, PatternError
-from kvstore.extensions.consul.forwarding import REQUEST_HEADERS, relay_response
+from kvstore.extensions.consul.http.body_fields import (
+    AGENT_CHECK,
+    AGENT_SERVICE,
+    CHECK_UPDATE,
+    read,
+)
+from kvstore.extensions.consul.http.filtering import AGENT_SERVICES, CHECKS, Pattern, PatternError
+from kvstore.extensions.consul.http.forwarding import REQUEST_HEADERS, relay_response
+from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.extensions.consul.http.response import (
+    EMPTY,
+    ConsulResult,
+    error_response,
+    respond,
+    to_api_error,
+)
+from kvstore.extensions.consul.http.row_filter import filter_of
 from kvstore.extensions.consul.local_agent.members import (
     AGENT_HEADER,
     MemberRequest,
@@ -49,16 +64,6 @@ from kvstore.extensions.consul.local_agent.state import (
     maintenance_id,
 )
 from kvstore.extensions.consul.local_agent.sync import CatalogSync
-from kvstore.extensions.consul.request import ConsulRequest
-from kvstore.extensions.consul.response import (
-    EMPTY,
-    ConsulResult,
-    error_response,
-    respond,
-    to_api_error,
-)
-from kvstore.extensions.consul.row_filter import filter_of
-from kvstore.extensions.consul.rows import Row, check_row, worst, worst_of
 from kvstore.frontends.http.api_base import ApiError, HttpApi
 from kvstore.frontends.http.interface import (
     LOCAL_NAME,

@@ -21,10 +21,10 @@ from urllib.parse import urlsplit
 from kvstore.base.async_interface import connect_async
 from kvstore.errors import CATALOGUE, Code
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.remote import describe_os_error, encode_request
-from kvstore.extensions.consul.forwarding import relayed_headers
-from kvstore.extensions.consul.nodes import SECRET_HEADER
+from kvstore.extensions.consul.http.forwarding import relayed_headers
 from kvstore.frontends.http.api_base import ApiError
 
 _LOG = logging.getLogger(__name__)

@@ -28,12 +28,12 @@ from kvstore.agent.runtime_interface import LOCAL_HOST
 from kvstore.base.atomic_files import sync_directory, write_atomic
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE
-from kvstore.extensions.consul.check_definitions import CheckDefinition, CheckRequest
-from kvstore.extensions.consul.check_states import EXPIRED, SERVICE_MAINTENANCE, consul_output
+from kvstore.extensions.consul.catalog.nodes import ALIVE, MAINTENANCE
+from kvstore.extensions.consul.checks.definitions import CheckDefinition, CheckRequest
+from kvstore.extensions.consul.checks.states import EXPIRED, SERVICE_MAINTENANCE, consul_output
 from kvstore.extensions.consul.config_files.services import HostDefinitions, check_request
+from kvstore.extensions.consul.http.body_fields import AGENT_CHECK, AGENT_SERVICE
 from kvstore.extensions.consul.model.services import instance_of, service_of
-from kvstore.extensions.consul.nodes import ALIVE, MAINTENANCE
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.checks.interface import (
     CHECKS_MAX,

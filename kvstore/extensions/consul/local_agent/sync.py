@@ -20,6 +20,13 @@ from kvstore.agent.interface import HEARTBEATS_PER_TTL
 from kvstore.agent.runtime_interface import RegistrationRejectedError
 from kvstore.base.async_interface import poll_until, wait_event
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.nodes import (
+    ALIVE,
+    ConsulNode,
+    NameReservedError,
+    is_agent_id,
+)
+from kvstore.extensions.consul.catalog.rows import Row, node_row, worst
 from kvstore.extensions.consul.local_agent.members import Members, NoMemberError
 from kvstore.extensions.consul.local_agent.state import (
     Deferred,
@@ -27,8 +34,6 @@ from kvstore.extensions.consul.local_agent.state import (
     LocalService,
     LocalState,
 )
-from kvstore.extensions.consul.nodes import ALIVE, ConsulNode, NameReservedError, is_agent_id
-from kvstore.extensions.consul.rows import Row, node_row, worst
 from kvstore.frontends.http.api_base import ApiError
 
 _LOG = logging.getLogger(__name__)

@@ -35,8 +35,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from kvstore.base import fast_json
-from kvstore.base.go_values import json_object
+from kvstore.base.parsing import fast_json
+from kvstore.base.parsing.go_values import json_object
 
 # ---- keys ----------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeAlias, TypeVar
 
-from kvstore.base.go_values import BadValueError, parse_duration, repetition_error
+from kvstore.base.parsing.go_values import BadValueError, parse_duration, repetition_error
 from kvstore.model.interface import ValidationError
 
 T = TypeVar("T")

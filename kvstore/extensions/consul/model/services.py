@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeVar
 
-from kvstore.extensions.consul.body_fields import STORED_SERVICE
+from kvstore.extensions.consul.http.body_fields import STORED_SERVICE
 from kvstore.extensions.consul.model.instance_data import CONSUL_KEY, consul_data, consul_string
 from kvstore.model.checks.interface import is_ip
 from kvstore.model.instances import Instance, Reason, Status

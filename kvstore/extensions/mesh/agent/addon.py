@@ -29,12 +29,12 @@ from kvstore.agent.interface import (
     parse_listen,
     parse_ports,
 )
-from kvstore.base.go_values import BadValueError, parse_size
+from kvstore.base.parsing.go_values import BadValueError, parse_size
 from kvstore.cli.interface import RenamedOption
 from kvstore.extensions.mesh.agent.transparent.limits import LISTEN_PORT
 
 if TYPE_CHECKING:
-    from kvstore.base.strict_yaml import Fields, SourceNode
+    from kvstore.base.parsing.strict_yaml import Fields, SourceNode
     from kvstore.client.aio import AsyncClient
 
 ENVOY_BYTES_MIN: Final = 64 * 1024**2
@@ -268,7 +268,7 @@ def _mesh_from_options(options: Mapping[str, Any], ports: Mapping[str, int]) -> 
 def _read_mesh(ports: Mapping[str, int], node: SourceNode) -> MeshConfig:
     """Parses the `mesh:` field, which may be empty."""
     from kvstore.agent.config_file import read_ports
-    from kvstore.base.strict_yaml import Fields, SourceNode
+    from kvstore.base.parsing.strict_yaml import Fields, SourceNode
     from kvstore.extensions.mesh.agent.sidecar.upstreams import check_mesh
 
     if node.is_empty:

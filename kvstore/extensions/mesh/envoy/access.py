@@ -22,15 +22,6 @@ from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import JwtAuthenticat
 from envoy.extensions.filters.network.rbac.v3 import rbac_pb2 as stream_rules
 from envoy.type.matcher.v3.path_pb2 import PathMatcher
 
-from kvstore.extensions.mesh.access import (
-    Action,
-    AuthorizationPolicy,
-    AuthorizationRule,
-    Condition,
-    Operation,
-    Source,
-)
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy import principals
 from kvstore.extensions.mesh.envoy.authorizers import ExternalCheck, unchecked
 from kvstore.extensions.mesh.envoy.filters import PATH_OPTIONS
@@ -39,20 +30,29 @@ from kvstore.extensions.mesh.envoy.messages import Message, packed
 from kvstore.extensions.mesh.envoy.node_metadata import Inbound
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.tokens import authentication
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.path_normalization import (
+from kvstore.extensions.mesh.policy.path_normalization import (
     PathNormalization,
     PathScopes,
     ambiguous_requests,
     enforced_paths,
     path_scopes,
 )
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
     jwt_rules_of,
     request_authentications_of,
 )
-from kvstore.extensions.mesh.settings import Authorizer
+from kvstore.extensions.mesh.resources.access import (
+    Action,
+    AuthorizationPolicy,
+    AuthorizationRule,
+    Condition,
+    Operation,
+    Source,
+)
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.settings import Authorizer
 from kvstore.model.interface import ServiceName
 
 _ACTIONS: Final = {Action.AUDIT: RBAC.LOG, Action.DENY: RBAC.DENY, Action.ALLOW: RBAC.ALLOW}

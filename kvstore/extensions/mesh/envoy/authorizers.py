@@ -36,7 +36,6 @@ from envoy.type.matcher.v3.string_pb2 import ListStringMatcher, StringMatcher
 from envoy.type.matcher.v3.value_pb2 import ValueMatcher
 from envoy.type.v3.http_status_pb2 import HttpStatus
 
-from kvstore.extensions.mesh.common_types import StringMatch
 from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import (
     Message,
@@ -48,7 +47,8 @@ from kvstore.extensions.mesh.envoy.messages import (
 )
 from kvstore.extensions.mesh.envoy.names import ClusterName, by_grpc
 from kvstore.extensions.mesh.envoy.principals import every, none_of
-from kvstore.extensions.mesh.settings import Authorizer, HttpAuthorizer
+from kvstore.extensions.mesh.resources.common_types import StringMatch
+from kvstore.extensions.mesh.resources.settings import Authorizer, HttpAuthorizer
 
 _PREFIX: Final = "asked_"
 _MATCHED_RULE_KEY: Final = f"{_PREFIX}shadow_effective_policy_id"

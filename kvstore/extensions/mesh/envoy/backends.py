@@ -14,26 +14,26 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import (
+from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE
+from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
+from kvstore.extensions.mesh.names import Host, identity_of
+from kvstore.extensions.mesh.policy.slice_endpoints import as_endpoints, slice_labels
+from kvstore.extensions.mesh.protocols import declares_protocol
+from kvstore.extensions.mesh.resources.common_types import (
     Protocol,
     ServicePort,
     application_ports,
     protocol_of,
 )
-from kvstore.extensions.mesh.endpoint_slices import EndpointSlice, targets_of, usable
-from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE
-from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.names import Host, identity_of
-from kvstore.extensions.mesh.protocols import declares_protocol
-from kvstore.extensions.mesh.registry_entries import (
+from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice, targets_of, usable
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.registry_entries import (
     Endpoint,
     KubernetesService,
     Resolution,
     ServiceEntry,
     lookup_of,
 )
-from kvstore.extensions.mesh.slice_endpoints import as_endpoints, slice_labels
 from kvstore.model.checks.interface import is_ip
 from kvstore.model.instances import Instance, is_routable
 from kvstore.model.interface import ServiceName

@@ -16,8 +16,6 @@ from envoy.extensions.network.dns_resolver.cares.v3.cares_dns_resolver_pb2 impor
 )
 from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
 
-from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.backends import Backend, Port
 from kvstore.extensions.mesh.envoy.endpoints import IN_MESH
@@ -40,9 +38,11 @@ from kvstore.extensions.mesh.envoy.traffic_policy import (
     outlier_detection,
     panic_threshold,
 )
-from kvstore.extensions.mesh.precedence import mutual_tls_of
-from kvstore.extensions.mesh.registry_entries import Resolution
-from kvstore.extensions.mesh.traffic import (
+from kvstore.extensions.mesh.policy.precedence import mutual_tls_of
+from kvstore.extensions.mesh.resources.access import MutualTls
+from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
+from kvstore.extensions.mesh.resources.registry_entries import Resolution
+from kvstore.extensions.mesh.resources.traffic import (
     ClientTls,
     ClientTlsMode,
     ConnectionPool,

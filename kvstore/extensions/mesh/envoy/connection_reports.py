@@ -1,7 +1,7 @@
 """Configures Envoy to report open connections and streams to its agent periodically.
 
 Reports are access log entries, which the agent reads from Envoy's output.
-`kvstore.extensions.mesh.reauthorization` evaluates them.
+`kvstore.extensions.mesh.policy.reauthorization` evaluates them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvstore.extensions.mesh.envoy.filters import request_log
 from kvstore.extensions.mesh.envoy.messages import Message, duration, packed, struct
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.limits import REPORT_HOST_CHARS_MAX, REPORT_PATH_CHARS_MAX
-from kvstore.extensions.mesh.reauthorization import LOCATION_FIELD
+from kvstore.extensions.mesh.policy.reauthorization import LOCATION_FIELD
 
 STREAM_REPORT_INTERVAL_S: Final = 10.0
 """Interval at which open connections and streams are reported, so that denied ones can be

@@ -16,22 +16,25 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, AuthorizationRule
-from kvstore.extensions.mesh.common_types import Labels, ServicePort
 from kvstore.extensions.mesh.envoy.backends import Backend, backend_of
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import authorization_policies_of, request_authentications_of
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import (
+    authorization_policies_of,
+    request_authentications_of,
+)
 from kvstore.extensions.mesh.protocols import (
     WellKnown,
     declares_protocol,
     well_known_name,
     well_known_port,
 )
-from kvstore.extensions.mesh.registry_entries import Resolution
-from kvstore.extensions.mesh.routing import Destination, Target, weighted_targets
-from kvstore.extensions.mesh.traffic import ClientTlsMode
+from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy, AuthorizationRule
+from kvstore.extensions.mesh.resources.common_types import Labels, ServicePort
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.registry_entries import Resolution
+from kvstore.extensions.mesh.resources.routing import Destination, Target, weighted_targets
+from kvstore.extensions.mesh.resources.traffic import ClientTlsMode
 
 
 class Detection(NamedTuple):

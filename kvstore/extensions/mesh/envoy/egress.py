@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from kvstore.extensions.mesh.egress_policy import EgressPolicy, OutboundMode
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
-from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.precedence import egress_policy_of
-from kvstore.extensions.mesh.settings import MeshSettings
+from kvstore.extensions.mesh.policy.precedence import egress_policy_of
+from kvstore.extensions.mesh.resources.egress_policy import EgressPolicy, OutboundMode
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.settings import MeshSettings
 
 
 def blocking_policy(

@@ -31,8 +31,6 @@ from envoy.config.core.v3.base_pb2 import Metadata
 from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, LocalityLbEndpoints
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
-from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE, TLS_MODE, Labels, matches_labels
 from kvstore.extensions.mesh.envoy.backends import SOCKET_FILE, Backend, Port, is_address
 from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.extensions.mesh.envoy.messages import embedded, number, struct
@@ -42,11 +40,18 @@ from kvstore.extensions.mesh.envoy.push_context import (
     TranslationContext,
     accepts_mutual_tls,
 )
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import mutual_tls_of
-from kvstore.extensions.mesh.registry_entries import NO_LOCALITY, Locality, Resolution
-from kvstore.extensions.mesh.traffic import Distribution, LocalityBalance
-from kvstore.extensions.mesh.workloads import labels_of
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import mutual_tls_of
+from kvstore.extensions.mesh.policy.workloads import labels_of
+from kvstore.extensions.mesh.resources.access import MutualTls
+from kvstore.extensions.mesh.resources.common_types import (
+    GATEWAY_SERVICE,
+    TLS_MODE,
+    Labels,
+    matches_labels,
+)
+from kvstore.extensions.mesh.resources.registry_entries import NO_LOCALITY, Locality, Resolution
+from kvstore.extensions.mesh.resources.traffic import Distribution, LocalityBalance
 from kvstore.model.instances import EDS_HEALTH, Instance, Status, is_routable
 from kvstore.model.interface import standby_rule
 

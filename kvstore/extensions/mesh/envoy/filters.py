@@ -51,7 +51,7 @@ from kvstore.extensions.mesh.envoy.messages import (
 )
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, flat
 from kvstore.extensions.mesh.envoy.node_metadata import STDOUT, SpanFormat, XdsClient
-from kvstore.extensions.mesh.path_normalization import PathNormalization
+from kvstore.extensions.mesh.policy.path_normalization import PathNormalization
 
 DRAIN_TIMEOUT_MS: Final = 300_000
 """How long the client of a draining HTTP connection has to close it. After that, Envoy discards the

@@ -31,7 +31,7 @@ from kvstore.extensions.mesh.envoy.node_metadata import Inbound
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.tls import MESH_PROTOCOL
 from kvstore.extensions.mesh.protocols import declares_protocol
-from kvstore.extensions.mesh.routing import Target
+from kvstore.extensions.mesh.resources.routing import Target
 
 DETECTION_MS: Final = 3_600_000
 """Protocol detection waits this long for a client's first bytes: Envoy's HTTP idle timeout."""

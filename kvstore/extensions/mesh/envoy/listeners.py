@@ -30,8 +30,6 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import (
     UpstreamConnectMode,
 )
 
-from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.envoy.access import InboundPolicies, RbacRules, connection_rules
 from kvstore.extensions.mesh.envoy.authorizers import ExternalCheck, network_authz_filters
 from kvstore.extensions.mesh.envoy.backends import backend_of
@@ -80,13 +78,15 @@ from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.routes import application_table
 from kvstore.extensions.mesh.envoy.tls import MESH_PROTOCOL, downstream_mutual_tls
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.path_normalization import PathNormalization
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.path_normalization import PathNormalization
+from kvstore.extensions.mesh.policy.precedence import (
     mode_of,
     peer_authentication_of,
 )
 from kvstore.extensions.mesh.protocols import sends_greeting
-from kvstore.extensions.mesh.routing import Destination, Target, weighted_targets
+from kvstore.extensions.mesh.resources.access import MutualTls
+from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
+from kvstore.extensions.mesh.resources.routing import Destination, Target, weighted_targets
 
 # ---- TCP and TLS connections ---------------------------------------------------------------------
 

@@ -13,9 +13,9 @@ from envoy.config.route.v3.route_components_pb2 import (
 from envoy.type.matcher.v3.regex_pb2 import RegexMatchAndSubstitute, RegexMatcher
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.messages import boolean
-from kvstore.extensions.mesh.routing import HttpMatch
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
+from kvstore.extensions.mesh.resources.routing import HttpMatch
 
 
 def text_match(found: StringMatch, *, before: str = "", ignore_case: bool = False) -> StringMatcher:

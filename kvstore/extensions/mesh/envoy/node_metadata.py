@@ -59,11 +59,11 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
 from kvstore.extensions.mesh.envoy.names import CALL, port_number
 from kvstore.extensions.mesh.names import Scope, parse_host
-from kvstore.extensions.mesh.policies import Caller
+from kvstore.extensions.mesh.policy.policies import Caller
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
 from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
 
 CALLS_MAX: Final = 1_024
@@ -306,7 +306,7 @@ class XdsClient:
     """None if the application uses the addresses in `calls` or `proxy` instead."""
     reads_reports: bool = False
     """Whether an agent reads its Envoy's connection reports
-    (`kvstore.extensions.mesh.reauthorization`)."""
+    (`kvstore.extensions.mesh.policy.reauthorization`)."""
     gateway: GatewaySettings | None = None
     """Set only for gateways."""
     may_read: Callable[[ServiceName], bool] | None = None

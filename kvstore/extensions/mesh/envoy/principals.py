@@ -19,9 +19,9 @@ from envoy.type.matcher.v3.regex_pb2 import RegexMatcher
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from envoy.type.matcher.v3.value_pb2 import ListMatcher, OrMatcher, ValueMatcher
 
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import number
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
 from kvstore.model.interface import ServiceName
 
 _SPIFFE: Final = "spiffe://"

@@ -9,16 +9,6 @@ from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final, Protocol
 
-from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.common_types import (
-    GATEWAY_SERVICE,
-    TLS_MODE,
-    Labels,
-    application_ports,
-    is_visible,
-    matches_labels,
-)
-from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
 from kvstore.extensions.mesh.envoy.limits import BASIS_CACHE_NAMES_MAX, BASIS_CACHE_SIZE
 from kvstore.extensions.mesh.envoy.names import split_authority
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
@@ -32,11 +22,10 @@ from kvstore.extensions.mesh.envoy.resources import (
 )
 from kvstore.extensions.mesh.gateway_api.backend_existence import backend_exists
 from kvstore.extensions.mesh.gateway_api.merging import restricted_to
-from kvstore.extensions.mesh.merging import traffic_policy_of
-from kvstore.extensions.mesh.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.names import DOMAIN, Host, Scope, normalized_host, parse_host
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.merging import traffic_policy_of
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import (
     Routes,
     destination_rule_of,
     mutual_tls_of,
@@ -45,10 +34,25 @@ from kvstore.extensions.mesh.precedence import (
     virtual_service_of,
     workload_entries_of,
 )
-from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
-from kvstore.extensions.mesh.routing import HttpRoute, Retries
-from kvstore.extensions.mesh.traffic import DestinationRule, TrafficPolicy
-from kvstore.extensions.mesh.workloads import labels_of
+from kvstore.extensions.mesh.policy.workloads import labels_of
+from kvstore.extensions.mesh.resources.access import MutualTls
+from kvstore.extensions.mesh.resources.common_types import (
+    GATEWAY_SERVICE,
+    TLS_MODE,
+    Labels,
+    application_ports,
+    is_visible,
+    matches_labels,
+)
+from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
+from kvstore.extensions.mesh.resources.registry_entries import (
+    Endpoint,
+    KubernetesService,
+    ServiceEntry,
+)
+from kvstore.extensions.mesh.resources.routing import HttpRoute, Retries
+from kvstore.extensions.mesh.resources.traffic import DestinationRule, TrafficPolicy
 from kvstore.model.instances import Instance
 from kvstore.model.interface import ServiceName, ValidationError
 

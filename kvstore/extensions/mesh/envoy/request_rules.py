@@ -37,13 +37,13 @@ from envoy.type.matcher.v3.http_inputs_pb2 import HttpRequestHeaderMatchInput
 from xds.type.matcher.v3.matcher_pb2 import Matcher
 from xds.type.matcher.v3.string_pb2 import StringMatcher
 
-from kvstore.extensions.mesh.access import Action
-from kvstore.extensions.mesh.common_types import StringMatch
 from kvstore.extensions.mesh.envoy.access import DRY_RUN_PREFIX, RbacRules
 from kvstore.extensions.mesh.envoy.authorizers import ExternalCheck, http_authz_filters
 from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import Message, extension, packed, struct
 from kvstore.extensions.mesh.envoy.principals import TOKEN_FILTER
+from kvstore.extensions.mesh.resources.access import Action
+from kvstore.extensions.mesh.resources.common_types import StringMatch
 
 Predicate: TypeAlias = Matcher.MatcherList.Predicate
 _ORDER: Final = (Action.AUDIT, Action.DENY, Action.ALLOW)

@@ -6,7 +6,7 @@ from enum import StrEnum
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.interface import ServiceName
 
 _VERSION_BYTES: Final = 8

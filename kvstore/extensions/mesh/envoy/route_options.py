@@ -17,7 +17,7 @@ from envoy.type.v3.percent_pb2 import FractionalPercent
 
 from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
-from kvstore.extensions.mesh.routing import CorsPolicy, Fault, Retries
+from kvstore.extensions.mesh.resources.routing import CorsPolicy, Fault, Retries
 
 _HOST_ATTEMPTS: Final = 5
 """How many times Envoy reselects a host to find one that has not failed."""

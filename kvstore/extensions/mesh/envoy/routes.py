@@ -34,14 +34,6 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from google.protobuf.any_pb2 import Any
 from google.protobuf.wrappers_pb2 import UInt64Value
 
-from kvstore.extensions.mesh.common_types import (
-    ONE_MILLION,
-    SCHEME_PORTS,
-    Match,
-    Protocol,
-    StringMatch,
-    is_visible,
-)
 from kvstore.extensions.mesh.envoy.backends import Port, port_of
 from kvstore.extensions.mesh.envoy.matching import header_match, route_match, without_prefix
 from kvstore.extensions.mesh.envoy.messages import Message, boolean, duration, number, packed
@@ -57,7 +49,15 @@ from kvstore.extensions.mesh.envoy.route_options import cors_policy, http_fault,
 from kvstore.extensions.mesh.envoy.traffic_policy import hash_policy
 from kvstore.extensions.mesh.limits import BODY_BYTES_MAX
 from kvstore.extensions.mesh.names import DOMAIN, Host, covers, host_of_service
-from kvstore.extensions.mesh.routing import (
+from kvstore.extensions.mesh.resources.common_types import (
+    ONE_MILLION,
+    SCHEME_PORTS,
+    Match,
+    Protocol,
+    StringMatch,
+    is_visible,
+)
+from kvstore.extensions.mesh.resources.routing import (
     Destination,
     DirectResponse,
     HeaderChanges,
@@ -70,7 +70,7 @@ from kvstore.extensions.mesh.routing import (
     Target,
     weighted_targets,
 )
-from kvstore.extensions.mesh.traffic import ConsistentHash
+from kvstore.extensions.mesh.resources.traffic import ConsistentHash
 from kvstore.model.interface import ServiceName
 
 RETRY_BUFFER_BYTES: Final = 16_384

@@ -37,7 +37,7 @@ from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.messages import boolean, packed
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
-from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
+from kvstore.extensions.mesh.resources.traffic import ClientTls, ClientTlsMode
 from kvstore.model.checks.interface import is_ip
 
 AUTHORITIES: Final = "authorities"

@@ -23,13 +23,13 @@ from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import (
 )
 from google.protobuf.empty_pb2 import Empty
 
-from kvstore.extensions.mesh.access import JwtRule
-from kvstore.extensions.mesh.common_types import SCHEME_PORTS, StringMatch
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import duration
 from kvstore.extensions.mesh.envoy.names import port_number
 from kvstore.extensions.mesh.envoy.principals import TOKEN_PAYLOAD
 from kvstore.extensions.mesh.issuers import ISSUERS, KeyRequest
+from kvstore.extensions.mesh.resources.access import JwtRule
+from kvstore.extensions.mesh.resources.common_types import SCHEME_PORTS, StringMatch
 from kvstore.model.interface import ValidationError
 
 AGENT_KEYS_MS: Final = 60_000

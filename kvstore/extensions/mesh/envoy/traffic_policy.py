@@ -33,7 +33,7 @@ from kvstore.extensions.mesh.envoy.backends import Port
 from kvstore.extensions.mesh.envoy.limits import UNLIMITED
 from kvstore.extensions.mesh.envoy.messages import duration, number
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
-from kvstore.extensions.mesh.traffic import (
+from kvstore.extensions.mesh.resources.traffic import (
     Balance,
     ConnectionPool,
     ConsistentHash,

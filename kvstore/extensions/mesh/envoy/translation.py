@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple
 
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
-from kvstore.extensions.mesh.access import MutualTls
 from kvstore.extensions.mesh.envoy import clusters, listeners, routes, transparent_listener
 from kvstore.extensions.mesh.envoy.backends import Backend, backend_of, for_gateway, foreign_backend
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
@@ -49,7 +48,7 @@ from kvstore.extensions.mesh.envoy.resources import BuildResult, Reference, Reso
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder
 from kvstore.extensions.mesh.envoy.tokens import KEYS, KeyServer
 from kvstore.extensions.mesh.names import DOMAIN, Host
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.proxyless.dns_clusters import InstanceClusterName
 from kvstore.extensions.mesh.proxyless.resources import (
     grpc_cluster,
@@ -57,8 +56,9 @@ from kvstore.extensions.mesh.proxyless.resources import (
     target_listener,
 )
 from kvstore.extensions.mesh.proxyless.resources import routes_of as grpc_routes
-from kvstore.extensions.mesh.registry_entries import Resolution
-from kvstore.extensions.mesh.traffic import TrafficPolicy
+from kvstore.extensions.mesh.resources.access import MutualTls
+from kvstore.extensions.mesh.resources.registry_entries import Resolution
+from kvstore.extensions.mesh.resources.traffic import TrafficPolicy
 from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError
 
 _NOTHING: Final = BuildResult(None)

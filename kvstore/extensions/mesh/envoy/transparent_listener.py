@@ -31,7 +31,6 @@ from envoy.config.listener.v3.listener_pb2 import AdditionalAddress, Listener
 from envoy.extensions.filters.listener.original_dst.v3.original_dst_pb2 import OriginalDst
 from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import TcpProxy
 
-from kvstore.extensions.mesh.common_types import Protocol, is_visible
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
 from kvstore.extensions.mesh.envoy.filters import request_log
 from kvstore.extensions.mesh.envoy.limits import CONNECT_TIMEOUT_MS
@@ -46,8 +45,9 @@ from kvstore.extensions.mesh.envoy.node_metadata import (
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.resources import ANY_ADDRESS
 from kvstore.extensions.mesh.envoy.traffic_policy import circuit_breakers
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.traffic import ConnectionPool
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.common_types import Protocol, is_visible
+from kvstore.extensions.mesh.resources.traffic import ConnectionPool
 
 _NOWHERE: Final = "nowhere"
 """A nonexistent cluster, so that connections to it are closed."""

@@ -10,25 +10,25 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, MutualTls
-from kvstore.extensions.mesh.common_types import Labels, Truth
 from kvstore.extensions.mesh.envoy.backends import Backend
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.extensions.mesh.explain.rules import Attributes, evaluate
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import DOMAIN, identity_of
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
     mode_of,
     mutual_tls_of,
     peer_authentication_of,
 )
-from kvstore.extensions.mesh.settings import NO_SETTINGS, MeshSettings
-from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
-from kvstore.extensions.mesh.workloads import labels_of
+from kvstore.extensions.mesh.policy.workloads import labels_of
+from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy, MutualTls
+from kvstore.extensions.mesh.resources.common_types import Labels, Truth
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.settings import NO_SETTINGS, MeshSettings
+from kvstore.extensions.mesh.resources.traffic import ClientTls, ClientTlsMode
 from kvstore.model.interface import ServiceName
 
 _MUTUAL: Final = "mutual TLS"

@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvstore.base.go_values import format_duration
-from kvstore.extensions.mesh.access import AuthorizationRule, Condition, Operation, Source
-from kvstore.extensions.mesh.common_types import ONE_MILLION, Labels, Match, StringMatch
-from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
-from kvstore.extensions.mesh.gateway import Gateway
+from kvstore.base.parsing.go_values import format_duration
 from kvstore.extensions.mesh.gateway_api.descriptions import AnySpec, subject_of
 from kvstore.extensions.mesh.gateway_api.values import Namespace
-from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE
-from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
-from kvstore.extensions.mesh.routing import (
+from kvstore.extensions.mesh.resources.access import AuthorizationRule, Condition, Operation, Source
+from kvstore.extensions.mesh.resources.common_types import ONE_MILLION, Labels, Match, StringMatch
+from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
+from kvstore.extensions.mesh.resources.gateway import Gateway
+from kvstore.extensions.mesh.resources.model import AnyResource
+from kvstore.extensions.mesh.resources.registry_entries import (
+    Endpoint,
+    KubernetesService,
+    ServiceEntry,
+)
+from kvstore.extensions.mesh.resources.routing import (
     DEFAULT_RETRY_ON,
     HttpMatch,
     HttpRoute,
@@ -23,8 +27,8 @@ from kvstore.extensions.mesh.routing import (
     StreamMatch,
     VirtualService,
 )
-from kvstore.extensions.mesh.settings import MeshSettings
-from kvstore.extensions.mesh.traffic import (
+from kvstore.extensions.mesh.resources.settings import MeshSettings
+from kvstore.extensions.mesh.resources.traffic import (
     ConnectionPool,
     DestinationRule,
     LoadBalancer,

@@ -7,8 +7,6 @@ from collections.abc import Container
 from dataclasses import replace
 from typing import Final
 
-from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
 from kvstore.extensions.mesh.envoy.backends import Backend, is_address
 from kvstore.extensions.mesh.envoy.gateway.host_routes import merged_routes
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort, gateway_ports_of
@@ -23,15 +21,17 @@ from kvstore.extensions.mesh.explain.access import ConnectionAnalysis
 from kvstore.extensions.mesh.explain.request import Request
 from kvstore.extensions.mesh.explain.rules import Attributes
 from kvstore.extensions.mesh.explain.verdicts import Enforcer, Outcome, Verdict, decide, grouped
-from kvstore.extensions.mesh.gateway import ServerTlsMode
 from kvstore.extensions.mesh.gateway_hostnames import OPEN_LABEL
 from kvstore.extensions.mesh.names import covers
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
     jwt_rules_of,
     mutual_tls_of,
 )
-from kvstore.extensions.mesh.workloads import labels_of
+from kvstore.extensions.mesh.policy.workloads import labels_of
+from kvstore.extensions.mesh.resources.access import MutualTls
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE
+from kvstore.extensions.mesh.resources.gateway import ServerTlsMode
 from kvstore.model.instances import Instance
 
 _NEEDS_CERTIFICATE: Final = (ServerTlsMode.MUTUAL, ServerTlsMode.ISTIO_MUTUAL)

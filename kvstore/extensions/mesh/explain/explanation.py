@@ -6,10 +6,7 @@ import re
 from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.access import Action
-from kvstore.extensions.mesh.common_types import APP_PORTS_KEY, GATEWAY_SERVICE, protocol_of
 from kvstore.extensions.mesh.credential_references import backend_references, listener_references
-from kvstore.extensions.mesh.endpoint_slices import targets_of
 from kvstore.extensions.mesh.envoy.backends import Backend, backend_of, slice_port
 from kvstore.extensions.mesh.envoy.detection import (
     Detection,
@@ -36,16 +33,14 @@ from kvstore.extensions.mesh.explain.request import Request
 from kvstore.extensions.mesh.explain.routes import RouteSummary, missing, summarize_routes
 from kvstore.extensions.mesh.explain.rules import Attributes, evaluate
 from kvstore.extensions.mesh.explain.verdicts import Verdict, finding_of
-from kvstore.extensions.mesh.gateway import Gateway, Server
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, running_gateways
-from kvstore.extensions.mesh.gateway_selection import why_unserved
 from kvstore.extensions.mesh.issuers import parse_key_status
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.merging import traffic_policy_of
-from kvstore.extensions.mesh.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.names import Host, covers
-from kvstore.extensions.mesh.policies import Caller, Hidden, Policies
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.gateway_selection import why_unserved
+from kvstore.extensions.mesh.policy.merging import traffic_policy_of
+from kvstore.extensions.mesh.policy.policies import Caller, Hidden, Policies
+from kvstore.extensions.mesh.policy.precedence import (
     Routes,
     bound_to,
     destination_rule_of,
@@ -54,10 +49,19 @@ from kvstore.extensions.mesh.precedence import (
     service_entry_of,
     virtual_service_of,
 )
+from kvstore.extensions.mesh.policy.workloads import labels_of, service_view
 from kvstore.extensions.mesh.protocols import declares_protocol
-from kvstore.extensions.mesh.routing import VirtualService
-from kvstore.extensions.mesh.traffic import DestinationRule
-from kvstore.extensions.mesh.workloads import labels_of, service_view
+from kvstore.extensions.mesh.resources.access import Action
+from kvstore.extensions.mesh.resources.common_types import (
+    APP_PORTS_KEY,
+    GATEWAY_SERVICE,
+    protocol_of,
+)
+from kvstore.extensions.mesh.resources.endpoint_slices import targets_of
+from kvstore.extensions.mesh.resources.gateway import Gateway, Server
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
+from kvstore.extensions.mesh.resources.routing import VirtualService
+from kvstore.extensions.mesh.resources.traffic import DestinationRule
 from kvstore.model.instances import ISSUERS, Instance, results_of
 from kvstore.model.interface import ServiceName, ValidationError
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import parse_qsl
 
-from kvstore.extensions.mesh.common_types import StringMatch, is_match
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     PatternIndex,
     RouteEntry,
@@ -15,7 +14,8 @@ from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     rewrite_probes,
 )
 from kvstore.extensions.mesh.explain.rules import Attributes, claim_values
-from kvstore.extensions.mesh.routing import HttpMatch
+from kvstore.extensions.mesh.resources.common_types import StringMatch, is_match
+from kvstore.extensions.mesh.resources.routing import HttpMatch
 
 
 def is_ambiguous_for_routes(

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qs
 
-from kvstore.extensions.mesh.access import JwtRule, TokenHeader
 from kvstore.extensions.mesh.explain.rules import claim_values
-from kvstore.extensions.mesh.path_normalization import PathNormalization
+from kvstore.extensions.mesh.policy.path_normalization import PathNormalization
+from kvstore.extensions.mesh.resources.access import JwtRule, TokenHeader
 from kvstore.model.checks.interface import is_ip
 from kvstore.model.interface import ValidationError
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import matches_labels
 from kvstore.extensions.mesh.envoy.backends import Backend, backend_of
 from kvstore.extensions.mesh.envoy.detection import detection_of, outbound_obstacle
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
@@ -19,10 +18,16 @@ from kvstore.extensions.mesh.explain.descriptions import (
 )
 from kvstore.extensions.mesh.explain.findings import ExplainFinding
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.precedence import Routes
-from kvstore.extensions.mesh.registry_entries import Resolution
-from kvstore.extensions.mesh.routing import Destination, HttpRoute, Target, weighted_targets
-from kvstore.extensions.mesh.workloads import labels_of
+from kvstore.extensions.mesh.policy.precedence import Routes
+from kvstore.extensions.mesh.policy.workloads import labels_of
+from kvstore.extensions.mesh.resources.common_types import matches_labels
+from kvstore.extensions.mesh.resources.registry_entries import Resolution
+from kvstore.extensions.mesh.resources.routing import (
+    Destination,
+    HttpRoute,
+    Target,
+    weighted_targets,
+)
 from kvstore.model.instances import Instance, Status
 from kvstore.model.interface import routable
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, TypeAlias
 
-from kvstore.extensions.mesh.access import (
+from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
     AuthorizationRule,
@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.access import (
     Operation,
     Source,
 )
-from kvstore.extensions.mesh.common_types import (
+from kvstore.extensions.mesh.resources.common_types import (
     Match,
     StringMatch,
     Truth,
@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.common_types import (
     any_true,
     is_match,
 )
-from kvstore.extensions.mesh.model import MeshResource
+from kvstore.extensions.mesh.resources.model import MeshResource
 
 _HTTP_ONLY: Final = "request."
 """The prefix of the keys that only HTTP has."""

@@ -13,8 +13,6 @@ from enum import StrEnum
 from ipaddress import ip_address
 from typing import Final, NamedTuple, TypeAlias
 
-from kvstore.extensions.mesh.access import Action, AuthorizationPolicy
-from kvstore.extensions.mesh.common_types import Truth
 from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, is_split, paths_for_host
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding
@@ -27,16 +25,18 @@ from kvstore.extensions.mesh.explain.rules import (
     missing_attributes,
 )
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.path_normalization import (
+from kvstore.extensions.mesh.policy.path_normalization import (
     PathNormalization,
     ambiguous_requests,
     enforced_paths,
     path_scopes,
 )
-from kvstore.extensions.mesh.precedence import JwtRules
-from kvstore.extensions.mesh.settings import MeshSettings
+from kvstore.extensions.mesh.policy.precedence import JwtRules
+from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy
+from kvstore.extensions.mesh.resources.common_types import Truth
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.settings import MeshSettings
 
 _Policy: TypeAlias = MeshResource[AuthorizationPolicy]
 _FORBIDDEN: Final = 403

@@ -21,8 +21,6 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import ALL_NAMESPACES, Protocol
-from kvstore.extensions.mesh.gateway import Gateway, GatewayAnnotations, ServerTlsMode
 from kvstore.extensions.mesh.gateway_api.backend_tls import Encryption, encryption_of
 from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
 from kvstore.extensions.mesh.gateway_api.grants import Grants
@@ -44,10 +42,12 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Route,
     Rule,
 )
-from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource, by_age, of_kind
 from kvstore.extensions.mesh.names import Host, ResourceName, covers
-from kvstore.extensions.mesh.registry_entries import KubernetesService
-from kvstore.extensions.mesh.routing import (
+from kvstore.extensions.mesh.resources.common_types import ALL_NAMESPACES, Protocol
+from kvstore.extensions.mesh.resources.gateway import Gateway, GatewayAnnotations, ServerTlsMode
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource, by_age, of_kind
+from kvstore.extensions.mesh.resources.registry_entries import KubernetesService
+from kvstore.extensions.mesh.resources.routing import (
     HttpMatch,
     HttpRoute,
     StreamMatch,

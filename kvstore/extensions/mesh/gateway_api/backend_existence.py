@@ -21,10 +21,10 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from kvstore.extensions.mesh.common_types import is_visible
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import workload_entries_of
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import workload_entries_of
+from kvstore.extensions.mesh.resources.common_types import is_visible
 from kvstore.model.interface import ServiceName
 
 

@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import Final, TypeAlias
 
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
-from kvstore.extensions.mesh.gateway import Gateway
 from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
 from kvstore.extensions.mesh.gateway_api.grants import Grants
 from kvstore.extensions.mesh.gateway_api.values import (
@@ -20,8 +19,9 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Grantee,
     KubernetesGateway,
 )
-from kvstore.extensions.mesh.model import AnyResource, MeshResource, of_kind
 from kvstore.extensions.mesh.names import ResourceName
+from kvstore.extensions.mesh.resources.gateway import Gateway
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, of_kind
 
 _UNRESOLVED: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")
 """Represents a reference that is not permitted. It has no name, so it resolves to nothing."""

@@ -12,7 +12,7 @@ from kvstore.extensions.mesh.gateway_api.values import (
     ReferenceGrant,
     Route,
 )
-from kvstore.extensions.mesh.model import Kind
+from kvstore.extensions.mesh.resources.model import Kind
 
 AnySpec: TypeAlias = (
     KubernetesGateway | Route | ListenerSet | GatewayClass | ReferenceGrant | BackendTlsPolicy

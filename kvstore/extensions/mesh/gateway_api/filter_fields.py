@@ -6,8 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.strict_yaml import SourceNode
-from kvstore.extensions.mesh.common_types import ONE_MILLION, Match, StringMatch
+from kvstore.base.parsing.strict_yaml import SourceNode
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
     ANY_TEXT,
     BACKEND_FIELDS,
@@ -19,7 +18,8 @@ from kvstore.extensions.mesh.gateway_api.reference_fields import (
 )
 from kvstore.extensions.mesh.gateway_api.values import Backend, MirrorTo
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.routing import (
+from kvstore.extensions.mesh.resources.common_types import ONE_MILLION, Match, StringMatch
+from kvstore.extensions.mesh.resources.routing import (
     REDIRECT_STATUS,
     CorsPolicy,
     HeaderChanges,

@@ -3,8 +3,6 @@
 from collections.abc import Mapping
 from typing import Annotated, Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import Protocol
-from kvstore.extensions.mesh.gateway import ServerTls, ServerTlsMode
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
     ANY_TEXT,
     HOSTNAME,
@@ -26,6 +24,8 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Namespaces,
     Referent,
 )
+from kvstore.extensions.mesh.resources.common_types import Protocol
+from kvstore.extensions.mesh.resources.gateway import ServerTls, ServerTlsMode
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,

@@ -23,6 +23,7 @@ from kvstore.extensions.mesh.gateway_api.values import (
     ReferenceGrant,
     Referent,
 )
+from kvstore.extensions.mesh.resources.traffic import ClientTls, ClientTlsMode
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -31,7 +32,6 @@ from kvstore.extensions.mesh.schema.fields import (
     PresentFields,
 )
 from kvstore.extensions.mesh.schema.scalars import NAMESPACE, TEXT, choice
-from kvstore.extensions.mesh.traffic import ClientTls, ClientTlsMode
 
 GATEWAY_CLASS: Final = Message(
     "GatewayClass",

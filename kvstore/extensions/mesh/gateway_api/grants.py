@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.extensions.mesh.gateway_api.values import Grantee, ReferenceGrant, Referent
-from kvstore.extensions.mesh.model import AnyResource, of_kind
+from kvstore.extensions.mesh.resources.model import AnyResource, of_kind
 
 
 class Grants:

@@ -13,8 +13,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import Protocol
-from kvstore.extensions.mesh.gateway import Gateway, GatewayHost, Server
 from kvstore.extensions.mesh.gateway_api.conditions import (
     ACCEPTED,
     CONFLICTED,
@@ -31,8 +29,10 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Namespace,
     Namespaces,
 )
-from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource, of_kind
 from kvstore.extensions.mesh.names import ResourceName
+from kvstore.extensions.mesh.resources.common_types import Protocol
+from kvstore.extensions.mesh.resources.gateway import Gateway, GatewayHost, Server
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource, of_kind
 
 _ADVICE: Final = {"HBONE": "each instance has a sidecar and needs no waypoint; omit this Gateway"}
 

@@ -12,12 +12,17 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import ONE_MILLION, SCHEME_PORTS, Match, StringMatch
 from kvstore.extensions.mesh.gateway_api.grants import Grants
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Backend, Grantee, Route, Rule
-from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource
 from kvstore.extensions.mesh.names import Host, ResourceName
-from kvstore.extensions.mesh.routing import (
+from kvstore.extensions.mesh.resources.common_types import (
+    ONE_MILLION,
+    SCHEME_PORTS,
+    Match,
+    StringMatch,
+)
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource
+from kvstore.extensions.mesh.resources.routing import (
     Abort,
     Destination,
     DirectResponse,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.strict_yaml import SourceNode
+from kvstore.base.parsing.strict_yaml import SourceNode
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Backend, Parent, Referent
 from kvstore.extensions.mesh.names import Host, Scope, check_resource_name, host_of_service
-from kvstore.extensions.mesh.routing import Destination, Headers, Target
+from kvstore.extensions.mesh.resources.routing import Destination, Headers, Target
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,

@@ -4,8 +4,7 @@ import re
 from dataclasses import replace
 from typing import Annotated, Any, Final, NamedTuple
 
-from kvstore.base.strict_yaml import SourceNode
-from kvstore.extensions.mesh.common_types import Match, StringMatch
+from kvstore.base.parsing.strict_yaml import SourceNode
 from kvstore.extensions.mesh.gateway_api.filter_fields import (
     BACKEND,
     GRPC_FILTERS,
@@ -20,7 +19,8 @@ from kvstore.extensions.mesh.gateway_api.reference_fields import (
     STREAM_BACKEND,
 )
 from kvstore.extensions.mesh.gateway_api.values import Backend, RankedMatch, Route, Rule
-from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, Retries
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
+from kvstore.extensions.mesh.resources.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, Retries
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,

@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.gateway_api.route_fields import (
     UDP_ROUTE,
 )
 from kvstore.extensions.mesh.gateway_api.values import GROUP
-from kvstore.extensions.mesh.model import Kind
+from kvstore.extensions.mesh.resources.model import Kind
 from kvstore.extensions.mesh.schema.fields import Message
 
 SCHEMA: Final[Mapping[Kind, Message]] = {

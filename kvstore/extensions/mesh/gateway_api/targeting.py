@@ -13,7 +13,9 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple, TypeAlias, TypeVar
 
-from kvstore.extensions.mesh.access import (
+from kvstore.extensions.mesh.names import ResourceName, covers
+from kvstore.extensions.mesh.policy.gateway_selection import serves
+from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
     AuthorizationRule,
@@ -21,7 +23,7 @@ from kvstore.extensions.mesh.access import (
     Operation,
     RequestAuthentication,
 )
-from kvstore.extensions.mesh.common_types import (
+from kvstore.extensions.mesh.resources.common_types import (
     GATEWAY_LABELS,
     GATEWAY_NAME,
     Labels,
@@ -29,10 +31,8 @@ from kvstore.extensions.mesh.common_types import (
     StringMatch,
     matches_labels,
 )
-from kvstore.extensions.mesh.gateway import Gateway
-from kvstore.extensions.mesh.gateway_selection import serves
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.names import ResourceName, covers
+from kvstore.extensions.mesh.resources.gateway import Gateway
+from kvstore.extensions.mesh.resources.model import MeshResource
 
 PolicyT = TypeVar("PolicyT", AuthorizationPolicy, RequestAuthentication)
 _HostsByPort: TypeAlias = Mapping[int, tuple[str, ...]]

@@ -1,4 +1,5 @@
-"""Models of the Gateway API resources. The conventions of `kvstore.extensions.mesh.model` apply.
+"""Models of the Gateway API resources. The conventions of `kvstore.extensions.mesh.resources.model`
+apply.
 
 A route rule is already in VirtualService form except for its backends, whose validity depends on
 the route's parent.
@@ -11,18 +12,18 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
-from kvstore.extensions.mesh.common_types import ONE_MILLION, Labels, Protocol
-from kvstore.extensions.mesh.gateway import (
+from kvstore.extensions.mesh.names import Host
+from kvstore.extensions.mesh.resources.common_types import ONE_MILLION, Labels, Protocol
+from kvstore.extensions.mesh.resources.gateway import (
     NO_ANNOTATIONS,
     GatewayAnnotations,
     ServerTls,
     ServerTlsMode,
 )
-from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute, Target
+from kvstore.extensions.mesh.resources.routing import HttpMatch, HttpRoute, Target
+from kvstore.extensions.mesh.resources.traffic import ClientTls
 from kvstore.extensions.mesh.schema.fields import Field, ListOf, Message
 from kvstore.extensions.mesh.schema.scalars import TEXT
-from kvstore.extensions.mesh.traffic import ClientTls
 
 GROUP: Final = "gateway.networking.k8s.io"
 """The API group of these resources."""
@@ -239,7 +240,8 @@ NO_VALIDATION: Final = ClientValidation()
 
 @dataclass(frozen=True, slots=True)
 class KubernetesGateway:
-    """A Gateway of the Gateway API. Istio's is `kvstore.extensions.mesh.gateway.Gateway`."""
+    """A Gateway of the Gateway API. Istio's is
+    `kvstore.extensions.mesh.resources.gateway.Gateway`."""
 
     listeners: Listeners
     class_name: str = ""

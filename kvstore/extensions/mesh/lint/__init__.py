@@ -21,10 +21,10 @@ from kvstore.extensions.mesh.lint.routes import check_routes
 from kvstore.extensions.mesh.lint.rules import check_rules
 from kvstore.extensions.mesh.lint.targets import ClientType, unsupported
 from kvstore.extensions.mesh.lint.warning import LintWarning
-from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import DOMAIN, Scope
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.workloads import ServiceView
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.workloads import ServiceView
+from kvstore.extensions.mesh.resources.model import AnyResource
 
 __all__ = ("LintWarning", "ClientType", "check", "unsupported")
 

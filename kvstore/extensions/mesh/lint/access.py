@@ -8,21 +8,26 @@ from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias
 from urllib.parse import urlsplit
 
-from kvstore.extensions.mesh.access import (
+from kvstore.extensions.mesh.lint.host_index import HostDirectory
+from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_values, format_list
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import authorization_policies_of
+from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
     AuthorizationRule,
     PeerAuthentication,
     RequestAuthentication,
 )
-from kvstore.extensions.mesh.common_types import GATEWAY_NAME, Match, StringMatch, protocol_of
-from kvstore.extensions.mesh.egress_policy import EgressPolicy
-from kvstore.extensions.mesh.lint.host_index import HostDirectory
-from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_values, format_list
-from kvstore.extensions.mesh.model import AnyResource, MeshResource
-from kvstore.extensions.mesh.names import ROOT_NAMESPACE
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import authorization_policies_of
+from kvstore.extensions.mesh.resources.common_types import (
+    GATEWAY_NAME,
+    Match,
+    StringMatch,
+    protocol_of,
+)
+from kvstore.extensions.mesh.resources.egress_policy import EgressPolicy
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
 from kvstore.model.interface import ServiceName
 
 _SecurityPolicy: TypeAlias = (

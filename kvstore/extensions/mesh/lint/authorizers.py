@@ -5,16 +5,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.extensions.mesh.access import Action, AuthorizationPolicy, Operation
-from kvstore.extensions.mesh.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
-from kvstore.extensions.mesh.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
-from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.protocols import sends_greeting
+from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy, Operation
+from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
+from kvstore.extensions.mesh.resources.model import MeshResource
 
 
 def check_authorizers(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:

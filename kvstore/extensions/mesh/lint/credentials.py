@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from kvstore.extensions.mesh.common_types import CREDENTIALS_LABEL, Protocol
 from kvstore.extensions.mesh.credential_references import (
     CredentialReference,
     backend_references,
@@ -15,10 +14,11 @@ from kvstore.extensions.mesh.credential_references import (
 )
 from kvstore.extensions.mesh.credentials import CredentialUse
 from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, RunningGateway, running_gateways
-from kvstore.extensions.mesh.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.common_types import CREDENTIALS_LABEL, Protocol
 
 
 def check_credentials(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.extensions.mesh.common_types import TLS_MODE, Protocol
-from kvstore.extensions.mesh.endpoint_slices import SERVICE_NAME_LABEL, EndpointSlice, targets_of
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
-from kvstore.extensions.mesh.model import MeshResource, of_kind
 from kvstore.extensions.mesh.names import host_of_service
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.registry_entries import KubernetesService
-from kvstore.extensions.mesh.slice_endpoints import as_endpoints
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.slice_endpoints import as_endpoints
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE, Protocol
+from kvstore.extensions.mesh.resources.endpoint_slices import (
+    SERVICE_NAME_LABEL,
+    EndpointSlice,
+    targets_of,
+)
+from kvstore.extensions.mesh.resources.model import MeshResource, of_kind
+from kvstore.extensions.mesh.resources.registry_entries import KubernetesService
 from kvstore.model.interface import ServiceName
 
 _LABELS = "metadata.labels"

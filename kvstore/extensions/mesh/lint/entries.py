@@ -5,12 +5,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.extensions.mesh.common_types import ServicePort, matches_labels
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_values, format_list
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.registry_entries import Endpoint, ServiceEntry
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.common_types import ServicePort, matches_labels
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.registry_entries import Endpoint, ServiceEntry
 from kvstore.model.interface import ServiceName
 
 _UNIX_PREFIX = "unix:"

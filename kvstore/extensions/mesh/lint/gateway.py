@@ -4,8 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from kvstore.extensions.mesh.access import Action
-from kvstore.extensions.mesh.common_types import (
+from kvstore.extensions.mesh.credential_references import MODES_WITHOUT_CREDENTIALS
+from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
+from kvstore.extensions.mesh.lint.host_index import HostDirectory
+from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
+from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
+from kvstore.extensions.mesh.policy.gateway_selection import (
+    DEDICATED_LABEL,
+    serves_listeners,
+    why_unserved,
+)
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import hosts_of
+from kvstore.extensions.mesh.resources.access import Action
+from kvstore.extensions.mesh.resources.common_types import (
     CREDENTIALS_LABEL,
     GATEWAY_LABELS,
     GATEWAY_SERVICE,
@@ -14,21 +26,9 @@ from kvstore.extensions.mesh.common_types import (
     Protocol,
     matches_labels,
 )
-from kvstore.extensions.mesh.credential_references import MODES_WITHOUT_CREDENTIALS
-from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
-from kvstore.extensions.mesh.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
-from kvstore.extensions.mesh.gateway_selection import (
-    DEDICATED_LABEL,
-    serves_listeners,
-    why_unserved,
-)
-from kvstore.extensions.mesh.lint.host_index import HostDirectory
-from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
-from kvstore.extensions.mesh.model import AnyResource, MeshResource, SpecT, qualified_name
-from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import hosts_of
-from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute, VirtualService
+from kvstore.extensions.mesh.resources.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, SpecT, qualified_name
+from kvstore.extensions.mesh.resources.routing import HttpMatch, HttpRoute, VirtualService
 
 
 def check_gateways(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:

@@ -5,12 +5,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.extensions.mesh.access import AuthorizationPolicy, RequestAuthentication
-from kvstore.extensions.mesh.common_types import GATEWAY_NAME, Protocol
 from kvstore.extensions.mesh.gateway_api.conditions import PROGRAMMED, ResourceCondition
 from kvstore.extensions.mesh.gateway_api.descriptions import failure_of
 from kvstore.extensions.mesh.gateway_api.values import KubernetesGateway, ListenerSet, Route
-from kvstore.extensions.mesh.gateway_selection import why_unserved
 from kvstore.extensions.mesh.lint.gateway import (
     check_open_routes,
     running_gateways,
@@ -19,16 +16,19 @@ from kvstore.extensions.mesh.lint.gateway import (
 )
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
-from kvstore.extensions.mesh.model import AnyResource, MeshResource, by_age, of_kind
 from kvstore.extensions.mesh.names import ResourceName
-from kvstore.extensions.mesh.policies import Caller, Policies
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.gateway_selection import why_unserved
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
     bound_to,
     hosts_of,
     virtual_service_of,
 )
-from kvstore.extensions.mesh.routing import Destination, VirtualService
+from kvstore.extensions.mesh.resources.access import AuthorizationPolicy, RequestAuthentication
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_NAME, Protocol
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, by_age, of_kind
+from kvstore.extensions.mesh.resources.routing import Destination, VirtualService
 
 
 def check_gateway_api(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:

@@ -6,15 +6,24 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import NamedTuple
 
-from kvstore.extensions.mesh.common_types import Labels, ServicePort
-from kvstore.extensions.mesh.endpoint_slices import targets_of
-from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import workload_entries_of
-from kvstore.extensions.mesh.registry_entries import Endpoint, KubernetesService, ServiceEntry
-from kvstore.extensions.mesh.slice_endpoints import as_endpoints
-from kvstore.extensions.mesh.workloads import ServiceView, Workload, WorkloadIndex, service_ports
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import workload_entries_of
+from kvstore.extensions.mesh.policy.slice_endpoints import as_endpoints
+from kvstore.extensions.mesh.policy.workloads import (
+    ServiceView,
+    Workload,
+    WorkloadIndex,
+    service_ports,
+)
+from kvstore.extensions.mesh.resources.common_types import Labels, ServicePort
+from kvstore.extensions.mesh.resources.endpoint_slices import targets_of
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.registry_entries import (
+    Endpoint,
+    KubernetesService,
+    ServiceEntry,
+)
 from kvstore.model.interface import ServiceName
 
 

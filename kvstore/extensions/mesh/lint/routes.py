@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from kvstore.extensions.mesh.common_types import is_visible
 from kvstore.extensions.mesh.lint.host_index import HostDirectory, KnownHost
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
-from kvstore.extensions.mesh.model import MeshResource, of_kind
 from kvstore.extensions.mesh.names import MESH
-from kvstore.extensions.mesh.policies import Caller, Policies
-from kvstore.extensions.mesh.precedence import destination_rule_of, virtual_service_of
-from kvstore.extensions.mesh.routing import Destination, HttpRoute, VirtualService, weighted_targets
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.precedence import destination_rule_of, virtual_service_of
+from kvstore.extensions.mesh.resources.common_types import is_visible
+from kvstore.extensions.mesh.resources.model import MeshResource, of_kind
+from kvstore.extensions.mesh.resources.routing import (
+    Destination,
+    HttpRoute,
+    VirtualService,
+    weighted_targets,
+)
 
 _HTTP_FAILURE: Final = "requests get a 503"
 _MIRROR_FAILURE: Final = "requests are not mirrored"

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.common_types import matches_labels
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import (
     LintWarning,
@@ -13,12 +11,14 @@ from kvstore.extensions.mesh.lint.warning import (
     format_list,
     unknown_host,
 )
-from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import covers, host_of_service
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import peer_authentication_of
-from kvstore.extensions.mesh.traffic import ClientTlsMode, DestinationRule, Distribution
-from kvstore.extensions.mesh.workloads import ServiceView, Workload
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import peer_authentication_of
+from kvstore.extensions.mesh.policy.workloads import ServiceView, Workload
+from kvstore.extensions.mesh.resources.access import MutualTls
+from kvstore.extensions.mesh.resources.common_types import matches_labels
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.traffic import ClientTlsMode, DestinationRule, Distribution
 
 
 def check_rules(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:

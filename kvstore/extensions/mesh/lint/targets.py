@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final, TypeAlias
 
 from kvstore.extensions.mesh.gateway_api.values import Route
-from kvstore.extensions.mesh.model import AnyResource, Kind, Remark
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind, Remark
 
 
 class ClientType(StrEnum):

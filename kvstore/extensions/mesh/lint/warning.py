@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import Labels
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
-from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.workloads import Workload, WorkloadIndex
+from kvstore.extensions.mesh.policy.workloads import Workload, WorkloadIndex
+from kvstore.extensions.mesh.resources.common_types import Labels
+from kvstore.extensions.mesh.resources.model import AnyResource
 
 _LIST_ITEMS_MAX: Final = 8
 """Maximum number of names listed in a message. The rest are summarized as a count."""

@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.envoy.endpoints import assignment_of, subset_of
 from kvstore.extensions.mesh.envoy.messages import number
 from kvstore.extensions.mesh.envoy.names import ClusterName
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
-from kvstore.extensions.mesh.registry_entries import Resolution
+from kvstore.extensions.mesh.resources.registry_entries import Resolution
 
 _ONLY: Final = "only|"
 _PARTS: Final = 1_000_000

@@ -67,8 +67,6 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 )
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
-from kvstore.extensions.mesh.access import Action, MutualTls
-from kvstore.extensions.mesh.common_types import TLS_MODE, Labels, Match, StringMatch
 from kvstore.extensions.mesh.envoy.access import rules_of
 from kvstore.extensions.mesh.envoy.backends import Backend
 from kvstore.extensions.mesh.envoy.filters import http_filter
@@ -89,11 +87,13 @@ from kvstore.extensions.mesh.envoy.routes import RouteBuilder, table
 from kvstore.extensions.mesh.envoy.tls import tls_socket
 from kvstore.extensions.mesh.envoy.traffic_policy import outlier_detection
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.precedence import authorization_policies_of
+from kvstore.extensions.mesh.policy.precedence import authorization_policies_of
 from kvstore.extensions.mesh.proxyless.bootstrap import PROVIDER
 from kvstore.extensions.mesh.proxyless.dns_clusters import InstanceClusterName, find_by_name, spread
-from kvstore.extensions.mesh.registry_entries import Resolution
-from kvstore.extensions.mesh.traffic import (
+from kvstore.extensions.mesh.resources.access import Action, MutualTls
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE, Labels, Match, StringMatch
+from kvstore.extensions.mesh.resources.registry_entries import Resolution
+from kvstore.extensions.mesh.resources.traffic import (
     Balance,
     ClientTls,
     ClientTlsMode,

@@ -21,7 +21,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Final
 
-from kvstore.base.strict_yaml import Fields, SourceNode, parse_yaml_stream
+from kvstore.base.parsing.strict_yaml import Fields, SourceNode, parse_yaml_stream
 from kvstore.extensions.mesh.quotas.names import read_api_key, read_client_name, read_plan_name
 from kvstore.extensions.mesh.quotas.records import UNITS
 from kvstore.pb import gateway_pb2 as pb

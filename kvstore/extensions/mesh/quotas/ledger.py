@@ -19,7 +19,7 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.base.go_values import json_object
+from kvstore.base.parsing.go_values import json_object
 from kvstore.extensions.mesh.quotas.records import DAY_MS, MONTH_MS, UNIT_NAMES, UNITS, Limit
 from kvstore.model.interface import milliseconds, rfc3339
 

@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from kvstore.base.go_values import json_object
+from kvstore.base.parsing.go_values import json_object
 from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX
 from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
 from kvstore.model.interface import milliseconds, rfc3339

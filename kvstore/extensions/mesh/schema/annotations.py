@@ -8,11 +8,11 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.go_values import BadValueError, parse_size
-from kvstore.base.strict_yaml import SourceNode
-from kvstore.extensions.mesh.gateway import GatewayAnnotations, Rate
+from kvstore.base.parsing.go_values import BadValueError, parse_size
+from kvstore.base.parsing.strict_yaml import SourceNode
 from kvstore.extensions.mesh.limits import NUMBER_MAX
-from kvstore.extensions.mesh.model import Kind
+from kvstore.extensions.mesh.resources.gateway import GatewayAnnotations, Rate
+from kvstore.extensions.mesh.resources.model import Kind
 from kvstore.extensions.mesh.schema.fields import Reader
 from kvstore.extensions.mesh.schema.scalars import one_line
 

@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, ForwardRef, NamedTuple, Protocol, TypeAlias
 
-from kvstore.base.strict_yaml import DocumentError, SourceNode
+from kvstore.base.parsing.strict_yaml import DocumentError, SourceNode
 from kvstore.extensions.mesh.limits import PROBLEMS_MAX
 from kvstore.extensions.mesh.names import Scope
 

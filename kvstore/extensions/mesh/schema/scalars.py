@@ -9,11 +9,16 @@ from collections.abc import Callable, Mapping
 from enum import StrEnum
 from typing import Any, Final
 
-from kvstore.base.go_values import parse_duration
-from kvstore.base.strict_yaml import SourceNode
-from kvstore.extensions.mesh.common_types import ALL_NAMESPACES, ONE_MILLION, Match, StringMatch
+from kvstore.base.parsing.go_values import parse_duration
+from kvstore.base.parsing.strict_yaml import SourceNode
 from kvstore.extensions.mesh.limits import NUMBER_MAX
 from kvstore.extensions.mesh.names import MESH, Host, ResourceName, check_resource_name, parse_host
+from kvstore.extensions.mesh.resources.common_types import (
+    ALL_NAMESPACES,
+    ONE_MILLION,
+    Match,
+    StringMatch,
+)
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     MapOf,

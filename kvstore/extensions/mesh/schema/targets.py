@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.base.strict_yaml import SourceNode
-from kvstore.extensions.mesh.common_types import GATEWAY_NAME, Labels
+from kvstore.base.parsing.strict_yaml import SourceNode
 from kvstore.extensions.mesh.names import check_resource_name
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_NAME, Labels
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,

@@ -16,7 +16,8 @@ from typing import Any, TypeAlias, TypeVar
 
 from kvstore.base.async_interface import FairExecutor
 from kvstore.errors import Code, EtcdError
-from kvstore.extensions.mesh.apply_plan import (
+from kvstore.extensions.mesh.lint.warning import format_list
+from kvstore.extensions.mesh.manifests.apply_plan import (
     ApplyOutcome,
     ApplyStep,
     LoadResult,
@@ -25,7 +26,6 @@ from kvstore.extensions.mesh.apply_plan import (
     step_of,
     warnings,
 )
-from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.names import Scope, resource_key
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
-from kvstore.extensions.mesh.apply_plan import LoadResult, ParsedResource
-from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
-from kvstore.extensions.mesh.manifest_parser import Problem, decode
-from kvstore.extensions.mesh.model import LATER_KINDS, Kind
+from kvstore.extensions.mesh.manifests.apply_plan import LoadResult, ParsedResource
+from kvstore.extensions.mesh.manifests.parser import Problem, decode
 from kvstore.extensions.mesh.names import resource_of_key
+from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
+from kvstore.extensions.mesh.resources.model import LATER_KINDS, Kind
 from kvstore.extensions.mesh.services.permissions import keys_of_service
 from kvstore.model.interface import ServiceName, ValidationError
 from kvstore.registry.interface import StoredKey

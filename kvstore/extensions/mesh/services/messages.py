@@ -6,16 +6,16 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from kvstore.extensions.mesh.apply_plan import ApplyOutcome, ApplyStep, Manifest
-from kvstore.extensions.mesh.diff import FieldChange
 from kvstore.extensions.mesh.explain import ExplainFinding, Explanation, RouteSummary
 from kvstore.extensions.mesh.explain.request import Request, parse_claims
-from kvstore.extensions.mesh.kinds import kind_of
 from kvstore.extensions.mesh.lint import ClientType
-from kvstore.extensions.mesh.manifest_parser import Problem
-from kvstore.extensions.mesh.model import AnyResource, Kind
+from kvstore.extensions.mesh.manifests.apply_plan import ApplyOutcome, ApplyStep, Manifest
+from kvstore.extensions.mesh.manifests.diff import FieldChange
+from kvstore.extensions.mesh.manifests.kinds import kind_of
+from kvstore.extensions.mesh.manifests.parser import Problem
 from kvstore.extensions.mesh.names import ResourceName, check_resource_name, resource_of_key
 from kvstore.extensions.mesh.proxies import Proxy
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind
 from kvstore.model.interface import DEFAULT_NAMESPACE, check_label
 from kvstore.pb import mesh_pb2 as pb
 

@@ -14,8 +14,7 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.envoy.push_context import PushContext, RegisteredService, is_in_mesh
-from kvstore.extensions.mesh.kinds import kind_of
-from kvstore.extensions.mesh.model import LATER_KINDS, AnyResource, Kind
+from kvstore.extensions.mesh.manifests.kinds import kind_of
 from kvstore.extensions.mesh.names import (
     ResourceName,
     Scope,
@@ -23,9 +22,10 @@ from kvstore.extensions.mesh.names import (
     resource_key,
     resource_of_key,
 )
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.workloads import ServiceView, service_view
+from kvstore.extensions.mesh.resources.model import LATER_KINDS, AnyResource, Kind
 from kvstore.extensions.mesh.services.config import MeshConfigSource
-from kvstore.extensions.mesh.workloads import ServiceView, service_view
 from kvstore.model.instances import Instance
 from kvstore.model.interface import MESH_PREFIX, ServiceName, ValidationError, service_prefix
 from kvstore.registry.interface import Catalog, may_read

@@ -11,15 +11,15 @@ from collections.abc import AsyncIterator
 from typing import Any, Final
 
 from kvstore.base.async_interface import wait_event
-from kvstore.extensions.mesh.call_policy import CallPolicy, call_policy
 from kvstore.extensions.mesh.envoy.backends import backend_of
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.push_context import PushContext, TranslationContext
 from kvstore.extensions.mesh.names import Host
+from kvstore.extensions.mesh.policy.call_policy import CallPolicy, call_policy
+from kvstore.extensions.mesh.resources.traffic import Balance, OutlierDetection
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.permissions import keys_of_service, permit_reading
-from kvstore.extensions.mesh.traffic import Balance, OutlierDetection
 from kvstore.frontends.grpc.interface import Call, serialize
 from kvstore.model.interface import ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb

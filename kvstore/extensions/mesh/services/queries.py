@@ -11,21 +11,22 @@ from typing import Any, Final
 
 from kvstore.base.async_interface import FairExecutor
 from kvstore.errors import Code, EtcdError
-from kvstore.extensions.mesh.apply_plan import LoadResult, load, warnings
-from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
 from kvstore.extensions.mesh.config_cache import ConfigSnapshot
 from kvstore.extensions.mesh.envoy.names import INBOUND
 from kvstore.extensions.mesh.explain import ExplainFinding, Explanation, explain
 from kvstore.extensions.mesh.explain.descriptions import describe_subject
 from kvstore.extensions.mesh.gateway_api.schema import SCHEMA
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, running_gateways
-from kvstore.extensions.mesh.kinds import kind_of
 from kvstore.extensions.mesh.lint import ClientType, LintWarning, check, unsupported
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.manifest_parser import Problem
-from kvstore.extensions.mesh.model import AnyResource, Kind
+from kvstore.extensions.mesh.manifests.apply_plan import LoadResult, load, warnings
+from kvstore.extensions.mesh.manifests.kinds import kind_of
+from kvstore.extensions.mesh.manifests.parser import Problem
 from kvstore.extensions.mesh.names import ResourceName, Scope, resource_key
+from kvstore.extensions.mesh.policy.workloads import service_view
 from kvstore.extensions.mesh.proxies import GatewayAcks, Proxy
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.kind_permissions import without_denied
@@ -41,7 +42,6 @@ from kvstore.extensions.mesh.services.permissions import (
 from kvstore.extensions.mesh.services.proxy_status import AckCollector, ProxyCollector
 from kvstore.extensions.mesh.status.context import StatusContext
 from kvstore.extensions.mesh.status.reporter import StatusReporter
-from kvstore.extensions.mesh.workloads import service_view
 from kvstore.frontends.grpc.interface import Call
 from kvstore.model.instances import is_routable
 from kvstore.model.interface import (

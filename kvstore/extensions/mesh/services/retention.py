@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
-from kvstore.base.go_values import json_object
+from kvstore.base.parsing.go_values import json_object
 from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX
 from kvstore.extensions.mesh.quotas.records import DAY_MS, USAGE_DAYS
 from kvstore.extensions.mesh.quotas.usage import day_of

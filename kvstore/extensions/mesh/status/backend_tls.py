@@ -14,8 +14,8 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Referent,
 )
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, ca_error
-from kvstore.extensions.mesh.model import MeshResource
 from kvstore.extensions.mesh.names import ResourceName
+from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.status.context import (
     FALSE,
     Status,

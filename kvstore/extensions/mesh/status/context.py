@@ -14,10 +14,10 @@ from kvstore.extensions.mesh.gateway_api.grants import Grants
 from kvstore.extensions.mesh.gateway_api.listeners import BoundListener
 from kvstore.extensions.mesh.gateway_api.values import GatewayClass, KubernetesGateway
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, serving
-from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource, of_kind
 from kvstore.extensions.mesh.names import Host, ResourceName
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.proxies import GatewayAcks
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource, of_kind
 from kvstore.model.interface import ServiceName
 
 CONTROLLER_NAME: Final = "kvstore.local/gateway-controller"

@@ -10,7 +10,6 @@ import ipaddress
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import Protocol
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_api.conditions import (
     ACCEPTED,
@@ -32,8 +31,9 @@ from kvstore.extensions.mesh.gateway_reports import (
     certificate_error,
     credential_error,
 )
-from kvstore.extensions.mesh.gateway_selection import why_unselected
-from kvstore.extensions.mesh.model import MeshResource
+from kvstore.extensions.mesh.policy.gateway_selection import why_unselected
+from kvstore.extensions.mesh.resources.common_types import Protocol
+from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.status.context import (
     FALSE,
     TRUE,

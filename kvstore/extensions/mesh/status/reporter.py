@@ -17,10 +17,10 @@ from kvstore.extensions.mesh.gateway_api.values import (
     Parent,
     Route,
 )
-from kvstore.extensions.mesh.model import AnyResource, Kind, MeshResource, of_kind
 from kvstore.extensions.mesh.names import Host, ResourceName, resource_key
-from kvstore.extensions.mesh.policies import Caller
-from kvstore.extensions.mesh.precedence import virtual_service_of
+from kvstore.extensions.mesh.policy.policies import Caller
+from kvstore.extensions.mesh.policy.precedence import virtual_service_of
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource, of_kind
 from kvstore.extensions.mesh.status.backend_tls import gateways_by_backend, policy_status
 from kvstore.extensions.mesh.status.context import (
     Status,

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.push_context import INSTANCE_ORDER
 from kvstore.extensions.mesh.envoy.resources import BuildResult, Reference, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.proxies import GatewayAck, Proxy
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.xds.authorization import ClientAccess

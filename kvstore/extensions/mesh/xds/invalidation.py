@@ -10,22 +10,22 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.access import (
+from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
+from kvstore.extensions.mesh.envoy.resources import ANY_ADDRESS, Workload
+from kvstore.extensions.mesh.envoy.translation import traits_of
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE, host_of_service, normalized_host
+from kvstore.extensions.mesh.policy.policies import Policies, SelectorIndex
+from kvstore.extensions.mesh.policy.precedence import any_applies
+from kvstore.extensions.mesh.resources.access import (
     AuthorizationPolicy,
     PeerAuthentication,
     RequestAuthentication,
 )
-from kvstore.extensions.mesh.endpoint_slices import EndpointSlice
-from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
-from kvstore.extensions.mesh.envoy.resources import ANY_ADDRESS, Workload
-from kvstore.extensions.mesh.envoy.translation import traits_of
-from kvstore.extensions.mesh.model import AnyResource, MeshResource, of_kind
-from kvstore.extensions.mesh.names import ROOT_NAMESPACE, host_of_service, normalized_host
-from kvstore.extensions.mesh.policies import Policies, SelectorIndex
-from kvstore.extensions.mesh.precedence import any_applies
-from kvstore.extensions.mesh.registry_entries import ServiceEntry
-from kvstore.extensions.mesh.routing import VirtualService
-from kvstore.extensions.mesh.traffic import DestinationRule
+from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, of_kind
+from kvstore.extensions.mesh.resources.registry_entries import ServiceEntry
+from kvstore.extensions.mesh.resources.routing import VirtualService
+from kvstore.extensions.mesh.resources.traffic import DestinationRule
 from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
 from kvstore.model.interface import ServiceName
 

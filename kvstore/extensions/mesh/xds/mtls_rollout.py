@@ -19,9 +19,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.extensions.mesh.access import PeerAuthentication
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.access import PeerAuthentication
 
 STAGE_S: Final = 2.0
 """Duration of a stage of a mutual TLS rollout, which is how far a member or proxy may lag."""

@@ -454,7 +454,7 @@ class XdsStream:
 
 
 class EndpointSubscriber(NamedTuple):
-    """Adapts a client to the subscriber interface of `kvstore.registry.subscribers` for one
+    """Adapts a client to the subscriber interface of `kvstore.registry.watch.subscribers` for one
     service."""
 
     stream: XdsStream

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.base.go_values import parse_duration
+from kvstore.base.parsing.go_values import parse_duration
 from kvstore.cli.interface import (
     BAD_FEATURE,
     CliError,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvstore.base.extras import missing_extra
-from kvstore.base.text_files import read_text
+from kvstore.base.parsing.text_files import read_text
 from kvstore.cli.import_sources import SourceKind
 from kvstore.cli.interface import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args, with_options
 from kvstore.cli.passwords import split_user

@@ -3,7 +3,7 @@ limits."""
 
 from __future__ import annotations
 
-from kvstore.base.request_budget import REQUEST_BUDGET
+from kvstore.base.network.request_budget import REQUEST_BUDGET
 from kvstore.frontends.grpc.http2 import limits
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from kvstore.base.request_budget import REQUEST_BUDGET
+from kvstore.base.network.request_budget import REQUEST_BUDGET
 from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.frontends.grpc.http2 import frames, limits, responses
 from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.base.request_budget import read_timeout_s
+from kvstore.base.network.request_budget import read_timeout_s
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.compression import decompress

@@ -21,8 +21,8 @@ SMALL_RESPONSE_BYTES = 4096
 write. Larger ones are replaced with an error."""
 
 SERVER_QUEUED_BYTES = 512 * 1024 * 1024
-"""Maximum queued response bytes across all connections. `kvstore.base.request_budget` limits
-buffered requests."""
+"""Maximum queued response bytes across all connections. `kvstore.base.network.request_budget`
+limits buffered requests."""
 
 SHARE_BYTES = 1024 * 1024
 """Bytes that a connection may queue even when the server-wide limit is reached."""

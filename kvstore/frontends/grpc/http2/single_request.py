@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from time import monotonic
 from typing import Any, Final, TypeVar
 
-from kvstore.base.request_budget import SMALL_BYTES
+from kvstore.base.network.request_budget import SMALL_BYTES
 from kvstore.errors import STOPPED, Code, EtcdError
 from kvstore.frontends.grpc.call import (
     Call,

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from kvstore.base.listeners import ConnectionListener
+from kvstore.base.network.listeners import ConnectionListener
 from kvstore.frontends.grpc import limits as api_limits
 from kvstore.frontends.grpc.address import bind
 from kvstore.frontends.grpc.call import MethodTable

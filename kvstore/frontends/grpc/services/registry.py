@@ -40,12 +40,12 @@ from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.cached_lookups import CachedLookups
 from kvstore.registry.errors import invalid
-from kvstore.registry.feeds import ALL_NAMESPACES, Batch, Progress
 from kvstore.registry.history import History
 from kvstore.registry.lookups import LookupResult
 from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
 from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 from kvstore.registry.service import RegistryService
+from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Progress
 from kvstore.store.node.users import Principal
 
 _HISTORY_LIMIT = 100

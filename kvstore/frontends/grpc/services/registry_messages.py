@@ -31,12 +31,12 @@ from kvstore.model.times import milliseconds, rfc3339
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry import limits
 from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord
-from kvstore.registry.feeds import ALL_NAMESPACES, FeedEvent, Scope
+from kvstore.registry.health.self_preservation import SelfPreservationSettings
 from kvstore.registry.history import HistoryEvent
 from kvstore.registry.lookups import Summary
 from kvstore.registry.selection import HealthFilter, Selection
-from kvstore.registry.self_preservation import SelfPreservationSettings
-from kvstore.registry.subscribers import AckResult
+from kvstore.registry.watch.feeds import ALL_NAMESPACES, FeedEvent, Scope
+from kvstore.registry.watch.subscribers import AckResult
 
 _NUMBERS: Final[Mapping[Status, int]] = {status: pb.Status.Value(status.name) for status in Status}
 _STATUSES: Final[Mapping[int, Status]] = {number: status for status, number in _NUMBERS.items()}

@@ -20,7 +20,7 @@ from kvstore.model.names import (
     service_prefix,
     settings_key,
 )
-from kvstore.registry.feeds import ALL_NAMESPACES
+from kvstore.registry.watch.feeds import ALL_NAMESPACES
 
 
 class KeyRange(NamedTuple):

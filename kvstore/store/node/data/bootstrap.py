@@ -43,7 +43,7 @@ from kvstore.store.node.errors import (
 )
 from kvstore.store.node.host import Host
 from kvstore.store.node.limits import JOIN_RETRY_S, JOIN_TIMEOUT_S
-from kvstore.store.node.member_checks import cluster_id_of, member_id_of
+from kvstore.store.node.membership.checks import cluster_id_of, member_id_of
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import Cluster, PeerNetwork
 from kvstore.store.statemachine import StateMachine
@@ -51,7 +51,7 @@ from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.store import Store
-from kvstore.store.storage.wal import Wal, WalIdentity
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.types import ConfState
 
 _LOG = logging.getLogger(__name__)
@@ -334,7 +334,7 @@ async def _is_still_listed(
     """Returns whether a peer still lists this removed member.
 
     The member may have crashed before its peers learned of the removal. It must then run until they
-    do (see `membership_propagation`).
+    do (see `membership.propagation`).
     """
     urls = [url for member in members for url in member.peer_urls]
     cluster = await _query_any(network, urls, JOIN_TIMEOUT_S) if urls else None

@@ -38,12 +38,12 @@ from kvstore.store.storage.errors import (
 )
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.layout import Layout, StoreMark
-from kvstore.store.storage.lmdb_engine import check_engine
+from kvstore.store.storage.lmdb.engine import check_engine
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 from kvstore.store.storage.store import ReadTxn, Store
-from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity, log_exists
-from kvstore.store.storage.wal_scan import Scan, scan_log
-from kvstore.store.storage.wal_witness import WITNESS_NAME
+from kvstore.store.storage.wal.log import RecoveredLog, Wal, WalIdentity, log_exists
+from kvstore.store.storage.wal.scan import Scan, scan_log
+from kvstore.store.storage.wal.witness import WITNESS_NAME
 from raft.types import Entry, HardState, SnapshotMeta
 
 _LOG = logging.getLogger(__name__)

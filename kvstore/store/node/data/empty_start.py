@@ -9,8 +9,8 @@ elect a leader that lacks acknowledged writes. The other members therefore decid
 rejected. For any other member the history is unknowable: it can vote before any entry about it
 commits, and the members that remember its vote may be down or replaced. The protocol therefore
 relies on no member's memory. Instead, the leader commits an entry E for this request
-(`node.join_check`) and returns the term of E, in which the new member may not vote. This is safe
-even if the new member did run before and lost its disk:
+(`node.membership.join_check`) and returns the term of E, in which the new member may not vote. This
+is safe even if the new member did run before and lost its disk:
 
 - E was proposed after the loss. The majority Q that stores E therefore excludes the new member, and
   every member of Q has all entries before E.
@@ -64,7 +64,7 @@ from kvstore.store.node.limits import (
     WAITING_LOG_DELAY_S,
     WAITING_LOG_INTERVAL_S,
 )
-from kvstore.store.node.member_checks import cluster_id_of
+from kvstore.store.node.membership.checks import cluster_id_of
 from kvstore.store.node.transport import Cluster, JoinState, JoinStatus, PeerNetwork
 from kvstore.store.statemachine.membership import Member
 from raft.types import NO_NODE, HardState

@@ -4,9 +4,9 @@ Its --initial-cluster lists only itself, so after losing its disk it has no peer
 derives the same cluster and member IDs again. Its former peers keep dialing it, however. It
 therefore listens before it creates any data, and refuses to start if one of them connects.
 
-`node.peer_history` handles peers that are unreachable during that time. Both checks leave a marker
-file. Without it, a supervisor that restarts the process would eventually start it while no peer is
-reachable.
+`node.membership.peer_history` handles peers that are unreachable during that time. Both checks
+leave a marker file. Without it, a supervisor that restarts the process would eventually start it
+while no peer is reachable.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import ConfigurationError, NotAMemberError, how_to_replace
 from kvstore.store.node.host import Host
-from kvstore.store.node.member_checks import cluster_id_of
+from kvstore.store.node.membership.checks import cluster_id_of
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, JoinStatus, PeerNetwork
 from kvstore.store.statemachine.membership import Member

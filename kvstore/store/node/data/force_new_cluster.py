@@ -26,7 +26,7 @@ from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.wal import Wal, WalIdentity
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 
 _LOG = logging.getLogger(__name__)
 

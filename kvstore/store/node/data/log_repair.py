@@ -21,7 +21,7 @@ from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.errors import REPLACE, DiskError, StorageError
 from kvstore.store.storage.limits import RECORD_BYTES_MAX
 from kvstore.store.storage.snapshot import read_header
-from kvstore.store.storage.wal_remains import (
+from kvstore.store.storage.wal.remains import (
     find_end,
     highest_term,
     intact_entries,
@@ -29,7 +29,7 @@ from kvstore.store.storage.wal_remains import (
     segment_files,
     write_replacement,
 )
-from kvstore.store.storage.wal_witness import TERMS_RESERVED, Witness, read_witness
+from kvstore.store.storage.wal.witness import TERMS_RESERVED, Witness, read_witness
 from raft.types import NO_NODE, Entry, HardState
 
 _LOG = logging.getLogger(__name__)

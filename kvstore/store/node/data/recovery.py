@@ -26,7 +26,7 @@ from kvstore.store.node.limits import (
     CRASHES_BEFORE_REBUILD,
     MAX_RENEWALS_PER_CALL,
 )
-from kvstore.store.node.member_checks import conf_change
+from kvstore.store.node.membership.checks import conf_change
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.command import CommandKind, encode
 from kvstore.store.statemachine.features import LEASE_CHECKPOINTS
@@ -43,8 +43,8 @@ from kvstore.store.storage.errors import (
     WalMissingError,
 )
 from kvstore.store.storage.fault_points import disk_point
-from kvstore.store.storage.wal import RecoveredLog, Wal
-from kvstore.store.storage.wal_reader import LogReader
+from kvstore.store.storage.wal.log import RecoveredLog, Wal
+from kvstore.store.storage.wal.reader import LogReader
 from raft.types import (
     ConfChange,
     ConfChangeKind,

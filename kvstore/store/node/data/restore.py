@@ -35,7 +35,7 @@ from kvstore.store.node.data.bootstrap import initial_members
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.errors import StartupError
 from kvstore.store.node.host import OsHost
-from kvstore.store.node.member_checks import cluster_id_of, member_id_of
+from kvstore.store.node.membership.checks import cluster_id_of, member_id_of
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.auth.records import delete_auth
 from kvstore.store.statemachine.jobs import run
@@ -45,10 +45,10 @@ from kvstore.store.statemachine.tables import ALARMS, MEMBERS, REMOVED, REVISION
 from kvstore.store.storage.backup import is_wrapped, unwrap, verify_hash
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import FORMAT, extract_to, raw_chunks
 from kvstore.store.storage.store import Store
-from kvstore.store.storage.wal import WalIdentity
+from kvstore.store.storage.wal.log import WalIdentity
 from raft.types import NO_NODE, HardState
 
 _BUMP_MAX: Final = 2**62

@@ -23,16 +23,16 @@ from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DirectoryLockedError, StorageError
 from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
+from kvstore.store.storage.lmdb.verification import verify_content
 from kvstore.store.storage.page_cache import cache_id
-from kvstore.store.storage.verification import verify_content
-from kvstore.store.storage.wal_remains import (
+from kvstore.store.storage.wal.remains import (
     committed_entries,
     find_end,
     intact_entries,
     segment_files,
 )
-from kvstore.store.storage.wal_witness import Witness, read_witness
+from kvstore.store.storage.wal.witness import Witness, read_witness
 
 
 class Salvaged(NamedTuple):

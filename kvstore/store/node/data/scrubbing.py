@@ -34,7 +34,7 @@ from kvstore.store.storage.errors import (
     WalCorruptError,
     WalMissingError,
 )
-from kvstore.store.storage.wal_witness import sync_witness
+from kvstore.store.storage.wal.witness import sync_witness
 
 _LOG = logging.getLogger(__name__)
 

@@ -30,7 +30,7 @@ from kvstore.store.node.limits import (
     RENEWAL_BATCH_WAIT_S,
 )
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, integers_of
-from kvstore.store.node.read_queue import Caller
+from kvstore.store.node.reads.queue import Caller
 from kvstore.store.node.users import Users
 from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.auth.principal import unpack

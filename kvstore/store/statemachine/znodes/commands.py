@@ -12,9 +12,9 @@ from typing import Final
 from kvstore import errors
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.key_listing import live_keys
 from kvstore.store.statemachine.leases import create_lease, delete_lease, has_keys
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
+from kvstore.store.statemachine.reads.key_listing import live_keys
 from kvstore.store.statemachine.write_txn import PendingState
 from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, range_end_of
 from kvstore.store.statemachine.znodes.payloads import (

@@ -7,10 +7,10 @@ from typing import Final
 
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.statemachine.auth.principal import Principal
-from kvstore.store.statemachine.folder_cache import set_name, unframed
 from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.reads.folder_cache import set_name, unframed
+from kvstore.store.statemachine.reads.view import StateView
 from kvstore.store.statemachine.results import DELETE, PUT, Change
-from kvstore.store.statemachine.view import StateView
 from kvstore.store.statemachine.znodes.acls import ACL_ENTRY_WORK, masked, permits, require
 from kvstore.store.statemachine.znodes.paths import (
     Keys,

@@ -13,7 +13,7 @@ from typing import Final, cast
 
 from kvstore.store.statemachine.features import ZOOKEEPER_SECURITY
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.key_listing import live_keys
+from kvstore.store.statemachine.reads.key_listing import live_keys
 from kvstore.store.statemachine.tables import Version
 from kvstore.store.statemachine.write_txn import PendingState
 from kvstore.store.statemachine.znodes.acls import (

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.kubernetes.access import from_file, from_pod, load_access
-from kvstore.base.strict_yaml import DocumentError
+from kvstore.base.parsing.strict_yaml import DocumentError
 from tests.support.certificates import CertificateAuthority
 
 FILE = """\

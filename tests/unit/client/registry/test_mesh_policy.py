@@ -23,7 +23,7 @@ from kvstore.client.registry.mesh_policy import (
     labels_of,
 )
 from kvstore.client.registry.outliers import OutlierPolicy, Outliers
-from kvstore.extensions.mesh import workloads
+from kvstore.extensions.mesh.policy import workloads
 from kvstore.model import instances as model
 from kvstore.pb import mesh_pb2 as pb
 from tests.support.fake_registry import FakeRegistry

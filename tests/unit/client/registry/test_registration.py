@@ -15,10 +15,10 @@ import grpc
 import pytest
 
 from kvstore.client import Client, InvalidRequestError, KvError, UnavailableError
-from kvstore.client.endpoints import Endpoint
 from kvstore.client.registry import RegistrationState, Status
 from kvstore.client.registry.limits import CONCURRENT_REGISTRATIONS
 from kvstore.client.registry.registration import RegistrationBase, Schedule, desired_instance
+from kvstore.client.transport.endpoints import Endpoint
 from tests.support.builds import environment
 from tests.support.clock import Clock
 from tests.support.fake_registry import FakeRegistry

@@ -6,7 +6,6 @@ import json
 
 import pytest
 
-from kvstore.client.endpoints import outgoing_address
 from kvstore.client.registry import (
     Check,
     GrpcCheck,
@@ -19,6 +18,7 @@ from kvstore.client.registry import (
     to_json,
 )
 from kvstore.client.registry.values import rfc3339
+from kvstore.client.transport.endpoints import outgoing_address
 from kvstore.frontends.grpc.services.registry_messages import fill_instance, instance_of
 from kvstore.model import instances as model
 from kvstore.pb import registry_pb2 as pb

@@ -84,9 +84,9 @@ def test_only_known_http_handlers_opt_out() -> None:
             if "note_kind(None)" in function:
                 found.add(f"{path.parent.name}.{path.stem}.{function.partition('(')[0]}")
     assert found == {
-        *("consul.sessions.renew", "eureka.registration.renew", "ui.registration.heartbeat"),
-        *("consul.catalog._heartbeat", "consul.catalog._register"),  # heartbeats of local agents
-        *("consul.kv_store._note", "ui.app.logout"),  # these store nothing
+        *("sessions.endpoints.renew", "eureka.registration.renew", "ui.registration.heartbeat"),
+        *("catalog.endpoints._heartbeat", "catalog.endpoints._register"),  # of local agents
+        *("kv.store._note", "ui.app.logout"),  # these store nothing
         "acl.endpoints._authorize",  # a read that uses POST
         *("etcd_json.api._respond", "ui.app.login"),  # their RPCs are recorded
     }

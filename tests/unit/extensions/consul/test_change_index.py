@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.change_index import ChangeIndex
+from kvstore.extensions.consul.catalog.change_index import ChangeIndex
 from tests.support.event_loops import on_loop
 
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, read
-from kvstore.extensions.consul.check_definitions import (
+from kvstore.extensions.consul.checks.definitions import (
     CheckRequest,
     parse_agent_check,
     parse_service_checks,
 )
+from kvstore.extensions.consul.http.body_fields import AGENT_CHECK, AGENT_SERVICE, read
 from kvstore.extensions.consul.model.checks import DEFAULT_HEADERS
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, Probe, TcpProbe, to_json

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.extensions.consul.check_definitions import CheckDefinition
-from kvstore.extensions.consul.check_states import consul_output
+from kvstore.extensions.consul.checks.definitions import CheckDefinition
+from kvstore.extensions.consul.checks.states import consul_output
 from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, Probe, TcpProbe
 from kvstore.model.checks.target_policy import network
 from tests.support.event_loops import on_loop

@@ -6,14 +6,13 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul.body_fields import AGENT_CHECK, AGENT_SERVICE, read
-from kvstore.extensions.consul.check_definitions import (
+from kvstore.extensions.consul.checks.definitions import (
     CheckDefinition,
     parse_agent_check,
     parse_service_checks,
     registry_check_name,
 )
-from kvstore.extensions.consul.check_states import (
+from kvstore.extensions.consul.checks.states import (
     after_check_update,
     checks_of,
     critical_since_ms,
@@ -21,6 +20,7 @@ from kvstore.extensions.consul.check_states import (
     with_checks,
     without_check,
 )
+from kvstore.extensions.consul.http.body_fields import AGENT_CHECK, AGENT_SERVICE, read
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.instances import Instance, Status, decode, encode

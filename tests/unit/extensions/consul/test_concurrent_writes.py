@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul import kv_store
+from kvstore.extensions.consul.catalog.node_keys import NodeKeys
+from kvstore.extensions.consul.kv import store as kv_store
 from kvstore.extensions.consul.limits import SWEEP_S
-from kvstore.extensions.consul.node_keys import NodeKeys
 from kvstore.extensions.consul.storage import Leases
 from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,

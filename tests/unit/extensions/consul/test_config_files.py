@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.agent.config import ConfigError
-from kvstore.extensions.consul.check_states import definitions_of, with_checks, with_maintenance
+from kvstore.extensions.consul.checks.states import definitions_of, with_checks, with_maintenance
 from kvstore.extensions.consul.config_files.files import read_definitions
 from kvstore.extensions.consul.config_files.services import services_of
 from kvstore.extensions.consul.model.services import instance_of

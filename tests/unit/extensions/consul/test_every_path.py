@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.extensions.consul import response
 from kvstore.extensions.consul.app import make_app
+from kvstore.extensions.consul.http import response
 from tests.support.event_loops import on_loop
 from tests.support.frontends import http_frontends
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.extensions.consul.filtering import CATALOG_SERVICE, HEALTH_SERVICE, read_filter
+from kvstore.extensions.consul.http.filtering import CATALOG_SERVICE, HEALTH_SERVICE, read_filter
 from kvstore.frontends.http.api_base import ApiError
 
 ROW = {

@@ -14,7 +14,7 @@ from yarl import URL
 
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
-from kvstore.extensions.consul.forwarding import FORWARDED_BY_HEADER
+from kvstore.extensions.consul.http.forwarding import FORWARDED_BY_HEADER
 from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.event_loops import on_loop
 from tests.support.fake_consul import FakeConsul, fake_consul, unreachable_url

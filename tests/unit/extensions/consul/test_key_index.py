@@ -9,9 +9,10 @@ from collections import Counter
 
 import pytest
 
-from kvstore.extensions.consul import key_index, limits
-from kvstore.extensions.consul.key_index import KeyIndex, SortedKeys
-from kvstore.extensions.consul.response import json_body
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.http.response import json_body
+from kvstore.extensions.consul.kv import index as key_index
+from kvstore.extensions.consul.kv.index import KeyIndex, SortedKeys
 from kvstore.extensions.consul.storage import read_values, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.pb.rpc_pb2 import TxnRequest

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.extensions.consul.kv_operations import KvOperation, PendingKeys
-from kvstore.extensions.consul.kv_store import transaction
+from kvstore.extensions.consul.kv.operations import KvOperation, PendingKeys
+from kvstore.extensions.consul.kv.store import transaction
 from kvstore.extensions.consul.model.keys import (
     Session,
     StoredEntry,

@@ -6,7 +6,9 @@ import random
 
 import pytest
 
-from kvstore.extensions.consul import health, kv_store, limits
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog import health
+from kvstore.extensions.consul.kv import store as kv_store
 from kvstore.extensions.consul.model.keys import prefix_end
 from kvstore.extensions.consul.storage import read_ranges, write
 from kvstore.frontends.grpc.keys import put_op

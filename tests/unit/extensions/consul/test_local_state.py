@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore.base.tasks import running
+from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.local_agent.state import (
     Deferred,
     LocalCheck,
@@ -17,7 +18,6 @@ from kvstore.extensions.consul.local_agent.state import (
     LocalState,
 )
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
-from kvstore.extensions.consul.nodes import ConsulNode
 from kvstore.frontends.http.api_base import ApiError
 from tests.support.event_loops import on_loop
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.extensions.consul.model.keys import DELAYS, lease_of
 from kvstore.extensions.consul.storage import Leases
-from kvstore.store.node import features
+from kvstore.store.node.maintenance import features
 from kvstore.store.statemachine import write_txn
 from kvstore.store.statemachine.features import LOCK_DELAYS
 from tests.support.event_loops import on_loop

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.extensions.consul import snapshot_restore
+from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, ConsulNode, agent_id
 from kvstore.extensions.consul.local_agent.state import LocalCheck, LocalService, LocalState
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
-from kvstore.extensions.consul.nodes import SECRET_HEADER, ConsulNode, agent_id
+from kvstore.extensions.consul.snapshot import restore as snapshot_restore
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.checks.scheduler import Scheduler
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict

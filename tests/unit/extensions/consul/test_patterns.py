@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from kvstore.extensions.consul.filtering import Pattern, PatternError
+from kvstore.extensions.consul.http.filtering import Pattern, PatternError
 from tests.support.time_limits import within_s
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 from urllib.parse import quote
 
-from kvstore.extensions.consul.response import SharedBody
+from kvstore.extensions.consul.http.response import SharedBody
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from tests.support.event_loops import on_loop
@@ -305,7 +305,7 @@ async def test_large_response_is_compressed_once_in_a_thread() -> None:
         threads.append(current_thread())
         return gzip.compress(plain)
 
-    with patch("kvstore.extensions.consul.response.gzip_body", zipping):
+    with patch("kvstore.extensions.consul.http.response.gzip_body", zipping):
         packed = SharedBody(b"x" * 100_000)
         zipped, *others = await asyncio.gather(*(packed.zipped() for _ in range(3)))
         assert gzip.decompress(zipped) == packed.raw

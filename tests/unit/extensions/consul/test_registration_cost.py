@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul.registration import Registrar
+from kvstore.extensions.consul.catalog.registration import Registrar
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import node_key
 from kvstore.registry.registry import Registry

@@ -8,8 +8,8 @@ import msgpack
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.component import delete_expired_tokens
+from kvstore.extensions.consul.kv.orphans import delete_orphaned_notes
 from kvstore.extensions.consul.model.keys import NOTES, ROOT
-from kvstore.extensions.consul.orphans import delete_orphaned_notes
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind

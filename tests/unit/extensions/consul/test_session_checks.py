@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.model.keys import Session
-from kvstore.extensions.consul.node_keys import NodeKeys
-from kvstore.extensions.consul.sessions import read_session
+from kvstore.extensions.consul.sessions.endpoints import read_session
 from tests.support.event_loops import on_loop
 from tests.support.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving

@@ -15,10 +15,11 @@ import msgpack
 import pytest
 
 from kvstore.errors import TIMEOUT
-from kvstore.extensions.consul import limits, snapshot_restore
+from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.model.instance_data import AGENT_MANAGED, consul_data
 from kvstore.extensions.consul.model.services import instance_of
-from kvstore.extensions.consul.snapshot_archive import (
+from kvstore.extensions.consul.snapshot import restore as snapshot_restore
+from kvstore.extensions.consul.snapshot.archive import (
     KEY,
     NODE,
     QUERY,
@@ -29,7 +30,7 @@ from kvstore.extensions.consul.snapshot_archive import (
     read_records,
     write_archive,
 )
-from kvstore.extensions.consul.snapshot_state import StateReader
+from kvstore.extensions.consul.snapshot.state import StateReader
 from kvstore.extensions.consul.storage import read_ranges, write
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.instances import Instance, encode

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.extensions.consul.app import make_app
-from kvstore.extensions.consul.kv_store import KeyStore
+from kvstore.extensions.consul.kv.store import KeyStore
 from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import json_of

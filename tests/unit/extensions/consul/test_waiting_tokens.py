@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul.key_watches import KeyWatches
-from kvstore.extensions.consul.long_poll import Waiters
+from kvstore.extensions.consul.http.long_poll import Waiters
+from kvstore.extensions.consul.kv.watches import KeyWatches
 from kvstore.frontends.http import messages
 from tests.support import token_kinds
 from tests.support.event_loops import on_loop

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvstore.extensions.mesh.manifest_parser import ParseResult, read
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import ParseResult, read
 from kvstore.extensions.mesh.names import DOMAIN, Scope
+from kvstore.extensions.mesh.resources.model import AnyResource
 
 GROUPS = {
     "PeerAuthentication": "security.istio.io/v1",

@@ -9,9 +9,9 @@ from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.explain.explanation import explain
 from kvstore.extensions.mesh.gateway_api.backend_existence import backend_exists
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Host, host_of_service
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.names import ServiceName
 from tests.support.endpoint_slices import service
 from tests.support.gateway_api import route, rule

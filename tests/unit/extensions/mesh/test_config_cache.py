@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvstore.extensions.mesh.access import Action, AuthorizationRule, MutualTls
 from kvstore.extensions.mesh.config_cache import ConfigCache
-from kvstore.extensions.mesh.manifest_parser import encode
+from kvstore.extensions.mesh.manifests.parser import encode
 from kvstore.extensions.mesh.names import ResourceName
+from kvstore.extensions.mesh.resources.access import Action, AuthorizationRule, MutualTls
 from tests.unit.extensions.mesh.builders import document, route
 
 

@@ -9,11 +9,11 @@ import pytest
 
 from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, GatewayReport
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.workloads import ServiceView, Workload
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.workloads import ServiceView, Workload
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.names import ServiceName
 from tests.support.gateway_api import document
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.extensions.mesh.cli import views
-from kvstore.extensions.mesh.diff import diff
+from kvstore.extensions.mesh.manifests.diff import diff
 from kvstore.extensions.mesh.services import messages
 from tests.unit.extensions.mesh.builders import document, route
 

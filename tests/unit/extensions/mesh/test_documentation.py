@@ -11,8 +11,8 @@ from kvstore.extensions.mesh import documentation
 from kvstore.extensions.mesh.documentation import messages
 from kvstore.extensions.mesh.gateway_api import documentation as gateway_api_page
 from kvstore.extensions.mesh.gateway_api import schema as gateway_api
-from kvstore.extensions.mesh.manifest_parser import SCHEMA
-from kvstore.extensions.mesh.model import Kind
+from kvstore.extensions.mesh.manifests.parser import SCHEMA
+from kvstore.extensions.mesh.resources.model import Kind
 
 DOCS = Path(__file__).resolve().parents[4] / "docs" / "reference"
 PAGES = {

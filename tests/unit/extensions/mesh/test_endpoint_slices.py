@@ -9,16 +9,16 @@ import yaml
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.extensions.mesh.common_types import TLS_MODE, Protocol
 from kvstore.extensions.mesh.envoy.backends import backend_of
 from kvstore.extensions.mesh.envoy.push_context import PushContext, TranslationContext
 from kvstore.extensions.mesh.explain.descriptions import describe_subject
 from kvstore.extensions.mesh.explain.explanation import explain
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import decode, encode, read
-from kvstore.extensions.mesh.model import AnyResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.workloads import ServiceView, Workload
+from kvstore.extensions.mesh.manifests.parser import decode, encode, read
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.workloads import ServiceView, Workload
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE, Protocol
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.extensions.mesh.xds.invalidation import scope_of_change
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import ServiceName

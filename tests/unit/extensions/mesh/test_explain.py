@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.mesh.access import AuthorizationPolicy
 from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.explain import Explanation, explain
 from kvstore.extensions.mesh.explain.access import admission
 from kvstore.extensions.mesh.explain.descriptions import describe_subject, format_duration_ms
 from kvstore.extensions.mesh.issuers import format_key_status
-from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyResource, of_kind
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.access import AuthorizationPolicy
+from kvstore.extensions.mesh.resources.model import AnyResource, of_kind
 from kvstore.model.instances import ISSUERS, Status
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.sample_mesh import instance, services

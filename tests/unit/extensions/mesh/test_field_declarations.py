@@ -5,7 +5,7 @@ from typing import Annotated, NamedTuple
 
 import pytest
 
-from kvstore.base.strict_yaml import node_from_json
+from kvstore.base.parsing.strict_yaml import node_from_json
 from kvstore.extensions.mesh.documentation import tables
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.schema.fields import Field, InvalidFieldsError, Message, Reader

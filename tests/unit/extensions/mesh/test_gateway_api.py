@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.extensions.mesh.common_types import is_match
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import ParseResult, decode, encode, read
+from kvstore.extensions.mesh.manifests.parser import ParseResult, decode, encode, read
 from kvstore.extensions.mesh.names import Host, Scope
-from kvstore.extensions.mesh.policies import Caller, Policies
-from kvstore.extensions.mesh.precedence import virtual_service_of
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.precedence import virtual_service_of
+from kvstore.extensions.mesh.resources.common_types import is_match
 from kvstore.model.names import ServiceName
 
 VERSION = "gateway.networking.k8s.io/v1"

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
-from kvstore.extensions.mesh.gateway_selection import DEDICATED_LABEL, why_unserved
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import authorization_policies_of, selected
+from kvstore.extensions.mesh.policy.gateway_selection import DEDICATED_LABEL, why_unserved
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import authorization_policies_of, selected
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
 from tests.support.gateway_api import document, gateway, listener
 
 ISTIO = """

@@ -19,10 +19,10 @@ from kvstore.extensions.mesh.envoy.gateway.tls import secret_of
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient, client_of_node
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.gateways import gateway_metadata
 from tests.support.sample_mesh import SHOP, instance, services, sidecar

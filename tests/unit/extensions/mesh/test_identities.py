@@ -11,8 +11,8 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.rbac.v3.rbac_pb2 import Principal
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.principals import account_like, request_principal
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
 from tests.unit.extensions.mesh.builders import reading
 
 EXACT, PREFIX, SUFFIX = Match.EXACT, Match.PREFIX, Match.SUFFIX

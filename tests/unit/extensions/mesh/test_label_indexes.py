@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import product
 
-from kvstore.extensions.mesh.common_types import matches_labels
 from kvstore.extensions.mesh.lint.warning import describe_label_values
-from kvstore.extensions.mesh.policies import SelectorIndex
-from kvstore.extensions.mesh.workloads import Workload, WorkloadIndex
+from kvstore.extensions.mesh.policy.policies import SelectorIndex
+from kvstore.extensions.mesh.policy.workloads import Workload, WorkloadIndex
+from kvstore.extensions.mesh.resources.common_types import matches_labels
 from tests.unit.extensions.mesh.builders import document
 
 VALUES = {

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope, identity_of
-from kvstore.extensions.mesh.registry_entries import Locality
-from kvstore.extensions.mesh.workloads import ServiceView, Workload, labels_of, service_view
+from kvstore.extensions.mesh.policy.workloads import ServiceView, Workload, labels_of, service_view
+from kvstore.extensions.mesh.resources.registry_entries import Locality
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 from tests.unit.extensions.mesh.builders import document, route

@@ -7,18 +7,18 @@ import json
 
 import pytest
 
-from kvstore.extensions.mesh.access import Action, MutualTls
-from kvstore.extensions.mesh.common_types import Match, Protocol, StringMatch
-from kvstore.extensions.mesh.manifest_parser import decode, encode, read
+from kvstore.extensions.mesh.manifests.parser import decode, encode, read
 from kvstore.extensions.mesh.names import ResourceName, Scope
-from kvstore.extensions.mesh.registry_entries import Resolution, lookup_of
-from kvstore.extensions.mesh.routing import (
+from kvstore.extensions.mesh.resources.access import Action, MutualTls
+from kvstore.extensions.mesh.resources.common_types import Match, Protocol, StringMatch
+from kvstore.extensions.mesh.resources.registry_entries import Resolution, lookup_of
+from kvstore.extensions.mesh.resources.routing import (
     Destination,
     HttpMatch,
     weighted_targets,
 )
+from kvstore.extensions.mesh.resources.traffic import Balance, ClientTlsMode
 from kvstore.extensions.mesh.schema import fields
-from kvstore.extensions.mesh.traffic import Balance, ClientTlsMode
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.sizes import sized
 from tests.unit.extensions.mesh.builders import document, route

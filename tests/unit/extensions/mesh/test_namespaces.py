@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.extensions.mesh.apply_plan import Manifest, load
-from kvstore.extensions.mesh.manifest_parser import decode, encode, read
+from kvstore.extensions.mesh.manifests.apply_plan import Manifest, load
+from kvstore.extensions.mesh.manifests.parser import decode, encode, read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 
 API = "apiVersion: gateway.networking.k8s.io/v1"
 NAME = "kubernetes.io/metadata.name"

@@ -9,9 +9,9 @@ import pytest
 
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.gateway.host_routes import longest_first
-from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
+from kvstore.extensions.mesh.resources.routing import HttpMatch, HttpRoute
 from tests.support.sizes import sized
 
 PATHS = ("/", "/a", "/A", "/a/b", "/a/b/c", "/b", "/b/a")

@@ -9,8 +9,6 @@ from urllib.parse import unquote
 import pytest
 import re2
 
-from kvstore.extensions.mesh.access import AuthorizationPolicy
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     RouteEntry,
     paths_for_host,
@@ -19,16 +17,18 @@ from kvstore.extensions.mesh.envoy.gateway.host_routes import (
 from kvstore.extensions.mesh.explain.request import Request, normalized_path
 from kvstore.extensions.mesh.explain.rules import Attributes
 from kvstore.extensions.mesh.explain.verdicts import Enforcer, Outcome, decide
-from kvstore.extensions.mesh.model import of_kind
 from kvstore.extensions.mesh.names import Scope, parse_host
-from kvstore.extensions.mesh.path_normalization import (
+from kvstore.extensions.mesh.policy.path_normalization import (
     LITERAL_CHARS_MAX,
     PathNormalization,
     ambiguous_paths,
 )
-from kvstore.extensions.mesh.precedence import JwtRules
-from kvstore.extensions.mesh.routing import HttpMatch, HttpRoute, RegexRewrite, Rewrite
-from kvstore.extensions.mesh.settings import MeshSettings
+from kvstore.extensions.mesh.policy.precedence import JwtRules
+from kvstore.extensions.mesh.resources.access import AuthorizationPolicy
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
+from kvstore.extensions.mesh.resources.model import of_kind
+from kvstore.extensions.mesh.resources.routing import HttpMatch, HttpRoute, RegexRewrite, Rewrite
+from kvstore.extensions.mesh.resources.settings import MeshSettings
 from tests.unit.extensions.mesh.builders import document
 
 PARTS = ("a", "b", "/", "%2F", "..", "%61", ";", "%3A")

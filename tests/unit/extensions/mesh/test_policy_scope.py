@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.extensions.mesh.access import Action, MutualTls
-from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.explain.rules import Attributes, evaluate, matches
-from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
     jwt_rules_of,
     mutual_tls_of,
 )
+from kvstore.extensions.mesh.resources.access import Action, MutualTls
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
+from kvstore.extensions.mesh.resources.model import AnyResource
 from tests.unit.extensions.mesh.builders import document
 
 

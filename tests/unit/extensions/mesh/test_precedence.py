@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.extensions.mesh.access import MutualTls
-from kvstore.extensions.mesh.merging import traffic_policy_of
 from kvstore.extensions.mesh.names import Host, ResourceName, Scope, host_of_service, parse_host
-from kvstore.extensions.mesh.policies import Caller, Policies
-from kvstore.extensions.mesh.precedence import (
+from kvstore.extensions.mesh.policy.merging import traffic_policy_of
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
     destination_rule_of,
     mutual_tls_of,
@@ -18,6 +17,7 @@ from kvstore.extensions.mesh.precedence import (
     service_entry_of,
     virtual_service_of,
 )
+from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.model.names import ServiceName
 from tests.unit.extensions.mesh.builders import document, route
 

@@ -14,11 +14,11 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.explain import Explanation, explain
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import ParseResult, read
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import ParseResult, read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.workloads import service_view
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.workloads import service_view
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName
 from tests.support.sample_mesh import SHOP, instance, services, sidecar

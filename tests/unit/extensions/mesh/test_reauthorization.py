@@ -15,9 +15,13 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.limits import REPORT_PATH_CHARS_MAX
-from kvstore.extensions.mesh.model import AnyResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream, parse_stream_report
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.reauthorization import (
+    ActiveRules,
+    OpenStream,
+    parse_stream_report,
+)
+from kvstore.extensions.mesh.resources.model import AnyResource
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
 

@@ -18,9 +18,9 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.explain.explanation import explain
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.model import AnyResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.workloads import service_view
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.workloads import service_view
+from kvstore.extensions.mesh.resources.model import AnyResource
 from tests.support.sample_mesh import IN_MESH, SHOP, instance, proxyless_client, services, sidecar
 from tests.unit.extensions.mesh.builders import document, reading
 

@@ -13,13 +13,13 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
-from kvstore.extensions.mesh.call_policy import call_policy
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import ParseResult, decode, encode, read
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import ParseResult, decode, encode, read
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.call_policy import call_policy
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.names import ServiceName
 from tests.support import gateway_api
 from tests.support.sample_mesh import proxyless_client, sidecar

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 import yaml
 
-from kvstore.extensions.mesh.common_types import CREDENTIALS_LABEL, GATEWAY_LABELS
 from kvstore.extensions.mesh.gateway_reports import GatewayReport, RunningGateway, running_gateways
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.manifests.parser import read
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.workloads import service_view
 from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks
+from kvstore.extensions.mesh.resources.common_types import CREDENTIALS_LABEL, GATEWAY_LABELS
 from kvstore.extensions.mesh.status.context import CONTROLLER_NAME, StatusContext
 from kvstore.extensions.mesh.status.reporter import StatusReporter
 from kvstore.extensions.mesh.status.summary import sections, summarize, unmet
-from kvstore.extensions.mesh.workloads import service_view
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
 from tests.support.gateway_api import document, gateway, listener, route, rule

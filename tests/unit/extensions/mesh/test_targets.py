@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.extensions.mesh.call_policy import CallPolicy, Share, call_policy
 from kvstore.extensions.mesh.lint.targets import UNSUPPORTED_FIELDS, ClientType, unsupported
-from kvstore.extensions.mesh.manifest_parser import SCHEMA
+from kvstore.extensions.mesh.manifests.parser import SCHEMA
 from kvstore.extensions.mesh.names import host_of_service
-from kvstore.extensions.mesh.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.call_policy import CallPolicy, Share, call_policy
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.resources.traffic import Balance, OutlierDetection
 from kvstore.extensions.mesh.schema.fields import ListOf, MapOf, Message
-from kvstore.extensions.mesh.traffic import Balance, OutlierDetection
 from kvstore.model.names import ServiceName
 from tests.unit.extensions.mesh.builders import document
 

@@ -20,13 +20,13 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
-from kvstore.extensions.mesh.common_types import APP_PORTS_KEY, TLS_MODE
 from kvstore.extensions.mesh.envoy.node_metadata import Address, Inbound, XdsClient, client_of_node
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.model import AnyResource
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.common_types import APP_PORTS_KEY, TLS_MODE
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName, ValidationError
 from tests.support.sample_mesh import IN_MESH, SHOP, instance, proxyless_client, services, sidecar

@@ -12,16 +12,16 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from envoy.config.listener.v3.listener_pb2 import Listener
 
-from kvstore.extensions.mesh.common_types import Labels
 from kvstore.extensions.mesh.envoy.node_metadata import with_announced_upstreams
 from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.explain.explanation import explain
 from kvstore.extensions.mesh.lint import check
-from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyResource
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.manifests.parser import read
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.common_types import Labels
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.names import ValidationError
 from tests.support.event_loops import in_real_time
 from tests.support.sample_mesh import SHOP, sidecar

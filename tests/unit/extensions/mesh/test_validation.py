@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from tests.unit.extensions.mesh.builders import reading, route
 
 TO = "route: [{destination: {host: payment}}]"

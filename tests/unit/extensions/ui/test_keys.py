@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.base import request_budget
+from kvstore.base.network import request_budget
 from tests.support.event_loops import on_loop
 from tests.support.frontends import Frontends
 from tests.support.site import site

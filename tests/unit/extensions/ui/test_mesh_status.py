@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from kvstore.extensions.mesh.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.proxies import GatewayAck
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from tests.support.event_loops import on_loop
 from tests.support.gateway_api import gateway

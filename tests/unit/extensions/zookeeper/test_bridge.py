@@ -11,8 +11,8 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.extensions.zookeeper.bridge import Bridge
-from kvstore.extensions.zookeeper.bridge_ownership import Ownership
+from kvstore.extensions.zookeeper.bridge.bridge import Bridge
+from kvstore.extensions.zookeeper.bridge.ownership import Ownership
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName

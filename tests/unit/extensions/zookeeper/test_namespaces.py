@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.extensions.zookeeper.bridge import Bridge
+from kvstore.extensions.zookeeper.bridge.bridge import Bridge
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.model.instances import Instance
 from kvstore.pb.rpc_pb2 import PutRequest

@@ -15,7 +15,7 @@ from kvstore.extensions.zookeeper import pipeline, reads
 from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.pb import rpc_pb2
-from kvstore.store.node import features
+from kvstore.store.node.maintenance import features
 from kvstore.store.statemachine import CommandKind, Job, write_txn
 from kvstore.store.statemachine.znodes import (
     Acl,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.listeners import ConnectionListener
+from kvstore.base.network.listeners import ConnectionListener
 from kvstore.model.checks.spec import BadCheckError, HttpProbe
 from kvstore.model.checks.target_policy import ANYWHERE, TargetError, TargetPolicy, allowed, network
 from tests.support.event_loops import on_loop

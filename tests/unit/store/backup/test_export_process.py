@@ -13,7 +13,7 @@ from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from tests.unit.store.statemachine.kit import Bench
 
 

@@ -15,11 +15,11 @@ import msgpack
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.proposals import RequestIds
-from kvstore.store.node.read_queue import Read
+from kvstore.store.node.reads.queue import Read
 from kvstore.store.node.timing import Timing
+from kvstore.store.node.writes.proposals import RequestIds
 from kvstore.store.statemachine import CommandKind, Member, StateMachine, StateView
-from kvstore.store.storage.wal import WalBatch
+from kvstore.store.storage.wal.log import WalBatch
 from kvstore.store.watch.hub import WatchHub
 from raft.limits import APPEND_BYTES_MAX, INFLIGHT_BYTES_MAX, UNCOMMITTED_BYTES_MAX
 from raft.messages import Message, from_wire, to_wire

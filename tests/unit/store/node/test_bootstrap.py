@@ -22,10 +22,10 @@ from kvstore.store.node.errors import (
     StopKind,
 )
 from kvstore.store.node.host import OsHost
-from kvstore.store.node.member_checks import cluster_id_of
+from kvstore.store.node.membership.checks import cluster_id_of
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DirectoryLockedError, WalMissingError
-from kvstore.store.storage.wal import Wal
+from kvstore.store.storage.wal.log import Wal
 from raft.types import HardState
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of

@@ -12,13 +12,13 @@ from typing import cast
 
 import pytest
 
-from kvstore.store.node.busy_polling import BusyPolling, has_cpu_quota
 from kvstore.store.node.limits import (
     BUSY_POLL_BACKOFF_S,
     BUSY_POLL_STREAK,
     BUSY_POLL_WINDOW_S,
     CPU_CONTENTION_S,
 )
+from kvstore.store.node.writes.busy_polling import BusyPolling, has_cpu_quota
 
 
 class _Loop:

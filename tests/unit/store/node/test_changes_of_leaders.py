@@ -7,8 +7,8 @@ import random
 import pytest
 
 from kvstore import errors
-from kvstore.store.node import proposals
-from kvstore.store.node.member_checks import conf_change
+from kvstore.store.node.membership.checks import conf_change
+from kvstore.store.node.writes import proposals
 from kvstore.store.statemachine import Member
 from raft.messages import ForwardProposal
 from raft.types import ConfChangeKind

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import cast
 
-from kvstore.store.node.commit_notices import CommitNotifier
 from kvstore.store.node.limits import FOLLOWER_ACTIVE_S, NOTICE_DELAY_S
+from kvstore.store.node.replication.commit_notices import CommitNotifier
 from raft.messages import Append, CommitNotice, ForwardRead, Message
 from tests.unit.store.node.manual_loop import HandLoop
 

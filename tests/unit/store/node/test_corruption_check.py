@@ -13,7 +13,7 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.corruption_check import UNKNOWN_MEMBER, outvoted
+from kvstore.store.node.maintenance.corruption_check import UNKNOWN_MEMBER, outvoted
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST
 from kvstore.store.statemachine import CommandKind
@@ -26,7 +26,9 @@ from tests.unit.store.node.nodes import Nodes, put, running
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.statemachine.hashing.HASH_CHUNK_RECORDS", 3)
-    monkeypatch.setattr("kvstore.store.node.corruption_check.CORRUPTION_CHECK_DELAY_S", 0.0)
+    monkeypatch.setattr(
+        "kvstore.store.node.maintenance.corruption_check.CORRUPTION_CHECK_DELAY_S", 0.0
+    )
 
 
 async def filled(nodes: Nodes) -> tuple[Node, list[Node]]:
@@ -135,7 +137,7 @@ async def test_invalid_hash_requests_are_rejected(tmp_path: Path) -> None:
 async def test_corrupt_leader_reports_itself_and_transfers_leadership(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.store.node.maintenance.VERSION_CHECK_S", 0.1)
+    monkeypatch.setattr("kvstore.store.node.maintenance.maintenance.VERSION_CHECK_S", 0.1)
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, others = await filled(nodes)
         damage(leader, 12)

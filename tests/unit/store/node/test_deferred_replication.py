@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.store.node.commit_notices import CommitNotifier
-from kvstore.store.node.deferred_replication import DeferredSender
 from kvstore.store.node.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
+from kvstore.store.node.replication.commit_notices import CommitNotifier
+from kvstore.store.node.replication.deferred import DeferredSender
 from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply
 from raft.types import Entry
 from tests.unit.store.node.manual_loop import HandLoop

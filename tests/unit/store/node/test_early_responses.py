@@ -10,8 +10,8 @@ import pytest
 
 from kvstore import errors
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.early_responses import PredictionError, ResultPredictor
 from kvstore.store.node.limits import EARLY_RESPONSE_ENTRIES
+from kvstore.store.node.writes.early_responses import PredictionError, ResultPredictor
 from kvstore.store.statemachine import CommandKind, Prediction, encode, predict
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal
@@ -234,7 +234,7 @@ def test_wrong_prediction_stops_the_member() -> None:
             else prediction
         )
 
-    with patch("kvstore.store.node.early_responses.predict", wrong_prediction):
+    with patch("kvstore.store.node.writes.early_responses.predict", wrong_prediction):
         delete_all(cluster, leader)
         run_iterations(leader)
         put = cluster.put(leader, b"x")
@@ -377,14 +377,14 @@ def entry(index: int, size: int = 0) -> Entry:
 
 
 def test_predictions_are_limited_by_entry_count_and_size() -> None:
-    with patch("kvstore.store.node.early_responses.MAX_PREDICTED_ENTRIES", 10):
+    with patch("kvstore.store.node.writes.early_responses.MAX_PREDICTED_ENTRIES", 10):
         predictor = ResultPredictor()
         predictor.anchor(1, 1)
         prediction = predictor.predict([entry(index) for index in range(1, 30)])
         assert [result.revision for result in prediction] == list(range(2, 12))
         predictor.check(2, prediction[:4])
         assert len(predictor.predict([entry(index) for index in range(12, 30)])) == 4
-    with patch("kvstore.store.node.early_responses.MAX_PREDICTED_BYTES", 1_000):
+    with patch("kvstore.store.node.writes.early_responses.MAX_PREDICTED_BYTES", 1_000):
         predictor = ResultPredictor()
         predictor.anchor(1, 1)
         assert len(predictor.predict([entry(index, 400) for index in range(2, 30)])) == 3

@@ -402,8 +402,8 @@ async def test_responses_with_only_a_member_list_are_accepted(tmp_path: Path) ->
 async def test_leader_warns_until_all_initial_members_have_started(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.store.node.join_check.UNSTARTED_MEMBERS_WARN_S", 25)
-    caplog.set_level(logging.WARNING, "kvstore.store.node.join_check")
+    monkeypatch.setattr("kvstore.store.node.membership.join_check.UNSTARTED_MEMBERS_WARN_S", 25)
+    caplog.set_level(logging.WARNING, "kvstore.store.node.membership.join_check")
     nodes = Nodes(tmp_path, heartbeat_ms=1000, election_ms=5000)
     both = [asyncio.ensure_future(nodes.start(name, nodes.urls(*"abc"))) for name in "ab"]
     await asyncio.gather(*both)

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from kvstore.errors import Code, EtcdError
-from kvstore.store.node import maintenance
 from kvstore.store.node.errors import StopKind
+from kvstore.store.node.maintenance import maintenance
 from kvstore.store.statemachine.features import KNOWN
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async

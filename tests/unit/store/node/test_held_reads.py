@@ -19,7 +19,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.store.node.limits import UNPINNED_READS
-from kvstore.store.node.read_queue import Read, ReadJobs
+from kvstore.store.node.reads.queue import Read, ReadJobs
 from kvstore.store.statemachine import CommandKind, znodes
 from kvstore.store.statemachine.features import KNOWN, ZOOKEEPER, features_payload
 from kvstore.store.statemachine.limits import SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from kvstore.store.node.learner_relay import source_of
 from kvstore.store.node.limits import LEARNER_FAN_OUT
+from kvstore.store.node.replication.learner_relay import source_of
 
 
 def test_relay_tree_has_limited_fanout_and_is_rooted_at_the_leader() -> None:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.store.node.learner_staleness import LearnerStaleness
+from kvstore.store.node.reads.learner_staleness import LearnerStaleness
 
 
 def confirmed_at_100(*, bound_s=60.0, learner=True, auth=True, read_takes_s=0.0):

@@ -16,7 +16,7 @@ from kvstore.store.node.limits import (
     HELD_TICKS,
 )
 from kvstore.store.node.member import MemberCore
-from kvstore.store.node.member_checks import conf_change
+from kvstore.store.node.membership.checks import conf_change
 from kvstore.store.node.timing import timeout_error
 from kvstore.store.statemachine import CommandKind, Member, StateMachine
 from raft.messages import Message, ReadReply

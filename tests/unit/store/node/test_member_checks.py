@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import EtcdError
-from kvstore.store.node.member_checks import (
+from kvstore.store.node.membership.checks import (
     MembershipValidator,
     cluster_id_of,
     learner_ready,

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import EtcdError
-from kvstore.store.node.membership_propagation import MembershipPropagation
+from kvstore.store.node.membership.propagation import MembershipPropagation
 from kvstore.store.node.transport import Cluster
 from kvstore.store.statemachine import Member
 from tests.support.event_loops import run_simulated

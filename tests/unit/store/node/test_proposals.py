@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvstore.store.node import limits
-from kvstore.store.node.maintenance import PeriodicCompaction
-from kvstore.store.node.proposals import Proposals, RequestIds
+from kvstore.store.node.maintenance.maintenance import PeriodicCompaction
+from kvstore.store.node.writes.proposals import Proposals, RequestIds
 
 
 def test_request_ids_wrap_around_and_include_the_member_id() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.errors import NO_SPACE, EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.registry.health_reserve import submit_health
+from kvstore.registry.health.reserve import submit_health
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from tests.support.event_loops import on_loop

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.errors import STOPPED, TIMEOUT, TOO_MANY_REQUESTS, EtcdError
 from kvstore.store.node import limits
-from kvstore.store.node.read_queue import Read, ReadJobs
+from kvstore.store.node.reads.queue import Read, ReadJobs
 from kvstore.store.statemachine import StateMachine, StateView
 from tests.unit.store.node.dict_store import DictStore
 
@@ -146,7 +146,7 @@ def test_no_read_starts_while_paused_and_all_can_be_abandoned(reads: Reads) -> N
 def test_reads_beyond_the_queue_limit_are_rejected(
     reads: Reads, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.store.node.read_queue.MAX_WAITING_READS", 2)
+    monkeypatch.setattr("kvstore.store.node.reads.queue.MAX_WAITING_READS", 2)
     for short in (False, True):
         for number in range(3):
             reads.add(f"{short} {number}", short=short)

@@ -22,7 +22,6 @@ from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError,
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.limits import HEALTHY_CONNECTION_S, SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
 from kvstore.store.node.node import Node
-from kvstore.store.storage import verification, wal_scan
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     CopyCanceledError,
@@ -30,7 +29,9 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
     WalMissingError,
 )
-from kvstore.store.storage.wal_remains import readable_headers
+from kvstore.store.storage.lmdb import verification
+from kvstore.store.storage.wal import scan as wal_scan
+from kvstore.store.storage.wal.remains import readable_headers
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async

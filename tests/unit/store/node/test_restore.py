@@ -13,7 +13,7 @@ import pytest
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.restore import RestoreError, restore
 from kvstore.store.node.node import Node
-from kvstore.store.storage.wal import WalIdentity
+from kvstore.store.storage.wal.log import WalIdentity
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async

@@ -58,7 +58,9 @@ IDENTITY_SETTINGS = {
 async def test_revisions_beyond_the_retention_are_compacted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.store.node.maintenance.REVISION_COMPACTION_CHECK_S", 0.02)
+    monkeypatch.setattr(
+        "kvstore.store.node.maintenance.maintenance.REVISION_COMPACTION_CHECK_S", 0.02
+    )
     settings = {"auto_compaction_mode": "revision", "auto_compaction_retention": 10.0}
     async with running(tmp_path, "a", **settings) as nodes:
         node = nodes.by_name["a"]

@@ -104,7 +104,9 @@ async def test_follower_protects_its_smaller_quota_after_a_restart(
 async def test_skipped_revisions_do_not_count_as_retained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.store.node.maintenance.REVISION_COMPACTION_CHECK_S", 0.05)
+    monkeypatch.setattr(
+        "kvstore.store.node.maintenance.maintenance.REVISION_COMPACTION_CHECK_S", 0.05
+    )
     settings = {"auto_compaction_mode": "revision", "auto_compaction_retention": 10.0}
     async with running(tmp_path, "a", **settings) as nodes:
         node = nodes.by_name["a"]

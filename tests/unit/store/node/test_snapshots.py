@@ -13,7 +13,7 @@ from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
 from tests.support.event_loops import on_loop

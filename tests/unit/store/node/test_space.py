@@ -178,9 +178,11 @@ async def test_other_alarms_need_an_operator(
 ) -> None:
     if case == "old member":
         known = {name: "1.0.0" for name in features.KNOWN if name != SPACE_MANAGEMENT}
-        monkeypatch.setattr("kvstore.store.node.features.KNOWN", {**known, SPACE_MANAGEMENT: ""})
         monkeypatch.setattr(
-            "kvstore.store.node.features.FeatureNegotiator._list_supported",
+            "kvstore.store.node.maintenance.features.KNOWN", {**known, SPACE_MANAGEMENT: ""}
+        )
+        monkeypatch.setattr(
+            "kvstore.store.node.maintenance.features.FeatureNegotiator._list_supported",
             lambda *_: asyncio.sleep(0, list(known)),
         )
     settings = MANUAL if case == "no compaction by size" else BY_SIZE

@@ -490,7 +490,7 @@ async def test_localhost_binds_one_address_without_ipv6(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Many containers have no IPv6 loopback address."""
-    monkeypatch.setattr("kvstore.base.sockets._has_ipv6_loopback", lambda: False)
+    monkeypatch.setattr("kvstore.base.network.sockets._has_ipv6_loopback", lambda: False)
     listening = server.PeerServer(None)  # type: ignore[arg-type]
     await listening.start(Address("localhost", free_ports(1)[0], tls=False))
     assert len(listening.ports) == 1

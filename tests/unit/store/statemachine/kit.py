@@ -30,7 +30,7 @@ from kvstore.store.statemachine import (
     run,
 )
 from kvstore.store.statemachine.command import encode_as
-from kvstore.store.statemachine.compaction import keep_hash
+from kvstore.store.statemachine.compaction.sweep import keep_hash
 from kvstore.store.storage.store import Store
 from raft.types import ConfChange, Entry, EntryKind
 
@@ -58,7 +58,7 @@ Setting = tuple[ModuleType, str]
 
 def _resolve(values: dict[str, int]) -> dict[Setting, int]:
     """Resolves "module.name" keys to (state machine module, name) pairs."""
-    parts = ((name.split("."), value) for name, value in values.items())
+    parts = ((name.rsplit(".", 1), value) for name, value in values.items())
     return {
         (import_module(f"kvstore.store.statemachine.{module}"), name): value
         for (module, name), value in parts
@@ -70,9 +70,9 @@ _TINY = _resolve(
         "live_counts.COUNT_SEGMENT_KEYS": 2,
         "live_counts.SLICE_COUNTED": 2,
         "mvcc.STALE_RUN": 1,
-        "ranges.RANGE_CACHE_KEYS": 1,
-        "ranges.SLICE_RECORDS": 2,
-        "ranges.SLICE_VALUES": 2,
+        "reads.ranges.RANGE_CACHE_KEYS": 1,
+        "reads.ranges.SLICE_RECORDS": 2,
+        "reads.ranges.SLICE_VALUES": 2,
         "txn.SLICE_OPERATIONS": 1,
         "txn.SLICE_VALUES": 1,
         "write_txn.SLICE_DELETES": 1,
@@ -87,13 +87,13 @@ _TINY = _resolve(
 
 _ALONG_KEYS = _resolve(
     {
-        "key_sweep.KEY_SWEEP_LISTED": 3,
-        "key_sweep.KEY_SWEEP_LOOKS": 1,
-        "key_sweep.KEY_SWEEP_REMOVALS": 1,
-        "key_sweep.KEY_SWEEP_VERSIONS": 0,
-        "key_sweep.REMOVAL_LOOKS": 1000,
-        "key_sweep._LIST_ITEMS": 2,
-        "key_sweep._SORTED": 2,
+        "compaction.key_sweep.KEY_SWEEP_LISTED": 3,
+        "compaction.key_sweep.KEY_SWEEP_LOOKS": 1,
+        "compaction.key_sweep.KEY_SWEEP_REMOVALS": 1,
+        "compaction.key_sweep.KEY_SWEEP_VERSIONS": 0,
+        "compaction.key_sweep.REMOVAL_LOOKS": 1000,
+        "compaction.key_sweep._LIST_ITEMS": 2,
+        "compaction.key_sweep._SORTED": 2,
     }
 )
 

@@ -9,7 +9,7 @@ import pytest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.store.statemachine import StateMachine, run
-from kvstore.store.statemachine.key_listing import KeyFolder, KeyListing
+from kvstore.store.statemachine.reads.key_listing import KeyFolder, KeyListing
 from kvstore.store.statemachine.tables import prefix_end
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench
@@ -20,7 +20,7 @@ KEYS = (b"a", b"a/", b"a/b", b"a/b/c", b"a/b/d", b"a/c", b"a/d/e/f", b"a/\xff/g"
 @pytest.fixture(params=(4_000, 2))
 def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
     """Runs each test with large scan steps and with minimal ones."""
-    monkeypatch.setattr("kvstore.store.statemachine.key_listing.SLICE_RECORDS", request.param)
+    monkeypatch.setattr("kvstore.store.statemachine.reads.key_listing.SLICE_RECORDS", request.param)
     bench = Bench(MemoryStore(StateMachine.TABLES))
     bench.apply_all(PutRequest(key=key, value=b"1") for key in (*KEYS, b"a/b/gone"))
     bench.apply_all(PutRequest(key=key, value=b"2") for key in KEYS[:4])
@@ -62,7 +62,7 @@ def test_listing_can_be_paginated(bench: Bench) -> None:
 
 @pytest.mark.patches
 def test_large_folder_count_is_capped(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.store.statemachine.key_listing.FOLDER_COUNTED", 2)
+    monkeypatch.setattr("kvstore.store.statemachine.reads.key_listing.FOLDER_COUNTED", 2)
     with bench.machine.view() as view:
         first, last = run(view.list_level((b"a", b"c"), 0, b"/", 9)).folders
         assert first.prefix == b"a/"

@@ -183,7 +183,7 @@ def test_unneeded_responses_are_not_built(bench: Bench) -> None:
             RequestOp(request_put=PutRequest(key=b"a", prev_kv=True)),
         ]
     )
-    with patch("kvstore.store.statemachine.ranges.RangeReader.range") as ranged:
+    with patch("kvstore.store.statemachine.reads.ranges.RangeReader.range") as ranged:
         result = bench.apply(request, waiting={99})
     assert (result.request_id, result.revision, result.body) == (1, 3, b"")
     assert not ranged.called

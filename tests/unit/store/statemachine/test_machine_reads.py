@@ -15,7 +15,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.statemachine import CommandKind, Member, StateMachine
 from kvstore.store.statemachine.limits import COUNT_CACHE_ENTRIES
-from kvstore.store.statemachine.ranges import CountCache
+from kvstore.store.statemachine.reads.ranges import CountCache
 from kvstore.store.statemachine.tables import LEASES, REVISIONS, revision_key
 from kvstore.store.storage.errors import StoreCorruptError
 from tests.support.memory_store import MemoryReadTxn, MemoryStore

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.store.statemachine import limits
-from kvstore.store.statemachine.overwritten import NEVER, Overwritten
+from kvstore.store.statemachine.compaction.overwritten import NEVER, Overwritten
 from tests.support.sizes import nightly, seeds
 from tests.unit.store.statemachine.kit import Bench
 from tests.unit.store.statemachine.stores import open_store

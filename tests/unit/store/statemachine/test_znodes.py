@@ -23,7 +23,6 @@ from kvstore.store.statemachine import (
     CommandKind,
     Principal,
     StateMachine,
-    key_listing,
     keys_named,
     predict,
     run,
@@ -31,7 +30,8 @@ from kvstore.store.statemachine import (
 )
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from kvstore.store.statemachine.features import ZOOKEEPER, ZOOKEEPER_DISABLED
-from kvstore.store.statemachine.folder_cache import FolderCache
+from kvstore.store.statemachine.reads import key_listing
+from kvstore.store.statemachine.reads.folder_cache import FolderCache
 from kvstore.store.statemachine.znodes import (
     OPEN_ACL,
     READ_ACL,

@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from kvstore.store.storage.disk import Disk, OsDisk, make_directory
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import Store
 from tests.sim.disk import DiskSession, VirtualDisk
 from tests.sim.prng import Prng

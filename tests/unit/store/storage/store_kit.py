@@ -7,7 +7,7 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import Store, TableSpec
 from tests.support.memory_store import MemoryStore
 

@@ -9,13 +9,13 @@ import lmdb
 import pytest
 
 from kvstore.store.storage.check import check_data_dir
-from kvstore.store.storage.checksummed import append_checksum, table_seed
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.layout import Layout, StoreMark
-from kvstore.store.storage.lmdb_store import LmdbStore, tail_name
+from kvstore.store.storage.lmdb.checksummed import append_checksum, table_seed
+from kvstore.store.storage.lmdb.store import LmdbStore, tail_name
 from kvstore.store.storage.snapshot import SnapshotHeader, write_snapshot
 from kvstore.store.storage.store import TableSpec
-from kvstore.store.storage.wal import Wal, WalIdentity
+from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.types import ConfState, Entry, HardState
 from tests.unit.store.storage.store_kit import begin_file
 

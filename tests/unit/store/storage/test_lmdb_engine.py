@@ -13,11 +13,11 @@ import pytest
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.host import OsHost
-from kvstore.store.storage import lmdb_engine
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import IncompatibleEngineError, StoreCorruptError
 from kvstore.store.storage.layout import Layout
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb import engine as lmdb_engine
+from kvstore.store.storage.lmdb.store import LmdbStore
 from tests.support.sizes import nightly
 from tests.unit.store.storage.store_kit import TABLES, begin_file, fill, keys_of
 
@@ -53,7 +53,7 @@ def test_a_file_is_opened_by_the_engine_that_wrote_it(tmp_path: Path, major: int
 def test_new_file_uses_oldest_engine_regardless_of_default(tmp_path: Path, preferred: str) -> None:
     script = (
         "import sys; from pathlib import Path; "
-        "from kvstore.store.storage.lmdb_store import LmdbStore; "
+        "from kvstore.store.storage.lmdb.store import LmdbStore; "
         "from kvstore.store.storage.store import TableSpec; "
         "LmdbStore(Path(sys.argv[1]), (TableSpec('plain'), TableSpec('long', True))).close()"
     )

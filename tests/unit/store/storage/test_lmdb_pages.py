@@ -16,17 +16,17 @@ from unittest.mock import Mock
 import lmdb
 import pytest
 
-from kvstore.store.storage import verification
 from kvstore.store.storage.errors import (
     DiskError,
     StorageError,
     StoreCorruptError,
     StoreFailedError,
 )
-from kvstore.store.storage.lmdb_pages import PageVerifier, leaf_summarizer
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb import verification
+from kvstore.store.storage.lmdb.pages import PageVerifier, leaf_summarizer
+from kvstore.store.storage.lmdb.store import LmdbStore
+from kvstore.store.storage.lmdb.verification import verify_content, verify_for_start
 from kvstore.store.storage.store import TableSpec, database_names
-from kvstore.store.storage.verification import verify_content, verify_for_start
 from tests.support.builds import environment
 from tests.support.sizes import nightly
 from tests.support.time_limits import within_s
@@ -392,7 +392,7 @@ def test_an_early_check_counts_only_for_an_unchanged_file(
 def test_an_early_check_does_not_delay_the_exit(tmp_path) -> None:
     code = """
 import pathlib, sys, threading
-from kvstore.store.storage import verification
+from kvstore.store.storage.lmdb import verification
 verification._in_subprocess = lambda *_: threading.Event().wait()
 verification._START_IN_THREAD_BYTES = -1
 verification.verify_early(pathlib.Path(sys.argv[1]), ())

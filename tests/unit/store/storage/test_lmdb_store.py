@@ -19,7 +19,6 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvstore.store.storage import lmdb_store
 from kvstore.store.storage.errors import (
     CopyCanceledError,
     StoreCorruptError,
@@ -27,7 +26,8 @@ from kvstore.store.storage.errors import (
     StoreFullError,
 )
 from kvstore.store.storage.limits import PREALLOCATE_BYTES_MAX
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb import store as lmdb_store
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import TableSpec
 
 TABLES = (TableSpec("plain"), TableSpec("long", long_keys=True))
@@ -451,7 +451,7 @@ def test_file_and_copy_always_cover_last_page(path: Path) -> None:
 KILLED = """
 import sys
 from pathlib import Path
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import TableSpec
 store = LmdbStore(Path(sys.argv[1]), (TableSpec("plain"), TableSpec("long", long_keys=True)))
 for number in range(10**9):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import TableSpec, WriteTxn
 
 TABLES = (TableSpec("t", long_keys=True),)

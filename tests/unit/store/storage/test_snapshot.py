@@ -11,7 +11,7 @@ from kvstore.base import faults
 from kvstore.store.storage.disk import File, OsDisk
 from kvstore.store.storage.errors import CopyCanceledError, DiskError, SnapshotCorruptError
 from kvstore.store.storage.limits import THROTTLED_WRITE_BYTES
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import (
     SnapshotHeader,
     SnapshotReceiver,

@@ -16,7 +16,7 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
     StoreFullError,
 )
-from kvstore.store.storage.lmdb_store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.storage.store_kit import LONG_KEYS, TABLES, fill, keys_of, open_image

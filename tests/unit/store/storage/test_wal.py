@@ -11,7 +11,7 @@ import pytest
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DiskError, WalExistsError, WalMissingError
 from kvstore.store.storage.limits import ZERO_AHEAD_BYTES
-from kvstore.store.storage.wal import Wal, log_exists
+from kvstore.store.storage.wal.log import Wal, log_exists
 from raft.types import Entry, HardState
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk, FakeFile
 from tests.unit.store.storage.wal_kit import (

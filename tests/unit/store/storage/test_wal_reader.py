@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.store.storage.disk import File, OsDisk
 from kvstore.store.storage.errors import WalCorruptError
-from kvstore.store.storage.wal import Wal
-from kvstore.store.storage.wal_format import parse_name
-from kvstore.store.storage.wal_index import RecordMark
-from kvstore.store.storage.wal_reader import decode_entries
+from kvstore.store.storage.wal.format import parse_name
+from kvstore.store.storage.wal.index import RecordMark
+from kvstore.store.storage.wal.log import Wal
+from kvstore.store.storage.wal.reader import decode_entries
 from raft.types import Entry
 from tests.support.sizes import seeds
 from tests.unit.store.storage.fake_disk import FakeDisk

@@ -8,9 +8,9 @@ import sys
 import pytest
 
 from kvstore.store.storage.errors import WalCorruptError
-from kvstore.store.storage.wal import SizeMarks, Wal
-from kvstore.store.storage.wal_format import parse_name
-from kvstore.store.storage.wal_scan import scan_log
+from kvstore.store.storage.wal.format import parse_name
+from kvstore.store.storage.wal.log import SizeMarks, Wal
+from kvstore.store.storage.wal.scan import scan_log
 from raft.types import Entry, HardState
 from tests.support.sizes import seeds
 from tests.unit.store.storage.fake_disk import FakeDisk

@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.storage.errors import WalCorruptError
-from kvstore.store.storage.wal import Wal, WalIdentity
-from kvstore.store.storage.wal_format import (
+from kvstore.store.storage.wal.format import (
     HEAD,
     HEADER_BYTES,
     RecordKind,
@@ -22,8 +21,9 @@ from kvstore.store.storage.wal_format import (
     padded,
     read_head,
 )
-from kvstore.store.storage.wal_remains import committed_entries, intact_entries
-from kvstore.store.storage.wal_witness import SLOT_OFFSETS, WITNESS_NAME, read_witness
+from kvstore.store.storage.wal.log import Wal, WalIdentity
+from kvstore.store.storage.wal.remains import committed_entries, intact_entries
+from kvstore.store.storage.wal.witness import SLOT_OFFSETS, WITNESS_NAME, read_witness
 from raft.types import Entry, EntryKind, HardState
 from tests.support.sizes import nightly
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.store.storage.wal import RecoveredLog, Wal, WalIdentity
+from kvstore.store.storage.wal.log import RecoveredLog, Wal, WalIdentity
 from raft.types import Entry, EntryKind, HardState
 from tests.unit.store.storage.fake_disk import FakeDisk
 

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
-from kvstore.extensions.mesh.reauthorization import ActiveRules
+from kvstore.extensions.mesh.policy.reauthorization import ActiveRules
 from kvstore.extensions.mesh.traffic_stats import STATS, Callee, RequestStats, read_stats
 
 T = TypeVar("T")

@@ -20,8 +20,8 @@ from kvstore.agent.interface import AgentExit, StartError
 from kvstore.base.atomic_files import write_atomic
 from kvstore.client import KvError, operations
 from kvstore.client.aio.connection import AsyncConnection
-from kvstore.client.endpoints import Endpoint
-from kvstore.client.tls import Pem
+from kvstore.client.transport.endpoints import Endpoint
+from kvstore.client.transport.tls import Pem
 from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import listening_ip

@@ -29,7 +29,7 @@ from kvstore.base.async_interface import cancel_and_wait
 from kvstore.base.extras import missing_extra
 from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S
 from kvstore.extensions.mesh.issuers import ISSUERS
-from kvstore.extensions.mesh.reauthorization import OpenStream, parse_stream_report
+from kvstore.extensions.mesh.policy.reauthorization import OpenStream, parse_stream_report
 
 _LOG = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from kvstore.extensions.mesh.agent.envoy.members import Members
 from kvstore.extensions.mesh.agent.envoy.process import Envoy, StreamFailure
 from kvstore.extensions.mesh.agent.identity import Identity, IdentityDeniedError
 from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
-from kvstore.extensions.mesh.common_types import TLS_MODE
 from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE
 from kvstore.extensions.mesh.traffic_stats import (
     WATCHERS_PREFIX,
     Callee,

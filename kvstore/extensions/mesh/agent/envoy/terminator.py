@@ -1,8 +1,8 @@
 """Terminates established connections and streams that authorization policies now deny.
 
 Envoy logs long-lived connections every ten seconds. Each report is checked against Envoy's current
-policies (`kvstore.extensions.mesh.reauthorization`). Denied connections are reset without affecting
-the others.
+policies (`kvstore.extensions.mesh.policy.reauthorization`). Denied connections are reset without
+affecting the others.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, parse_proc_address
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
-from kvstore.extensions.mesh.reauthorization import OpenStream
+from kvstore.extensions.mesh.policy.reauthorization import OpenStream
 
 _LOG = logging.getLogger(__name__)
 

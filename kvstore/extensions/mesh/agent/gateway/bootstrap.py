@@ -11,8 +11,8 @@ from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.access_log import resolve_log_path
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.tracing import collector_cluster, parse_collector, tracing
-from kvstore.extensions.mesh.common_types import CREDENTIALS_LABEL
 from kvstore.extensions.mesh.gateway_hostnames import OPEN_LABEL, TCP_LABEL
+from kvstore.extensions.mesh.resources.common_types import CREDENTIALS_LABEL
 
 MEMBER_EJECTION_S: Final = 2.0
 """Base ejection time for an unreachable member."""

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvstore.agent.interface import ConfigError
 from kvstore.base.atomic_files import write_atomic
-from kvstore.client.tls import Tls
+from kvstore.client.transport.tls import Tls
 
 CERTIFICATE_POLL_S: Final = 5.0
 """Polling interval for the certificate files."""

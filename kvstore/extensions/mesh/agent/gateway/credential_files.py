@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.x509.oid import NameOID, PublicKeyAlgorithmOID
 
 from kvstore.base.atomic_files import file_stamp
-from kvstore.client.tls import Tls
+from kvstore.client.transport.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.certificate import reason
 from kvstore.extensions.mesh.credentials import CredentialUse
 

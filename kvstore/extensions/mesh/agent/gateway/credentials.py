@@ -20,7 +20,7 @@ import grpc
 from envoy.extensions.transport_sockets.tls.v3.secret_pb2 import Secret
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 
-from kvstore.client.tls import Tls
+from kvstore.client.transport.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.credential_files import CredentialFiles
 from kvstore.extensions.mesh.agent.gateway.credential_store import CredentialStore
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse

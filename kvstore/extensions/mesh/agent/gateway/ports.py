@@ -19,7 +19,6 @@ from kvstore.agent.interface import limits
 from kvstore.agent.runtime_interface import PERMANENT_ERRORS
 from kvstore.client import KeyValue, KvError, ModRevision, Put, WatchCompacted
 from kvstore.client.aio import AsyncClient
-from kvstore.extensions.mesh.common_types import Protocol, application_ports, protocol_of
 from kvstore.extensions.mesh.gateway_hostnames import (
     GATEWAYS_PREFIX,
     TCP_LABEL,
@@ -28,6 +27,7 @@ from kvstore.extensions.mesh.gateway_hostnames import (
     resource_name,
 )
 from kvstore.extensions.mesh.names import ResourceName, resource_key
+from kvstore.extensions.mesh.resources.common_types import Protocol, application_ports, protocol_of
 from kvstore.model.interface import (
     SERVICES_PREFIX,
     ServiceName,

@@ -19,9 +19,9 @@ from typing import Any, Final
 import aiohttp
 from yarl import URL
 
-from kvstore.base.aiohttp_resolver import tcp_connector
 from kvstore.base.async_interface import web_context
-from kvstore.base.strict_yaml import parse_json
+from kvstore.base.network.aiohttp_resolver import tcp_connector
+from kvstore.base.parsing.strict_yaml import parse_json
 from kvstore.extensions.mesh.issuers import configuration_url
 from kvstore.extensions.mesh.key_sets import encode_key_set, is_usable_key
 from kvstore.model.checks.probe_interface import TargetError, TargetPolicy, destinations

@@ -27,7 +27,7 @@ from kvstore.client import KvError
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.platform import CLOSED_CHANNEL
 from kvstore.client.call import Method
-from kvstore.client.endpoints import Rotation
+from kvstore.client.transport.endpoints import Rotation
 from kvstore.errors import Code
 from kvstore.extensions.mesh.agent.shared_proxy.names import (
     SEPARATOR,

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
-from kvstore.extensions.mesh.common_types import protocol_of
+from kvstore.extensions.mesh.resources.common_types import protocol_of
 
 LOOPBACK: Final = "127.0.0.1"
 """The address on which applications with a sidecar listen."""

@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.agent.envoy.port_claims import PORT_MAX
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, parse_upstreams
-from kvstore.extensions.mesh.common_types import application_ports
+from kvstore.extensions.mesh.resources.common_types import application_ports
 from kvstore.model.interface import ADDRESSES_PREFIX, ServiceName, address_key
 
 PORT_STEP: Final = 10_000

@@ -32,7 +32,7 @@ from kvstore.extensions.mesh.agent.sidecar.bootstrap import Inbound, SidecarCont
 from kvstore.extensions.mesh.agent.sidecar.check import SidecarCheck
 from kvstore.extensions.mesh.agent.sidecar.environment import LOOPBACK, UpstreamAddress, variables
 from kvstore.extensions.mesh.agent.sidecar.outbound import allocate_upstreams, offset_port
-from kvstore.extensions.mesh.common_types import APP_PORTS_KEY
+from kvstore.extensions.mesh.resources.common_types import APP_PORTS_KEY
 from kvstore.model.checks.interface import Check, TcpProbe
 
 if TYPE_CHECKING:

@@ -21,12 +21,6 @@ from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream
 from kvstore.extensions.mesh.agent.transparent.limits import VIRTUAL
-from kvstore.extensions.mesh.common_types import (
-    ServicePort,
-    application_ports,
-    is_visible,
-    protocol_of,
-)
 from kvstore.extensions.mesh.envoy.names import DEFAULT_PORT
 from kvstore.extensions.mesh.names import (
     DOMAIN,
@@ -37,7 +31,13 @@ from kvstore.extensions.mesh.names import (
     parse_host,
     resource_key,
 )
-from kvstore.extensions.mesh.registry_entries import KubernetesService, ServiceEntry
+from kvstore.extensions.mesh.resources.common_types import (
+    ServicePort,
+    application_ports,
+    is_visible,
+    protocol_of,
+)
+from kvstore.extensions.mesh.resources.registry_entries import KubernetesService, ServiceEntry
 from kvstore.model.interface import ValidationError
 
 _LOG = logging.getLogger(__name__)
@@ -238,7 +238,7 @@ class ServiceEntryHosts:
             resources = [
                 resource for kind in _KINDS for resource in await self._list_resources(kind)
             ]
-            await load("kvstore.extensions.mesh.manifest_parser")
+            await load("kvstore.extensions.mesh.manifests.parser")
             self._ports = {
                 name: {each.name or str(each.number): each.number for each in ports}
                 for resource in reversed(resources)
@@ -265,7 +265,7 @@ class ServiceEntryHosts:
         return list(response.documents)
 
     def _read(self, resource: Any) -> Iterator[tuple[str, tuple[ServicePort, ...]]]:
-        from kvstore.extensions.mesh.manifest_parser import decode
+        from kvstore.extensions.mesh.manifests.parser import decode
 
         name = ResourceName(resource.name.namespace, resource.name.name)
         try:

@@ -38,8 +38,8 @@ from kvstore.extensions.mesh.agent.transparent.rules import (
     shared_commands,
     shared_rules,
 )
-from kvstore.extensions.mesh.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.envoy.names import CALL
+from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
 from kvstore.model.checks.interface import Check, ProbeResult
 from kvstore.model.checks.probe_interface import Prober, Target
 

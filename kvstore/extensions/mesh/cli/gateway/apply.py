@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore import client
-from kvstore.base.text_files import read_credential
+from kvstore.base.parsing.text_files import read_credential
 from kvstore.cli.interface import INVALID_INPUT, CliError, ServiceCommand, Session, bad_args
 from kvstore.cli.service_output.interface import print_notes, print_result
 from kvstore.extensions.mesh.cli.arguments import files_option, read_files
@@ -41,7 +41,7 @@ def apply(session: Session, /, files: tuple[str, ...], dry_run: bool) -> None:
 
     Plans and clients that the files do not mention are left unchanged.
     """
-    from kvstore.base.strict_yaml import DocumentError
+    from kvstore.base.parsing.strict_yaml import DocumentError
     from kvstore.extensions.mesh.quotas.file import read_callers
 
     if not files:

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.base.text_files import parse_credential, read_credential
+from kvstore.base.parsing.text_files import parse_credential, read_credential
 from kvstore.cli.interface import DURATION, ServiceGroup, Session, bad_args, read_input
 from kvstore.cli.passwords import prompt_password, wipe
 from kvstore.cli.service_output.interface import (

@@ -28,13 +28,13 @@ from kvstore.agent.interface import (
     parse_listen,
     parse_pairs,
 )
-from kvstore.base.go_values import BadValueError, parse_size
+from kvstore.base.parsing.go_values import BadValueError, parse_size
 from kvstore.cli.interface import RenamedOption, Session, emit, importing_grpc
 from kvstore.cli.service_output.interface import namespace_option
 from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options
 from kvstore.extensions.mesh.cli.gateway.group import gateway
-from kvstore.extensions.mesh.common_types import GATEWAY_SERVICE
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE
 
 DRAIN_S = 30.0
 """Default drain time on shutdown."""
@@ -273,7 +273,7 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
 
 
 def _labels(options: dict[str, Any]) -> dict[str, str]:
-    from kvstore.extensions.mesh.gateway_selection import DEDICATED_LABEL
+    from kvstore.extensions.mesh.policy.gateway_selection import DEDICATED_LABEL
 
     labels: dict[str, str] = parse_flag("--label", parse_pairs, options["labels"])
     if options["dedicated_to"] is not None:

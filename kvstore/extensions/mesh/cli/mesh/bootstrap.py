@@ -107,7 +107,7 @@ def bootstrap(
 
 
 def _members(session: Session) -> list[Any]:
-    from kvstore.client.endpoints import Endpoint
+    from kvstore.client.transport.endpoints import Endpoint
     from kvstore.extensions.mesh.proxyless.bootstrap import XdsServer
 
     endpoints = [Endpoint.parse(each) for each in session.member_endpoints()]

@@ -16,9 +16,9 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import TcpProxy
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.envoy.messages import packed
 from kvstore.extensions.mesh.envoy.names import OUTBOUND
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.routing import VirtualService
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.routing import VirtualService
 
 _MARK: Final = "|as="
 

@@ -38,7 +38,6 @@ from envoy.extensions.http.early_header_mutation.header_mutation.v3 import (
 )
 from xds.type.v3.typed_struct_pb2 import TypedStruct
 
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.authorizers import NOT_CHECKED
 from kvstore.extensions.mesh.envoy.connection_reports import request_reports
 from kvstore.extensions.mesh.envoy.filters import manager
@@ -60,6 +59,7 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     set_action,
     skip_unless,
 )
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
 
 HEADERS_KIB: Final = 60
 """Default request header size limit of a gateway."""

@@ -13,20 +13,20 @@ from functools import lru_cache
 from itertools import count
 from typing import Final, NamedTuple, TypeAlias
 
-from kvstore.extensions.mesh.common_types import Match, StringMatch, is_match
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
-from kvstore.extensions.mesh.gateway import GatewayAnnotations
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.path_normalization import (
+from kvstore.extensions.mesh.policy.path_normalization import (
     DOTS,
     PathScopes,
     ambiguous_paths,
     joined,
     split_literal,
 )
-from kvstore.extensions.mesh.precedence import Routes, bound_to, hosts_of
-from kvstore.extensions.mesh.routing import (
+from kvstore.extensions.mesh.policy.precedence import Routes, bound_to, hosts_of
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch, is_match
+from kvstore.extensions.mesh.resources.gateway import GatewayAnnotations
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.routing import (
     DEFAULT_RETRIES,
     HttpMatch,
     HttpRoute,

@@ -62,11 +62,11 @@ from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.request_rules import mark
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.tls import downstream_mutual_tls
-from kvstore.extensions.mesh.gateway import ServerTls, ServerTlsMode
 from kvstore.extensions.mesh.names import covers
-from kvstore.extensions.mesh.precedence import hosts_of
+from kvstore.extensions.mesh.policy.precedence import hosts_of
 from kvstore.extensions.mesh.protocols import sends_greeting
-from kvstore.extensions.mesh.routing import Target, weighted_targets
+from kvstore.extensions.mesh.resources.gateway import ServerTls, ServerTlsMode
+from kvstore.extensions.mesh.resources.routing import Target, weighted_targets
 
 _HTTP: Final = ("h2", "http/1.1")
 """The ALPN protocols offered to clients."""

@@ -26,9 +26,9 @@ from envoy.type.v3.token_bucket_pb2 import TokenBucket
 
 from kvstore.extensions.mesh.envoy.filters import http_filter
 from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
-from kvstore.extensions.mesh.gateway import GatewayAnnotations, Rate
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.routing import VirtualService
+from kvstore.extensions.mesh.resources.gateway import GatewayAnnotations, Rate
+from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.routing import VirtualService
 
 RATE_LIMIT_ADDRESSES_MAX: Final = 10_000
 """Number of client addresses that a gateway tracks per rate limit. Beyond that, the least recently

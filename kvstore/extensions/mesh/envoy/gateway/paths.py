@@ -26,8 +26,6 @@ from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
 
-from kvstore.extensions.mesh.access import AuthorizationRule
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.messages import Message, extension
 from kvstore.extensions.mesh.envoy.request_rules import (
     Predicate,
@@ -36,7 +34,9 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     set_matcher,
     skip_unless,
 )
-from kvstore.extensions.mesh.routing import RegexRewrite
+from kvstore.extensions.mesh.resources.access import AuthorizationRule
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
+from kvstore.extensions.mesh.resources.routing import RegexRewrite
 
 _FILTER: Final = "normalize_path"
 _COPY: Final = "x-kvstore-path"

@@ -11,7 +11,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvstore.extensions.mesh.common_types import Protocol
 from kvstore.extensions.mesh.envoy.names import EDGE
 from kvstore.extensions.mesh.envoy.node_metadata import (
     Address,
@@ -19,10 +18,11 @@ from kvstore.extensions.mesh.envoy.node_metadata import (
     ListenAddress,
     XdsClient,
 )
-from kvstore.extensions.mesh.gateway import Gateway, Server, ServerTlsMode
-from kvstore.extensions.mesh.model import MeshResource
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import selected
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import selected
+from kvstore.extensions.mesh.resources.common_types import Protocol
+from kvstore.extensions.mesh.resources.gateway import Gateway, Server, ServerTlsMode
+from kvstore.extensions.mesh.resources.model import MeshResource
 
 _WELL_KNOWN_PORTS: Final = {80: False, 443: True}
 """The well-known ports, and whether each uses TLS."""

@@ -22,13 +22,6 @@ from envoy.config.route.v3.route_components_pb2 import (
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.type.matcher.v3.string_pb2 import StringMatcher
 
-from kvstore.extensions.mesh.common_types import (
-    Match,
-    Protocol,
-    StringMatch,
-    application_ports,
-    protocol_of,
-)
 from kvstore.extensions.mesh.envoy.backends import backend_of
 from kvstore.extensions.mesh.envoy.gateway.filters import RETRY_HEADER
 from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, merged_routes
@@ -52,8 +45,21 @@ from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.route_options import retry_policy
 from kvstore.extensions.mesh.envoy.routes import table, translate_web_calls
 from kvstore.extensions.mesh.names import Host, covers, host_of_service
-from kvstore.extensions.mesh.precedence import routes_for, virtual_service_of
-from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, Destination, HttpRoute, Retries, Target
+from kvstore.extensions.mesh.policy.precedence import routes_for, virtual_service_of
+from kvstore.extensions.mesh.resources.common_types import (
+    Match,
+    Protocol,
+    StringMatch,
+    application_ports,
+    protocol_of,
+)
+from kvstore.extensions.mesh.resources.routing import (
+    DEFAULT_RETRIES,
+    Destination,
+    HttpRoute,
+    Retries,
+    Target,
+)
 from kvstore.model.interface import ServiceName
 
 GATEWAY_HOST_CACHE_SIZE: Final = 65_536

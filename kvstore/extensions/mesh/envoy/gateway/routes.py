@@ -19,7 +19,6 @@ from envoy.config.route.v3.route_components_pb2 import (
     RouteMatch,
 )
 
-from kvstore.extensions.mesh.common_types import Match, StringMatch
 from kvstore.extensions.mesh.envoy.gateway.client_certificates import ClientCertificates
 from kvstore.extensions.mesh.envoy.gateway.filters import (
     NO_ROUTE,
@@ -48,13 +47,14 @@ from kvstore.extensions.mesh.envoy.principals import claim
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.path_normalization import (
+from kvstore.extensions.mesh.policy.path_normalization import (
     UNNORMALIZED,
     PathNormalization,
     PathScopes,
 )
-from kvstore.extensions.mesh.precedence import virtual_service_of
-from kvstore.extensions.mesh.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute
+from kvstore.extensions.mesh.policy.precedence import virtual_service_of
+from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
+from kvstore.extensions.mesh.resources.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute
 
 MAINTENANCE_S: Final = 60
 """The `Retry-After` value for a service under maintenance."""

@@ -47,8 +47,8 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     set_action,
     token_filter,
 )
-from kvstore.extensions.mesh.gateway import ServerTlsMode
-from kvstore.extensions.mesh.path_normalization import PathNormalization
+from kvstore.extensions.mesh.policy.path_normalization import PathNormalization
+from kvstore.extensions.mesh.resources.gateway import ServerTlsMode
 
 _NO_ROUTE: Final = (no_route_for_head(), no_route())
 

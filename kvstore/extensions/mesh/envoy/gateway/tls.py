@@ -34,7 +34,7 @@ from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.messages import ADS, boolean, packed
 from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
 from kvstore.extensions.mesh.envoy.tls import AUTHORITIES, agent_secret, named
-from kvstore.extensions.mesh.gateway import MUTUAL_MODES, ServerTls, ServerTlsMode
+from kvstore.extensions.mesh.resources.gateway import MUTUAL_MODES, ServerTls, ServerTlsMode
 
 SECRET: Final = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"
 _CERTIFICATE: Final = "certificate"

@@ -6,8 +6,8 @@ from collections.abc import Container, Mapping
 
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort, gateway_ports_of
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
-from kvstore.extensions.mesh.policies import Policies
-from kvstore.extensions.mesh.precedence import authorization_policies_of
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import authorization_policies_of
 
 
 def unserved_listeners(

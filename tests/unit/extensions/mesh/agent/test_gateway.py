@@ -23,10 +23,10 @@ from kvstore.agent.config import (
 )
 from kvstore.agent.exits import StartError
 from kvstore.base import atomic_files
-from kvstore.client.endpoints import Rotation, parse_endpoints
 from kvstore.client.errors import PermissionDeniedError
 from kvstore.client.logins import Login
-from kvstore.client.tls import Tls
+from kvstore.client.transport.endpoints import Rotation, parse_endpoints
+from kvstore.client.transport.tls import Tls
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses
 from kvstore.extensions.mesh.agent.envoy.admin import Admin
 from kvstore.extensions.mesh.agent.envoy.members import Members
@@ -46,8 +46,8 @@ from kvstore.extensions.mesh.agent.gateway.ports import (
     resources,
 )
 from kvstore.extensions.mesh.gateway_hostnames import fixed_port_key, ports_in
-from kvstore.extensions.mesh.manifest_parser import decode
-from kvstore.extensions.mesh.model import Kind
+from kvstore.extensions.mesh.manifests.parser import decode
+from kvstore.extensions.mesh.resources.model import Kind
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import on_loop

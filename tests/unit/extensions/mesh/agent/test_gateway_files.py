@@ -15,7 +15,7 @@ from envoy.extensions.transport_sockets.tls.v3.secret_pb2 import Secret
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 
 from kvstore.agent.exits import StartError
-from kvstore.client.tls import Tls
+from kvstore.client.transport.tls import Tls
 from kvstore.extensions.mesh.agent.envoy.access_log import AccessLog, resolve_log_path
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
 from kvstore.extensions.mesh.agent.gateway.credentials import Credentials

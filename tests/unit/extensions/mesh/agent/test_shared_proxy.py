@@ -29,9 +29,9 @@ from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import AdminCache
 from kvstore.extensions.mesh.envoy.names import PASSTHROUGH, PROXY
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from tests.support.sample_mesh import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
 

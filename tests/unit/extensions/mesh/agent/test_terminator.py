@@ -16,7 +16,7 @@ from kvstore.extensions.mesh.agent.envoy.terminator import (
     ConnectionTerminator,
     reset_connections,
 )
-from kvstore.extensions.mesh.reauthorization import ActiveRules, OpenStream
+from kvstore.extensions.mesh.policy.reauthorization import ActiveRules, OpenStream
 from tests.support.event_loops import on_loop
 
 SERVER = """

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from kvstore.cli.exits import CliError
 from kvstore.cli.main import cli
 from kvstore.client import mesh
-from kvstore.extensions.mesh import kinds
 from kvstore.extensions.mesh.cli.arguments import parse_names, read_files
+from kvstore.extensions.mesh.manifests import kinds
 from tests.support.member_thread import member_thread
 
 

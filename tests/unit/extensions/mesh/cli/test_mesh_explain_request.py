@@ -12,7 +12,7 @@ import pytest
 from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.explain import explain
 from kvstore.extensions.mesh.explain.request import Request
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.services import messages as mesh_messages
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError

@@ -13,7 +13,7 @@ import yaml
 
 from kvstore.client import Client, mesh
 from kvstore.client import users as accounts
-from kvstore.extensions.mesh.model import LATER_KINDS, Kind
+from kvstore.extensions.mesh.resources.model import LATER_KINDS, Kind
 from tests.support.endpoint_slices import endpoint_slice
 from tests.support.gateway_api import gateway, route, rule
 from tests.support.member_thread import MemberThread, member_thread

@@ -13,7 +13,7 @@ from kvstore.client import Client, mesh
 from kvstore.client import users as accounts
 from kvstore.client.errors import KvError
 from kvstore.errors import Code
-from kvstore.extensions.mesh.apply_plan import Manifest, load
+from kvstore.extensions.mesh.manifests.apply_plan import Manifest, load
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.proxies import Proxy, RejectedResource
 from kvstore.extensions.mesh.services import changes as mesh_changes

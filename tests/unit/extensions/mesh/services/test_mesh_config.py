@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from kvstore.extensions.mesh.manifest_parser import encode
+from kvstore.extensions.mesh.manifests.parser import encode
+from kvstore.extensions.mesh.resources.traffic import DestinationRule
 from kvstore.extensions.mesh.services import config as mesh_config
 from kvstore.extensions.mesh.services.config import MeshConfigSource
-from kvstore.extensions.mesh.traffic import DestinationRule
 from kvstore.model.names import (
     MESH_PREFIX,
     ServiceName,

@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
 from kvstore.extensions.mesh.services.retention import delete_old_records
 from kvstore.model.names import USAGE_PREFIX
 from kvstore.model.times import rfc3339
-from kvstore.store.node import cleanup
+from kvstore.store.node.maintenance import cleanup
 from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.nodes import get, put

@@ -17,8 +17,8 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.manifest_parser import encode, read
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.manifests.parser import encode, read
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.names import ServiceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from tests.support.endpoint_slices import endpoint_slice, service

@@ -10,9 +10,9 @@ import pytest
 
 from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
 from kvstore.extensions.mesh.envoy.resources import ResourceType
-from kvstore.extensions.mesh.manifest_parser import read
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import DOMAIN, Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.xds.delta import DeltaRequest
 from kvstore.extensions.mesh.xds.discovery import XdsServer
 from kvstore.extensions.mesh.xds.messages import ClientInfo

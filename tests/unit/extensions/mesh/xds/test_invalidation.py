@@ -16,10 +16,10 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient, client_of_node
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.manifest_parser import read
-from kvstore.extensions.mesh.model import AnyResource
+from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
 from kvstore.extensions.mesh.xds.invalidation import scope_of_change
 from tests.golden.test_mesh import CLIENTS, FILES, SEPARATOR
@@ -254,7 +254,7 @@ def test_a_workload_is_compared_only_with_the_policies_of_its_namespace(monkeypa
     # Otherwise one apply for all namespaces blocks the event loop for seconds.
     compared = []
     monkeypatch.setattr(
-        "kvstore.extensions.mesh.policies.matches_labels", lambda *it: compared.append(it)
+        "kvstore.extensions.mesh.policy.policies.matches_labels", lambda *it: compared.append(it)
     )
     added = [peer_authentication("a", "STRICT", namespace=it) for it in ("shop", *"abcdefgh")]
     cache, _ = everything(Translation(Policies([]), SHOP), CLIENTS["payment"])

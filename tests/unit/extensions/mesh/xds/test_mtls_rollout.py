@@ -14,7 +14,7 @@ from envoy.config.listener.v3.listener_pb2 import Listener
 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
 from tests.support.event_loops import run_simulated
 from tests.support.sample_mesh import SHOP, sidecar

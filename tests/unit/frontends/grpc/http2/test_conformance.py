@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from hpack import NeverIndexedHeaderTuple
 
-from kvstore.base import request_budget
+from kvstore.base.network import request_budget
 from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.client_socket import ServerState

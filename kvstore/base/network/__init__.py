@@ -1,0 +1,1 @@
+"""Listeners, sockets, host name lookups and TLS contexts."""

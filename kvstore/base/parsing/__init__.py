@@ -1,0 +1,1 @@
+"""Parsers for text files, data formats and values in Go's syntax."""

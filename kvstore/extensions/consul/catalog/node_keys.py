@@ -1,0 +1,294 @@
+"""In-memory copy of the stored node records and TTL check leases.
+
+    /kvstore/consul/catalog/nodes/<node>          node record (see `nodes`)
+    /kvstore/consul/catalog/ttl/<node>/<check>    leased key; exists until the check expires
+
+Names are percent-encoded, so that a slash in a name is not mistaken for a separator.
+
+The registry's catalog holds these keys unparsed. A changed key is parsed in the next event loop
+iteration, and `wait_ready` waits for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from kvstore.errors import NO_SPACE, EtcdError, detach
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.nodes import TTL_PREFIX, ConsulNode, ttl_key
+from kvstore.extensions.consul.storage import Leases, submit
+from kvstore.frontends.grpc.interface import put_op
+from kvstore.model.interface import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_key, node_of_key
+from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.registry.interface import (
+    CONTENDED,
+    GROWTH_BYTES_MAX,
+    PRINCIPAL,
+    Catalog,
+    ConflictError,
+    RegistryService,
+    StoredKey,
+    WriteBatcher,
+    permit_key,
+    put_in_reserve,
+)
+from kvstore.store.node.interface import Node as Member
+from kvstore.store.statemachine import CommandKind
+
+NodeUpdate = Callable[[ConsulNode | None], ConsulNode | None]
+"""Maps a node's current record to its new record. None means no record."""
+NodeCallback = Callable[[ConsulNode | None, ConsulNode | None, int], None]
+"""Callback that receives a node's old record, its new record and the revision of the change."""
+
+
+class _Lease(NamedTuple):
+    id: int
+    ttl_s: int
+
+
+class NodeKeys:
+    """One member's copy of the node records and TTL check leases."""
+
+    def __init__(self, member: Member, catalog: Catalog, on_change: NodeCallback) -> None:
+        self._member = member
+        self._catalog = catalog
+        self._lease_client = Leases(member)
+        self._on_change = on_change
+        self.nodes: dict[str, ConsulNode] = {}
+        """Stored node records by name."""
+        self._names_by_id: dict[str, tuple[str, ...]] = {}
+        self.expired: dict[tuple[str, str], None] = {}
+        """TTL checks that expired or were deleted, by node and ID. The consumer removes the entries
+        that it has handled."""
+        self.expired_event = asyncio.Event()
+        """Set when a check is added to `expired`."""
+        self._leases: dict[tuple[str, str], _Lease] = {}
+        self._revisions: dict[bytes, int] = {}
+        """The revision of each key that has been parsed."""
+        self._pending: dict[bytes, int] = {}
+        """Keys waiting to be parsed, with the revisions of their changes."""
+        self._scheduled = False
+        self._ready = asyncio.Event()
+
+    @property
+    def ready(self) -> bool:
+        """Whether this copy reflects the catalog."""
+        return self._ready.is_set()
+
+    async def wait_ready(self) -> None:
+        """Waits until this copy reflects the catalog."""
+        await self._ready.wait()
+
+    def try_settle(self) -> bool:
+        """Parses the pending keys now, unless there are many. Returns whether none is left."""
+        if 0 < len(self._pending) <= limits.INDEXED_PER_ITERATION:
+            self._parse_batch()
+        return not self._pending
+
+    async def refresh(self) -> None:
+        """Waits until this copy reflects everything that the member has applied."""
+        await self._catalog.wait_in_sync()
+        await self._ready.wait()
+
+    def with_id(self, node_id: str) -> Sequence[str]:
+        """Returns the names of the nodes that were registered with this ID."""
+        return self._names_by_id.get(node_id, ())
+
+    def is_alive(self, node: str, check_id: str) -> bool:
+        """Returns whether a TTL check's lease is still alive."""
+        return (node, check_id) in self._leases
+
+    # ---- following the catalog -----------------------------------------------------------
+
+    async def run(self) -> None:
+        """Keeps this copy current until canceled."""
+        await self._catalog.wait_ready()
+        self._catalog.subscribe_table(CONSUL_CATALOG_PREFIX, self._changed)
+        try:
+            self._changed(None)
+            await asyncio.Future()
+        finally:
+            self._catalog.unsubscribe_table(CONSUL_CATALOG_PREFIX, self._changed)
+
+    def _changed(self, changes: Mapping[bytes, int] | None) -> None:
+        """Queues changed keys for parsing. None means that any key may have changed."""
+        if changes is None:
+            keys = self._revisions.keys() | self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.keys()
+            self._pending = dict.fromkeys(keys, self._catalog.revision)
+        else:
+            self._pending.update(changes)
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._pending:
+            self._ready.set()
+            return
+        self._ready.clear()
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._parse_batch)
+
+    def _parse_batch(self) -> None:
+        self._scheduled = False
+        try:
+            for key in list(islice(self._pending, limits.INDEXED_PER_ITERATION)):
+                revision = self._pending.pop(key)
+                stored = self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.get(key)
+                if stored is None:
+                    self._delete(key, revision)
+                elif stored.revision != self._revisions.get(key):
+                    self._put(key, stored)
+        finally:  # all requests wait for this, so continue even if a key raises
+            self._schedule()
+
+    def _put(self, key: bytes, stored: StoredKey) -> None:
+        value, created, revision, _, lease = stored
+        self._revisions[key] = revision
+        if key.startswith(NODES_PREFIX):
+            name = node_of_key(key)
+            self._set(name, ConsulNode.decode(name, value, created, revision), revision)
+        elif key.startswith(TTL_PREFIX) and lease:
+            ttl_s = int(value) if value.isdigit() and len(value) < 10 else 0
+            self._leases[_names(key)] = _Lease(lease, ttl_s)
+
+    def _delete(self, key: bytes, revision: int) -> None:
+        if self._revisions.pop(key, None) is None:
+            return
+        if key.startswith(NODES_PREFIX):
+            self._set(node_of_key(key), None, revision)
+        elif key.startswith(TTL_PREFIX):
+            self._leases.pop(_names(key), None)
+            self.expired[_names(key)] = None
+            self.expired_event.set()
+
+    def _set(self, name: str, node: ConsulNode | None, revision: int) -> None:
+        before = self.nodes.pop(name, None)
+        if before is not None and before.id:
+            others = tuple(each for each in self._names_by_id.pop(before.id) if each != name)
+            if others:
+                self._names_by_id[before.id] = others
+        if node is not None:
+            self.nodes[name] = node
+            if node.id:
+                self._names_by_id[node.id] = (*self.with_id(node.id), name)
+        if before is not None or node is not None:
+            self._on_change(before, node, revision)
+
+    # ---- updating nodes ------------------------------------------------------------------
+
+    async def change(
+        self, name: str, change: NodeUpdate, registry: RegistryService
+    ) -> ConsulNode | None:
+        """Updates a node's record, and returns the record that it replaced."""
+        key = node_key(name)
+
+        async def attempt() -> ConsulNode | None:
+            before = self.nodes.get(name)
+            after = change(before)
+            if after != before:
+                written = await self._write(key, before, after, registry.batcher)
+                await self.refresh()
+                if not written:
+                    raise ConflictError
+            return before
+
+        return await registry.writes.run((key,), attempt)
+
+    async def _write(
+        self, key: bytes, before: ConsulNode | None, after: ConsulNode | None, batcher: WriteBatcher
+    ) -> bool:
+        """Replaces a node's record. Returns False if it is no longer `before`."""
+        self._member.users.permit_writing(PRINCIPAL.get(), key)
+        expected = before.revision if before is not None else 0
+        try:
+            return await batcher.compare_and_swap(key, expected, after.encode() if after else None)
+        except EtcdError as error:
+            if error != NO_SPACE or after is None or not _is_health_change(before, after):
+                raise
+            detach(error)
+        return bool(await put_in_reserve(self._member, key, after.encode(), expected))
+
+    # ---- TTL checks ------------------------------------------------------------------------
+
+    def lease_of(self, node: str, check_id: str) -> int:
+        """Returns the ID of a TTL check's own lease, or 0 if it has none."""
+        lease = self._leases.get((node, check_id))
+        return lease.id if lease is not None else 0
+
+    async def report(
+        self, node: str, check_id: str, ttl_s: int, *, registered: bool = False
+    ) -> bool:
+        """Records an update of a TTL check and restarts its TTL. Returns whether it had expired.
+
+        A check that is already `registered` can recover even while the store is full.
+        """
+        key = ttl_key(node, check_id)
+        current = self._leases.get((node, check_id))
+        if current is None:
+            permit_key(self._member, key)
+        alive = current is not None and await self._lease_client.renew(current.id, key)
+        if alive and current is not None and current.ttl_s == ttl_s:
+            return False
+        value = str(ttl_s).encode()
+        try:
+            async with self._lease_client.granted(ttl_s) as lease:
+                request = TxnRequest(success=[put_op(key, value, lease)])
+                await submit(self._member, CommandKind.TXN, request)
+        except EtcdError as error:
+            if error != NO_SPACE or not registered:
+                raise
+            detach(error)
+            lease = self._member.leases.new_id()
+            if not await put_in_reserve(self._member, key, value, lease=lease, ttl_s=ttl_s):
+                raise CONTENDED from None
+        await self.refresh()
+        if current is not None:
+            await self._lease_client.revoke(current.id)
+        return not alive
+
+    async def report_once(self, node: str, check_id: str, ttl_s: int, renewed: set[int]) -> None:
+        """Like `report`, unless the check's lease is among those that the request has `renewed`.
+        A retry that waited for the renewal again would invite the next conflict."""
+        current = self._leases.get((node, check_id))
+        if current is None or current.ttl_s != ttl_s or current.id not in renewed:
+            await self.report(node, check_id, ttl_s)
+            renewed.add(self.lease_of(node, check_id))
+
+    async def revoke_check(self, node: str, check_id: str) -> None:
+        """Revokes the lease of a TTL check that was removed or redefined.
+
+        Errors, including missing permissions, are ignored: the service has already been changed, so
+        the request must not fail. The lease then expires on its own.
+        """
+        current = self._leases.pop((node, check_id), None)
+        if current is not None:
+            try:
+                await self._lease_client.revoke(current.id)
+            except EtcdError as error:
+                detach(error)
+
+
+def _is_health_change(before: ConsulNode | None, after: ConsulNode) -> bool:
+    """Returns whether only maintenance mode or the status of existing checks changes."""
+    old = before or ConsulNode(after.name, after.name)
+    statuses = [[check.status for check in node.checks] for node in (old, after)]
+    return (
+        after._replace(checks=old.checks, maintenance=old.maintenance) == old
+        and [each.definition for each in old.checks] == [each.definition for each in after.checks]
+        and (statuses[0] != statuses[1] or (old.maintenance is None) != (after.maintenance is None))
+        and len(after.encode()) <= len(old.encode()) + GROWTH_BYTES_MAX
+    )
+
+
+def _names(key: bytes) -> tuple[str, str]:
+    """Extracts the node name and check ID from a TTL check's key."""
+    name, _, check_id = key.removeprefix(TTL_PREFIX).partition(b"/")
+    return _unquote(name), _unquote(check_id)
+
+
+def _unquote(name: bytes) -> str:
+    return unquote(name.decode("ascii", "replace"), errors="surrogateescape")

@@ -1,0 +1,1 @@
+"""Consul's health checks: their definitions, their states and the expiry of TTL checks."""

@@ -1,0 +1,256 @@
+"""Parses the parameters, token and body of a Consul API request."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial
+from http import HTTPStatus
+from typing import Any, Final
+
+from aiohttp import web
+
+from kvstore.base.audit_notes import note_body
+from kvstore.base.parsing import fast_json
+from kvstore.base.parsing.go_values import BadValueError, parse_duration
+from kvstore.extensions.consul import limits
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.interface import (
+    BodyTooLargeError,
+    HttpAuthenticator,
+    ServerContext,
+    SharedWait,
+    address_of,
+    allow_anonymous,
+    channel_of,
+    exempt_from_slow_log,
+    parse_body,
+    parse_unsigned,
+    read_body,
+)
+from kvstore.frontends.http.time_slicing import run_sliced
+from kvstore.store.statemachine import Job, UserPermissions
+
+_DECODE_FAILED: Final = "Request decode failed"
+_LONG_FIELDS: Final = frozenset(
+    [("kv", "key"), ("kv", "value")]
+    + [(parent, "output") for parent in ("body", "check", "checks")]
+)
+"""Strings that are truncated or have a limit of their own, with the names of their objects."""
+_ANY_SIZE: Final = ("/v1/session/", "/v1/query", "/v1/acl/")
+"""The endpoints whose records, unlike nodes and services, may be as large as a write."""
+_FALSE: Final = ("false", "f", "0")
+_TRUE: Final = ("", "true", "t", "1")
+
+
+class ConsulRequest:
+    """A Consul API request. Invalid parameters raise `ApiError`."""
+
+    __slots__ = (
+        "_body",
+        "_names",
+        "_require_identity",
+        "index",
+        "name",
+        "permissions",
+        "query",
+        "request",
+        "token",
+    )
+
+    def __init__(
+        self,
+        request: web.Request,
+        name: str,
+        require_identity: Callable[[], None] = allow_anonymous,
+    ) -> None:
+        """`require_identity` raises unless this member can identify the caller."""
+        self._require_identity = require_identity
+        self._body: bytes | None = None
+        """The body, cached because the request may later be forwarded to another datacenter."""
+        self.request = request
+        self.query = request.query
+        self._names: set[str] = set(self.query) if self.query else set()
+        """Most lookups are of absent parameters, which a set answers faster."""
+        self.name = name
+        """The decoded rest of the path after the route. May contain slashes."""
+        self.token = _header_token(request.headers) or self.text("token")
+        self.permissions: UserPermissions | None = None
+        """The client's permissions; None means unrestricted. Refreshed after waiting."""
+        self.index = self.number("index", "Invalid index")
+        """The client's `?index`; with 0 the request does not block."""
+        if self.has("wait"):
+            self.requested_wait_s()  # validates it
+        if self.index or self.has("hash"):
+            exempt_from_slow_log(request)
+
+    @property
+    def wait_s(self) -> float:
+        """Maximum time that a blocking query waits for a change, with new jitter each time."""
+        return _with_jitter(self.requested_wait_s())
+
+    @property
+    def client(self) -> str:
+        """The client's IP address, or "" if the client is on this host."""
+        name = None if (channel := channel_of(self.request)) is None else channel.peer
+        return _remote_address(name[0]) if isinstance(name, tuple) else ""
+
+    async def authenticate(self, authenticator: HttpAuthenticator) -> None:
+        """Verifies the token and sets `permissions`. A blocking query repeats this after its wait,
+        during which the token may have expired."""
+        self.permissions = await authenticator.authenticate(self.request, self.token, acl=True)
+
+    # ---- parameters ------------------------------------------------------------------------
+
+    def require_name(self, what: str) -> str:
+        """Returns the name in the path. If it is empty, raises `ApiError` reporting `what` as
+        missing."""
+        if not self.name:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"Missing {what}")
+        return self.name
+
+    def has(self, name: str) -> bool:
+        """Returns whether a parameter is present. Most Consul flags ignore their value."""
+        return name in self._names
+
+    def text(self, name: str, default: str = "") -> str:
+        return self.query[name] if name in self._names else default
+
+    def values(self, name: str) -> Sequence[str]:
+        """Returns all values of a repeatable parameter."""
+        return self.query.getall(name) if name in self._names else ()
+
+    def number(self, name: str, error_message: str) -> int:
+        """Parses a non-negative integer parameter, which defaults to 0."""
+        number = parse_unsigned(text, digits=20) if (text := self.text(name)) else 0
+        if number is None:
+            raise ApiError(HTTPStatus.BAD_REQUEST, error_message)
+        return number
+
+    def flag(self, name: str) -> bool:
+        """Parses a flag whose value matters, such as `?passing=false`."""
+        if not self.has(name):
+            return False
+        value = self.text(name).lower()
+        if value in _FALSE:
+            return False
+        if value in _TRUE:
+            return True
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
+
+    def requested_wait_s(self) -> float:
+        text = self.text("wait")
+        try:
+            seconds = parse_duration(text) if text else 0.0
+        except BadValueError:
+            raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid wait time") from None
+        return min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
+
+    def blocking(self) -> SharedWait:
+        """Returns the context in which to wait for a change. Identical queries share the wait."""
+        return SharedWait(
+            self.request,
+            partial(_with_jitter, self.requested_wait_s()),
+            shared=not self.has("consistent"),
+        )
+
+    # ---- body ----------------------------------------------------------------------------
+
+    async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
+        """Returns the request body. Raises `BodyTooLargeError`."""
+        if self._body is None:
+            self._body = await read_body(self.request, max_bytes, self._require_identity)
+        if len(self._body) > max_bytes:
+            raise BodyTooLargeError(len(self._body), max_bytes)
+        return self._body
+
+    async def json(self, error_prefix: str = _DECODE_FAILED) -> Any:
+        """Parses the body as JSON, regardless of its Content-Type."""
+        body = await self.body()
+        value = await parse_body(body, partial(json_of, error_prefix=error_prefix))
+        if len(body) > limits.FIELD_CHARS_MAX and not self.request.path.startswith(_ANY_SIZE):
+            await run_sliced(_check_sizes(value))
+        return value
+
+    async def object(self, error_prefix: str = _DECODE_FAILED) -> Mapping[str, Any]:
+        """Parses the body, which must be a JSON object."""
+        return note_body(_as_object(await self.json(error_prefix), error_prefix))
+
+
+@lru_cache(maxsize=4096)
+def _remote_address(host: str) -> str:
+    address = address_of(host)
+    return "" if address is None or address.is_loopback else str(address)
+
+
+def _as_object(value: Any, error_prefix: str) -> Mapping[str, Any]:
+    if not isinstance(value, dict):
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
+    return value
+
+
+def _check_sizes(body: Any) -> Job[None]:
+    """Rejects a body with a field that no record could hold, before anything processes it."""
+    roots = body if isinstance(body, list) else [body]
+    pending: list[tuple[str, Any]] = [("body", each) for each in roots if isinstance(each, dict)]
+    while pending:
+        name, value = pending.pop()
+        size = 0
+        for key, each in (
+            value.items()
+            if isinstance(value, dict)
+            else zip([name] * len(value), value, strict=True)
+        ):
+            yield
+            size += len(key) if isinstance(value, dict) else 0
+            if isinstance(each, (dict, list)):
+                pending.append((key, each))
+                size += limits.NESTED_FIELD_CHARS
+            elif (name.lower(), key.lower()) not in _LONG_FIELDS:
+                size += len(each) + 3 if isinstance(each, str) else 2
+            if size > limits.FIELD_CHARS_MAX:
+                raise ApiError(
+                    HTTPStatus.BAD_REQUEST,
+                    f"{_DECODE_FAILED}: {name:.100} is too large: with {key:.100}, it exceeds "
+                    f"{limits.FIELD_CHARS_MAX} characters",
+                )
+
+
+def _with_jitter(seconds: float) -> float:
+    return seconds * (1 + random.random() / limits.WAIT_JITTER_DIVISOR)
+
+
+def agent_of(req: ConsulRequest, context: ServerContext) -> str:
+    """Returns the name of the client's implicit agent node, which is the client's address."""
+    return req.client or context.host or "127.0.0.1"
+
+
+def json_of(body: bytes, error_prefix: str = _DECODE_FAILED) -> Any:
+    """Parses a JSON body. Raises `ApiError`."""
+    if not body.strip():
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: EOF")
+    try:
+        return fast_json.loads(body)
+    except (ValueError, RecursionError) as error:
+        raise ApiError(
+            HTTPStatus.BAD_REQUEST, f"{error_prefix}: {_describe_json_error(error)}"
+        ) from None
+
+
+def _describe_json_error(error: Exception) -> str:
+    """Describes a JSON parse error."""
+    if not isinstance(error, json.JSONDecodeError):
+        return str(error)
+    rest = error.doc[error.pos :].lstrip()
+    if not rest or error.msg.startswith("Unterminated string"):
+        return "unexpected EOF"
+    return f"invalid character {rest[0]!r} at byte {error.pos}: {error.msg}"
+
+
+def _header_token(headers: Mapping[str, str]) -> str:
+    token = headers.get("X-Consul-Token", "")
+    if not token and "Authorization" in headers:
+        kind, _, rest = headers["Authorization"].partition(" ")
+        token = rest.strip() if kind.lower() == "bearer" else ""
+    return token

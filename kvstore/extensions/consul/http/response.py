@@ -1,0 +1,215 @@
+"""Builds Consul-style responses: compact JSON, the index in a header, and plain-text errors."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Mapping
+from functools import cache
+from http import HTTPStatus
+from typing import Any, Final
+
+import orjson
+from aiohttp import web
+
+from kvstore.errors import USER_EMPTY, Code, EtcdError
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.frontends.http.api_base import NO_HEADERS, ApiError, gzip_body
+from kvstore.frontends.http.interface import (
+    TOKEN_ERRORS,
+    Barrier,
+    accepts_gzip,
+    exchange_of,
+    make_response,
+    offer,
+)
+from kvstore.registry.interface import RegistryService
+
+DENIED: Final = (
+    "Permission denied: the token is missing or lacks the required permission. Send a token in "
+    "X-Consul-Token"
+)
+_COMMON_HEADERS: Final = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": "allow"}
+_COMPACT: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circular=False)
+DENY_BY_DEFAULT: Final = {"X-Consul-Default-Acl-Policy": "deny"}
+"""Replaces the common header while authentication is enabled."""
+
+
+class SharedBody:
+    """A body shared by many responses, serialized and compressed only once."""
+
+    __slots__ = ("_compression", "_zipped", "raw")
+
+    def __init__(self, raw: bytes) -> None:
+        self.raw = raw
+        self._zipped = b""
+        self._compression: asyncio.Future[bytes] | None = None
+
+    async def zipped(self) -> bytes:
+        """Returns the gzip-compressed body. A large body is compressed in a thread to avoid
+        blocking the event loop."""
+        if not self._zipped:
+            if len(self.raw) <= limits.ZIPPED_INLINE_BYTES_MAX:
+                self._zipped = gzip_body(self.raw)
+            else:
+                if self._compression is None:
+                    self._compression = asyncio.ensure_future(
+                        asyncio.to_thread(gzip_body, self.raw)
+                    )
+                self._zipped = await asyncio.shield(self._compression)
+        return self._zipped
+
+
+class ConsulResult:
+    """The result of a handler. Requests share results, so do not modify one."""
+
+    __slots__ = (
+        "barrier", "body", "content_type", "headers", "index", "is_current", "status", "value",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        value: Any = None,
+        index: int | None = None,
+        status: int = 200,
+        body: bytes | SharedBody | None = None,
+        content_type: str = "application/json",
+        headers: Mapping[str, str] = NO_HEADERS,
+        is_current: Callable[[], bool] | None = None,
+        barrier: Barrier | None = None,
+    ) -> None:
+        self.value = value
+        """Serialized as JSON unless `body` is set."""
+        self.index = index
+        """The value of X-Consul-Index, or None if the endpoint has no index."""
+        self.status = status
+        self.body = body
+        self.content_type = content_type
+        self.headers = headers
+        self.is_current = is_current
+        """Returns whether the handler would still return this body and index without waiting. If
+        it is set, the HTTP fast path answers identical requests."""
+        self.barrier = barrier
+        """What each of those requests must wait for, if the read is linearizable."""
+
+    def with_index(self, index: int | None) -> ConsulResult:
+        """Returns a copy that is not offered to the fast path."""
+        return ConsulResult(
+            self.value, index, self.status, self.body, self.content_type, self.headers
+        )
+
+    def with_headers(self, headers: Mapping[str, str]) -> ConsulResult:
+        """Like `with_index`, but replaces the headers."""
+        result = self.with_index(self.index)
+        result.headers = headers
+        return result
+
+
+EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
+"""The response to a successful agent write."""
+
+
+def offer_result(req: ConsulRequest, result: ConsulResult, registry: RegistryService) -> None:
+    """Offers the response to the HTTP fast path, unless an identical request would have to wait."""
+    is_current = result.is_current
+    if is_current is None or exchange_of(req.request) is None:
+        return
+    if not req.index or (result.index or 0) > req.index:
+        has_leader = registry.has_leader
+        barrier = registry.catalog.catch_up if req.has("consistent") else result.barrier
+        offer(req.request, lambda: registry.has_leader == has_leader and is_current(), barrier)
+
+
+@cache
+def _fixed_headers(consistency: str, has_leader: bool, denies: bool) -> str:
+    """`consistency` is empty for a response without an index."""
+    headers = _COMMON_HEADERS | (DENY_BY_DEFAULT if denies else {})
+    if consistency:
+        headers["X-Consul-Knownleader"] = "true" if has_leader else "false"
+        headers["X-Consul-Lastcontact"] = "0"
+        headers["X-Consul-Effective-Consistency"] = consistency
+        headers["X-Consul-Query-Backend"] = "blocking-query"
+    return "".join(f"\r\n{name}: {value}" for name, value in headers.items())
+
+
+async def respond(
+    req: ConsulRequest, result: ConsulResult, *, has_leader: bool, denies: bool = False
+) -> web.Response:
+    """Builds the HTTP response. Without a leader, the data may be stale. `denies` is whether
+    authentication is enabled."""
+    headers = {} if result.headers is NO_HEADERS else dict(result.headers)
+    if result.content_type:
+        headers["Content-Type"] = result.content_type
+    mode = ""
+    if result.index is not None:
+        headers["X-Consul-Index"] = str(max(result.index, 1))
+        mode = "consistent" if req.has("consistent") else "stale" if req.has("stale") else "leader"
+    content = result.body
+    if content is None:
+        content = json_body(result.value, pretty=req.has("pretty"))
+    body = content.raw if isinstance(content, SharedBody) else content
+    if len(body) >= limits.GZIP_BYTES_MIN and accepts_gzip(req.request):
+        body = await (content if isinstance(content, SharedBody) else SharedBody(body)).zipped()
+        headers["Content-Encoding"] = "gzip"
+    fixed = _fixed_headers(mode, has_leader, denies)
+    return make_response(req.request, result.status, headers, body, fixed)
+
+
+def json_text(value: Any, *, pretty: bool) -> str:
+    """Serializes a value in Consul's JSON style."""
+    if pretty:
+        return json.dumps(value, indent=4, ensure_ascii=False)
+    return _COMPACT.encode(value)
+
+
+def json_body(value: Any, *, pretty: bool) -> bytes:
+    """Serializes a value as a complete response body."""
+    if pretty:
+        return bytes_of(json_text(value, pretty=True)) + b"\n"
+    try:
+        # The copy drops the unused part of orjson's buffer, which cached values would retain.
+        return bytes(memoryview(orjson.dumps(value)))
+    except TypeError:  # such as an unpaired surrogate, or an integer beyond 64 bits
+        return bytes_of(json_text(value, pretty=False))
+
+
+def bytes_of(text: str) -> bytes:
+    """Encodes a string as UTF-8, replacing unpaired surrogates, which JSON allows, with `?`."""
+    return text.encode("utf-8", "replace")
+
+
+def error_response(api_error: ApiError) -> web.Response:
+    """Builds a plain-text error response."""
+    return web.Response(
+        status=api_error.status,
+        body=bytes_of(api_error.text),
+        headers={
+            **_COMMON_HEADERS,
+            "Content-Type": "text/plain; charset=utf-8",
+            **api_error.headers,
+        },
+    )
+
+
+def server_error(text: str) -> ApiError:
+    """Returns a 500 error, which is how Consul agents report requests that a server rejected."""
+    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)
+
+
+def to_api_error(error: EtcdError) -> ApiError:
+    """Translates a store error into a Consul API error."""
+    if error in TOKEN_ERRORS:
+        return ApiError(HTTPStatus.FORBIDDEN, "ACL not found")
+    if error.message.endswith(USER_EMPTY.message):
+        return ApiError(HTTPStatus.FORBIDDEN, DENIED)
+    status = {
+        Code.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
+        Code.UNAUTHENTICATED: HTTPStatus.FORBIDDEN,
+        Code.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
+        Code.NOT_FOUND: HTTPStatus.NOT_FOUND,
+        Code.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
+    }.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    if status is HTTPStatus.FORBIDDEN:
+        return ApiError(status, f"Permission denied: {error.message}")
+    return ApiError(status, error.message)

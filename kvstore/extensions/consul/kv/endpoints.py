@@ -1,0 +1,186 @@
+"""Handlers for `/v1/kv/`."""
+
+from __future__ import annotations
+
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+
+from kvstore.base.audit_notes import note
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.lookups import serialize
+from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, bytes_of, json_body
+from kvstore.extensions.consul.kv.operations import DeniedError, InvalidOperationError, KvOperation
+from kvstore.extensions.consul.kv.store import MISSING, KeyStore
+from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
+from kvstore.extensions.consul.model.keys import key_text
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.interface import rule_out_disconnect
+from kvstore.frontends.http.time_slicing import time_sliced
+
+_NUMBER_MAX: Final = (1 << 64) - 1
+_SANDBOX: Final = {"Content-Security-Policy": "sandbox"}
+
+
+class KvEndpoints:
+    """Endpoints that read, write and delete keys."""
+
+    def __init__(self, store: KeyStore, watches: KeyWatches) -> None:
+        self._store = store
+        self._watches = watches
+        self.routes = {
+            ("GET", "kv/"): self.get,
+            ("PUT", "kv/"): self.put,
+            ("DELETE", "kv/"): self.delete,
+            **{(method, "kv"): self.redirect for method in ("GET", "PUT", "DELETE")},
+        }
+
+    async def redirect(self, req: ConsulRequest) -> ConsulResult:
+        """Redirects `/v1/kv` to `/v1/kv/`."""
+        location = f"/v1/kv/?{req.request.rel_url.raw_query_string}".rstrip("?")
+        return ConsulResult(
+            status=HTTPStatus.TEMPORARY_REDIRECT, body=b"", headers={"Location": location}
+        )
+
+    # ---- reading ---------------------------------------------------------------------------
+
+    async def get(self, req: ConsulRequest) -> ConsulResult:
+        """Returns one key, or all keys with a prefix."""
+        key, tree = _key(req), req.has("keys") or req.has("recurse")
+        if not tree:
+            req.require_name("key name")
+        if not req.index:
+            if not req.has("stale"):
+                await self._store.linearize()
+            revision, result = await self._read(req, key)
+            return self._watches.repeatable(revision, result, stale=req.has("stale"))
+        if not tree:
+            self._store.permit(key)
+        scope = self._store.scope(key, tree=tree)
+        return await self._watches.blocking_query(req, scope, partial(self._read, req, key))
+
+    async def _read(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
+        store = self._store
+        if req.has("keys"):
+            return await self._names(req, key)
+        if req.has("recurse"):
+            found = None if req.has("pretty") else await store.indexed_tree(key)
+            return await self._tree(req, key) if found is None else found
+        store.permit(key)
+        found = None if req.has("pretty") or req.has("raw") else store.indexed_key(key)
+        return await self._one(req, key) if found is None else found
+
+    async def _one(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
+        revision, entries, is_current = await self._store.key(key)
+        if not entries:
+            return revision, MISSING
+        (entry,) = entries
+        if req.has("raw"):
+            result = ConsulResult(body=entry.value, content_type="text/plain", headers=_SANDBOX)
+        else:
+            result = ConsulResult([entry.to_json()])
+        result.index, result.is_current = entry.modified, is_current
+        return revision, result
+
+    async def _tree(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
+        with self._store.read_budget() as take:
+            revision, entries, _ = await self._store.tree(prefix, take)
+            if not entries:
+                return revision, MISSING
+            if sum(len(each.value) + 100 for each in entries) <= limits.PAGE_BYTES:
+                body = json_body([each.to_json() for each in entries], pretty=req.has("pretty"))
+                return revision, ConsulResult(body=SharedBody(body))
+            rows = [entry.to_json() async for entry in time_sliced(entries)]
+            return revision, ConsulResult(body=await serialize(rows, pretty=req.has("pretty")))
+
+    async def _names(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
+        separator = bytes_of(req.text("separator") or req.text("seperator"))
+        revision, keys = await self._store.names(prefix, separator)
+        if not keys and prefix:
+            return revision, MISSING
+        size = sum(len(each) for each in keys)
+        is_short = len(keys) <= limits.INDEX_LISTED_KEYS_MAX
+        if is_short and size <= limits.JOINED_INLINE_BYTES_MAX and not req.has("pretty"):
+            body = json_body([key_text(each) for each in keys if each], pretty=False)
+            return revision, ConsulResult(body=SharedBody(body))
+        with self._store.read_budget() as charge:
+            charge(size)
+            names = [key_text(each) async for each in time_sliced(keys) if each]
+            return revision, ConsulResult(body=await serialize(names, pretty=req.has("pretty")))
+
+    # ---- writing -------------------------------------------------------------------------
+
+    async def put(self, req: ConsulRequest) -> ConsulResult:
+        """Writes a key, optionally with check-and-set or while acquiring or releasing its lock."""
+        key = _key(req)
+        req.require_name("key name")
+        _exclude(req, "cas", "acquire", "release")
+        flags = _number(req, "flags")
+        expected_index = _number(req, "cas")
+        verb, session = "set", ""
+        if req.has("cas"):
+            verb = "cas"
+        elif req.has("acquire"):
+            verb, session = "lock", req.text("acquire")
+        elif req.has("release"):
+            verb, session = "unlock", req.text("release")
+        value = await req.body(limits.VALUE_BYTES_MAX)
+        if verb == "lock":
+            await rule_out_disconnect(req.request)
+        return await self._change(
+            req, KvOperation(verb, key, value, flags, expected_index, session)
+        )
+
+    async def delete(self, req: ConsulRequest) -> ConsulResult:
+        """Deletes one key, or all keys with a prefix."""
+        key = _key(req)
+        _exclude(req, "recurse", "cas")
+        if req.has("recurse"):
+            return await self._change(req, KvOperation("delete-tree", key))
+        req.require_name("key name")
+        if req.has("cas"):
+            return await self._change(
+                req, KvOperation("delete-cas", key, expected_index=_number(req, "cas"))
+            )
+        return await self._change(req, KvOperation("delete", key))
+
+    async def _change(self, req: ConsulRequest, operation: KvOperation) -> ConsulResult:
+        """Runs an operation and responds with `true`, or `false` if its precondition failed."""
+        _, outcome = await self._store.change((operation,))
+        for _, error in outcome.errors:
+            if isinstance(error, DeniedError):
+                raise ApiError(HTTPStatus.FORBIDDEN, str(error))
+            if isinstance(error, InvalidOperationError):
+                raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, f"raft apply failed: {error}")
+        note(succeeded=not outcome.errors)
+        if req.has("pretty"):
+            return ConsulResult(not outcome.errors)
+        return ConsulResult(body=b"false" if outcome.errors else b"true")
+
+
+def _key(req: ConsulRequest) -> bytes:
+    return req.name.encode("utf-8", "surrogateescape")
+
+
+def _exclude(req: ConsulRequest, *names: str) -> None:
+    """Rejects a request that has more than one of the given parameters."""
+    if req.query and sum(map(req.has, names)) > 1:
+        query = "&".join(f"{name}={value}" for name, value in sorted(req.request.query.items()))
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Conflicting flags: {query}")
+
+
+def _number(req: ConsulRequest, name: str) -> int:
+    """Parses an unsigned 64-bit parameter, which defaults to 0."""
+    if not req.has(name):
+        return 0
+    text = req.text(name)
+    if not (text.isascii() and text.isdigit() and len(text) <= 40):
+        reason = "invalid syntax"
+    elif int(text) > _NUMBER_MAX:
+        reason = "value out of range"
+    else:
+        return int(text)
+    raise ApiError(
+        HTTPStatus.INTERNAL_SERVER_ERROR, f'strconv.ParseUint: parsing "{text:.100}": {reason}'
+    )

@@ -1,0 +1,232 @@
+"""A copy of Consul's keys and sessions in memory, with the JSON of the keys that have been read.
+
+Reading a key from the store takes three searches and their checksums. Here it is one lookup, and a
+listing is a join of bytes. Changes are applied before any client gets a response, so the copy is
+always at the member's revision.
+
+The first request starts loading it. Until that is done, and if the data exceeds `INDEX_BYTES_MAX`,
+the methods return None, and the caller reads the store. They do not check permissions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Sequence
+from typing import Final
+
+from kvstore.errors import EtcdError, detach
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.http.response import json_body
+from kvstore.extensions.consul.model.keys import (
+    DELAYS,
+    LOCKS,
+    NOTES,
+    SESSIONS,
+    StoredValue,
+    assemble_entry,
+    prefix_end,
+    stored_value,
+)
+from kvstore.extensions.consul.storage import read_pages, read_values
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.node.interface import Node
+from kvstore.store.statemachine import PUT, Change
+
+_CHUNK_KEYS: Final = 1024
+_KEY_OVERHEAD_BYTES: Final = 400
+_RELOAD_S: Final = 1.0
+_TOO_LARGE: Final = b""
+
+
+class SortedKeys:
+    """A sorted set, in chunks so that an insertion moves few keys."""
+
+    def __init__(self) -> None:
+        self._starts: list[bytes] = [b""]
+        self._chunks: list[list[bytes]] = [[]]
+
+    def add(self, key: bytes) -> None:
+        """Adds a key that is not in the set."""
+        at = bisect_right(self._starts, key) - 1
+        chunk = self._chunks[at]
+        insort(chunk, key)
+        if len(chunk) >= 2 * _CHUNK_KEYS:
+            self._starts.insert(at + 1, chunk[_CHUNK_KEYS])
+            self._chunks[at : at + 1] = chunk[:_CHUNK_KEYS], chunk[_CHUNK_KEYS:]
+
+    def remove(self, key: bytes) -> None:
+        """Removes a key that is in the set."""
+        at = bisect_right(self._starts, key) - 1
+        chunk = self._chunks[at]
+        del chunk[bisect_left(chunk, key)]
+        if at and not chunk:
+            del self._starts[at], self._chunks[at]
+
+    def under(self, prefix: bytes, separator: bytes, limit: int) -> list[bytes] | None:
+        """Returns the keys with a prefix, or None if there are more than `limit`. With a
+        `separator`, keys end after its first occurrence behind the prefix, and are distinct."""
+        found: list[bytes] = []
+        start, stop = prefix, prefix_end(prefix)
+        for at in range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop)):
+            chunk = self._chunks[at]
+            position, end = bisect_left(chunk, start), bisect_left(chunk, stop)
+            while separator and position < end:
+                key, position = chunk[position], position + 1
+                if (cut := key.find(separator, len(prefix))) >= 0:
+                    key = key[: cut + len(separator)]
+                    start = prefix_end(key)
+                    position = bisect_left(chunk, start, position)
+                found.append(key)
+            found += chunk[position:end]
+            if len(found) > limit:
+                return None
+        return found
+
+
+class KeyRow:
+    """A key's JSON and modify index. Both are empty for a key that does not exist."""
+
+    __slots__ = ("index", "text")
+
+    def __init__(self, text: bytes, index: int) -> None:
+        self.text = text
+        self.index = index
+
+
+_ABSENT: Final = KeyRow(b"", 0)
+
+
+class KeyIndex:
+    """One member's index. All keys are those of the store. The caller must also call `run`."""
+
+    def __init__(self, node: Node, prefix: bytes) -> None:
+        self._node = node
+        self._prefix = prefix
+        self._prefixes = prefix, NOTES, LOCKS, DELAYS, SESSIONS
+        self._wanted = asyncio.Event()
+        self._is_loaded = False
+        self._changed: set[bytes] | None = None
+        """While loading, the keys that have changed since it began."""
+        self._pairs: dict[bytes, bytes] = {}
+        """The encoded KeyValues, or `_TOO_LARGE`."""
+        self._rows: dict[bytes, KeyRow] = {}
+        self._sorted = SortedKeys()
+        self._size = 0
+        self._reload_at = 0.0
+        self.rendered_bytes = 0
+        """The total size of the JSON that `row` has rendered, as a measure of its work."""
+
+    @property
+    def ready(self) -> bool:
+        """Whether the index is complete. If not, requests that it be loaded."""
+        if not self._is_loaded:
+            self._wanted.set()
+        return self._is_loaded
+
+    def pair(self, key: bytes) -> bytes | None:
+        """Returns a key's encoded KeyValue. None can also mean that it does not exist."""
+        return (self._pairs.get(key) or None) if self.ready else None
+
+    def values(self, keys: Sequence[bytes]) -> list[StoredValue | None] | None:
+        """Returns the value of each key, or None for one that does not exist."""
+        pairs = [self._pairs.get(key) for key in keys]
+        if not self.ready or _TOO_LARGE in pairs:
+            return None
+        return [None if each is None else stored_value(KeyValue.FromString(each)) for each in pairs]
+
+    async def read(self, keys: Sequence[bytes]) -> tuple[int, list[StoredValue | None]]:
+        """Returns the member's revision and `values`, from the store if necessary."""
+        if (values := self.values(keys)) is not None:
+            return self._node.revision, values
+        return await read_values(self._node, keys, stale=True)
+
+    def row(self, key: bytes) -> KeyRow | None:
+        """Returns the same object until the value, its note or its lock changes."""
+        if (row := self._rows.get(key)) is not None:
+            return row
+        if key not in self._pairs:
+            return _ABSENT if self.ready else None
+        name = key[len(self._prefix) :]
+        if (values := self.values([key, NOTES + name, LOCKS + name])) is None:
+            return None
+        entry = assemble_entry(name, values[0], values[1], values[2]).entry
+        assert entry is not None
+        row = self._rows[key] = KeyRow(json_body(entry.to_json(), pretty=False), entry.modified)
+        self.rendered_bytes += len(row.text)
+        return row
+
+    def under(self, prefix: bytes, separator: bytes = b"") -> list[bytes] | None:
+        """See `SortedKeys.under`. Skipping a folder takes as long as listing several keys."""
+        limit = limits.INDEX_LISTED_KEYS_MAX // (4 if separator else 1)
+        return self._sorted.under(prefix, separator, limit) if self.ready else None
+
+    # ---- following the store ---------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Loads the index when it is needed, until canceled."""
+        unsubscribe = self._node.kv.subscribe(self._apply, *self._prefixes)
+        try:
+            while await self._wanted.wait():
+                if self._node.clock() >= self._reload_at:
+                    await self._load()
+                self._wanted.clear()
+        finally:
+            unsubscribe()
+            self._drop(0)
+
+    async def _load(self) -> None:
+        changed = self._changed = set()
+        try:
+            for prefix in self._prefixes:
+                async for _, kvs in read_pages(self._node, prefix):
+                    for kv in kvs:
+                        if kv.key not in changed:
+                            self._set(kv.key, kv.SerializeToString())
+                    if self._changed is not changed:
+                        return
+            self._is_loaded, self._changed = self._changed is changed, None
+        except EtcdError as error:
+            detach(error)
+            self._drop(_RELOAD_S)
+
+    def _apply(self, changes: Sequence[Change] | None) -> None:
+        if not self._is_loaded and self._changed is None:
+            return
+        if changes is None:
+            self._drop(_RELOAD_S)
+            return
+        for change in changes:
+            if self._changed is not None:
+                self._changed.add(change.key)
+            self._set(change.key, change.kv if change.kind == PUT else None)
+
+    def _set(self, key: bytes, pair: bytes | None) -> None:
+        if not self._is_loaded and self._changed is None:
+            return
+        before = self._pairs.pop(key, None)
+        if pair is not None:
+            pair = pair if len(pair) <= limits.INDEXED_PAIR_BYTES_MAX else _TOO_LARGE
+            self._pairs[key] = pair
+        if key.startswith(self._prefix):
+            self._rows.pop(key, None)
+            if before is None and pair is not None:
+                self._sorted.add(key)
+            elif before is not None and pair is None:
+                self._sorted.remove(key)
+        for start in (NOTES, LOCKS):
+            if key.startswith(start):
+                self._rows.pop(self._prefix + key[len(start) :], None)
+        self._size += _size_of(key, pair) - _size_of(key, before)
+        if self._size > limits.INDEX_BYTES_MAX:
+            self._drop(limits.INDEX_RETRY_S)
+
+    def _drop(self, reload_s: float) -> None:
+        self._is_loaded, self._changed = False, None
+        self._pairs, self._rows, self._sorted, self._size = {}, {}, SortedKeys(), 0
+        self._reload_at = max(self._reload_at, self._node.clock() + reload_s)
+
+
+def _size_of(key: bytes, pair: bytes | None) -> int:
+    """Estimates the memory of a pair and its JSON, in which the value is a third larger."""
+    return 0 if pair is None else _KEY_OVERHEAD_BYTES + 2 * len(key) + len(pair) * 7 // 3

@@ -1,0 +1,680 @@
+"""Reads and writes Consul KV entries in the store.
+
+A write is evaluated against this member's local state and committed on the condition that this
+state is still current. If the condition fails, or the write appears to be a no-op, it is evaluated
+again after a linearizable read. A simple write therefore waits for only one log entry, and a
+lagging member never wrongly returns "false".
+
+The set of services on a node cannot be expressed as a condition. Neither can a lock delay, if it
+has no record or the client may not read that. Lock acquisitions and catalog operations therefore
+start with a linearizable read. On a leader that has caught up, an acquisition is instead restricted
+to the leader's term, so its commit confirms the read.
+
+Users need the same permissions as for the underlying keys in the etcd API. As in Consul, listings
+omit keys that the client may not read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
+from kvstore.base.protobuf_wire import bytes_field, int_field, varint
+from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.acl import (
+    Authorizer,
+    is_record_visible,
+)
+from kvstore.extensions.consul.catalog.lookups import joined
+from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, bytes_of, to_api_error
+from kvstore.extensions.consul.kv.index import KeyIndex
+from kvstore.extensions.consul.kv.operations import (
+    READING,
+    TREES,
+    DeniedError,
+    KvOperation,
+    KvOutcome,
+    PendingKeys,
+    PreconditionError,
+)
+from kvstore.extensions.consul.kv.watches import RevisionedResult
+from kvstore.extensions.consul.model.keys import (
+    DELAYS,
+    LOCKS,
+    NOTES,
+    PENDING,
+    SESSIONS,
+    ConsulEntry,
+    Session,
+    StoredEntry,
+    StoredValue,
+    assemble_entry,
+    lease_of,
+    note_of,
+    prefix_end,
+    stored_value,
+)
+from kvstore.extensions.consul.sessions.lock_delays import LockDelays
+from kvstore.extensions.consul.storage import (
+    Ranges,
+    kv_prefix,
+    peek_values,
+    quota_cost,
+    read_pages,
+    read_ranges,
+    unchanged_since,
+    write_encoded,
+)
+from kvstore.frontends.grpc.interface import put_cost
+from kvstore.frontends.http.interface import HttpAuthenticator, ServerContext
+from kvstore.frontends.http.time_slicing import run_sliced, time_sliced
+from kvstore.pb.rpc_pb2 import (
+    Compare,
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+)
+from kvstore.registry.interface import PRINCIPAL, ConflictError, WritePath
+from kvstore.store.statemachine import Job, StateView, run
+from kvstore.store.statemachine.auth.acl import Access
+
+ChargeBytes = Callable[[int], None]
+"""Accounts for a number of bytes read. Raises if the budget is exceeded."""
+MISSING: Final = ConsulResult(status=404, body=b"", content_type="")
+_ANY_KEY: Final[Callable[[bytes], bool]] = bool  # no key is empty
+_READ_BUDGET_EXCEEDED: Final = EtcdError(
+    Code.RESOURCE_EXHAUSTED,
+    "the prefix holds too much data, or other large reads are in progress; read narrower prefixes "
+    "one at a time",
+)
+
+
+class ReadResult(NamedTuple):
+    """Entries as of a revision."""
+
+    revision: int
+    entries: Sequence[ConsulEntry]
+    is_current: Callable[[], bool] | None = None
+    """Returns whether a single key is unchanged in the local state."""
+
+
+class ExtraOperations(Protocol):
+    """Non-KV operations that belong to the same transaction."""
+
+    @property
+    def only_reads(self) -> bool:
+        """Whether all the operations are reads."""
+
+    @property
+    def keys(self) -> Sequence[bytes]:
+        """The keys that the operations are likely to depend on."""
+
+    @property
+    def errors(self) -> Sequence[object]:
+        """Errors from the last call to `evaluate`."""
+
+    async def evaluate(self, *, linearizable: bool) -> TxnRequest:
+        """Evaluates the operations and returns their conditions and writes. Uses this member's
+        local state, or a linearizable read if `linearizable` is set."""
+
+
+class KeyStore:
+    """Access to Consul KV entries on one member."""
+
+    def __init__(self, context: ServerContext, delays: LockDelays) -> None:
+        self._node = context.node
+        self._writes: WritePath = context.registry.writes
+        self._authenticator: HttpAuthenticator = context.authenticator
+        self._authorizer = Authorizer(context)
+        self._prefix = kv_prefix(context)
+        self._delays = delays
+        self.index = KeyIndex(context.node, self._prefix)
+        self.linearize = context.node.linearize
+        self._bytes_in_use = 0
+        """Total bytes held by prefix reads in progress."""
+
+    # ---- reading ---------------------------------------------------------------------------
+
+    def scope(self, key: bytes, *, tree: bool) -> Ranges:
+        """Returns the ranges to watch for changes to a key or, with `tree`, a prefix."""
+        return [
+            (start + key, prefix_end(start + key) if tree else b"")
+            for start in (self._prefix, LOCKS)
+        ]
+
+    def permit(self, key: bytes, *, tree: bool = False, writing: bool = False) -> None:
+        """Raises unless the client may read the key or prefix and, with `writing`, write it."""
+        if not self._authenticator.enabled:
+            return
+        users = self._node.users
+        if self._authorizer.rules is not None:
+            if writing:
+                self._authorizer.require("key", key, Access.WRITE_PREFIX if tree else Access.WRITE)
+            else:
+                self._authorizer.check("key", key)
+        else:
+            start = self._prefix + key
+            end = prefix_end(start) if tree else b""
+            users.permit_range(PRINCIPAL.get(), start, end)
+            if writing:
+                users.permit_writing(PRINCIPAL.get(), start, end)
+
+    def _may_read(self, prefix: bytes = b"") -> Callable[[bytes], bool]:
+        """Returns a test of whether the client may now read a store key under a Consul prefix."""
+        permissions, cut = self._authenticator.permissions(), len(self._prefix)
+        if permissions is None or (
+            permissions.rules and permissions.rules.reads_all("key", prefix)
+        ):
+            return _ANY_KEY
+        return lambda key: is_record_visible(permissions, "key", key[cut:], key)
+
+    def _readable(self, kvs: Sequence[Any]) -> Sequence[Any]:
+        may_read = self._may_read()
+        return [kv for kv in kvs if may_read(kv.key)]
+
+    @contextmanager
+    def read_budget(self) -> Iterator[ChargeBytes]:
+        """Limits the total size of concurrent prefix reads."""
+        charged = 0
+
+        def charge(size: int) -> None:
+            nonlocal charged
+            charged += size
+            self._bytes_in_use += size
+            if self._bytes_in_use > limits.PREFIX_READS_BYTES_MAX:
+                raise _READ_BUDGET_EXCEEDED
+
+        try:
+            yield charge
+        finally:
+            self._bytes_in_use -= charged
+
+    def indexed_key(self, key: bytes) -> RevisionedResult | None:
+        """Returns the JSON of one key from the index, or None if the index does not have it."""
+        index, stored_key = self.index, self._prefix + key
+        if (row := index.row(stored_key)) is None:
+            return None
+        if not row.index:
+            return self._node.revision, MISSING
+        result = ConsulResult(body=b"".join([b"[", row.text, b"]"]), index=row.index)
+        result.is_current = lambda: index.row(stored_key) is row
+        return self._node.revision, result
+
+    async def indexed_tree(self, prefix: bytes, *, retries: int = 2) -> RevisionedResult | None:
+        """Like `indexed_key`, for the readable keys with a prefix. Also returns None if they
+        change faster than they are rendered."""
+        revision, keys = self._node.revision, self.index.under(self._prefix + prefix)
+        texts: list[bytes] = []
+        size, yield_at = 0, self.index.rendered_bytes + limits.PAGE_BYTES
+        for key in keys or []:
+            if (row := self.index.row(key)) is None:
+                return None
+            texts.append(row.text)
+            size += len(row.text)
+            if self.index.rendered_bytes > yield_at:
+                await asyncio.sleep(0)
+                yield_at = self.index.rendered_bytes + limits.PAGE_BYTES
+        if keys is None:
+            return None
+        if self._node.revision != revision:  # but most rows have now been rendered
+            return await self.indexed_tree(prefix, retries=retries - 1) if retries else None
+        if (may_read := self._may_read(prefix)) is not _ANY_KEY:
+            pairs = time_sliced(zip(keys, texts, strict=True))
+            texts = [text async for each, text in pairs if may_read(each)]
+        if not texts:
+            return revision, MISSING
+        if size <= limits.PAGE_BYTES:
+            return revision, ConsulResult(body=SharedBody(b"".join([b"[", b",".join(texts), b"]"])))
+        with self.read_budget() as charge:
+            charge(sum(map(len, texts)))
+            return revision, ConsulResult(body=await joined(texts, pretty=False))
+
+    async def indexed_gets(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
+        """Runs a transaction that only gets a few keys or trees, and returns the JSON of its
+        results at the member's revision. Returns None if it needs `change`, as all failures do."""
+        only_gets = all(each.key and each.verb in ("get", "get-tree") for each in operations)
+        if not (only_gets and self._rendered(operations)):
+            return None
+        self._note(operations, None, denied=False)
+        await self.linearize()
+        return self._rendered(operations)
+
+    def _rendered(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
+        """Like `indexed_gets`, for the local state."""
+        keys: list[bytes] = []
+        for each in operations:
+            key = self._prefix + each.key
+            found = [key] if each.verb == "get" else self.index.under(key)
+            if found is None or len(keys) + len(found) > limits.TXN_OPERATIONS_MAX:
+                return None
+            keys += found
+        if self._denied(operations) or not all(map(self._may_read(), keys)):
+            return None
+        texts = [row.text for key in keys if (row := self.index.row(key)) is not None and row.text]
+        return texts if len(texts) == len(keys) else None
+
+    async def key(self, key: bytes) -> ReadResult:
+        """Reads one key from the local state. The result is empty if it does not exist."""
+        parts, node = _parts(self._prefix, key), self._node
+        revision, values = await self.index.read(parts)
+        self.permit(key)  # the read may have caught up with a change to users
+        entry, versions = assemble_entry(key, *values).entry, _versions(values)
+
+        def is_current() -> bool:
+            nonlocal revision
+            if node.revision != revision and _versions(peek_values(node, parts) or []) == versions:
+                revision = node.revision
+            return node.revision == revision
+
+        return ReadResult(revision, () if entry is None else (entry,), is_current)
+
+    async def tree(self, prefix: bytes, charge: ChargeBytes) -> ReadResult:
+        """Returns the local entries with a prefix that the client may read, sorted by key."""
+        job = partial(_small_tree, _parts(self._prefix, prefix))
+        revision, bodies = await self._node.kv.read_async(job, linearizable=False)
+        if bodies is None:
+            _, found = await self._tree(prefix, charge, revision=revision)
+        else:
+            charge(sum(map(len, bodies)))
+            values, notes, locks = (RangeResponse.FromString(each).kvs for each in bodies)
+            others, found = {kv.key: stored_value(kv) for kv in (*notes, *locks)}, {}
+            for kv in self._readable(values):
+                key = kv.key[len(self._prefix) :]
+                note, lock = others.get(NOTES + key), others.get(LOCKS + key)
+                found[key] = assemble_entry(key, stored_value(kv), note, lock)
+        return ReadResult(
+            revision, [each.entry for each in found.values() if each.entry is not None]
+        )
+
+    async def names(self, prefix: bytes, separator: bytes) -> tuple[int, list[bytes]]:
+        """Returns the local revision and the readable keys with a prefix. With a `separator`, they
+        end after its first occurrence behind the prefix, and are distinct."""
+        start, cut, may_read = self._prefix + prefix, len(self._prefix), self._may_read(prefix)
+        if may_read is _ANY_KEY and (keys := self.index.under(start, separator)) is not None:
+            return self._node.revision, [each[cut:] for each in keys]
+        revision, keys = self._node.revision, self.index.under(start)
+        if keys is None and separator:
+            job = partial(_first_keys, start, separator, may_read)
+            revision, keys = await self._node.kv.read_async(job, linearizable=False)
+        if keys is None:
+            keys = []
+            with self.read_budget() as charge:
+                async for at, kvs in read_pages(self._node, start, charge, keys_only=True):
+                    revision = at
+                    keys += [kv.key for kv in kvs]
+        names: list[bytes] = []
+        may_read = self._may_read()
+        async for key in time_sliced(keys):
+            end = key.find(separator, len(start)) if separator else -1
+            name = key[cut:] if end < 0 else key[cut : end + len(separator)]
+            if not (names and names[-1] == name) and may_read(key):
+                names.append(name)
+        return revision, names
+
+    async def _tree(
+        self, prefix: bytes, charge: ChargeBytes, *, revision: int = 0
+    ) -> tuple[int, dict[bytes, StoredEntry]]:
+        """Reads all keys with a prefix at a single revision."""
+        found: dict[bytes, StoredEntry] = {}
+        notes: dict[bytes, StoredValue] | None = None
+        locks: dict[bytes, StoredValue] = {}
+        at = revision
+        cut = len(self._prefix)
+        start = self._prefix + prefix
+        async for newest, kvs in read_pages(self._node, start, charge, revision=revision):
+            at = revision or newest
+            if notes is None:
+                notes = await self._read_auxiliary(NOTES, prefix, charge, at)
+                locks = await self._read_auxiliary(LOCKS, prefix, charge, at)
+            for kv in self._readable(kvs):
+                key = kv.key[cut:]
+                found[key] = assemble_entry(key, stored_value(kv), notes.get(key), locks.get(key))
+        return at, found
+
+    async def _read_auxiliary(
+        self, start: bytes, prefix: bytes, charge: ChargeBytes, revision: int
+    ) -> dict[bytes, StoredValue]:
+        pairs: dict[bytes, StoredValue] = {}
+        async for _, kvs in read_pages(self._node, start + prefix, charge, revision=revision):
+            pairs.update((kv.key[len(start) :], stored_value(kv)) for kv in kvs)
+        return pairs
+
+    # ---- writing -------------------------------------------------------------------------
+
+    async def change(
+        self, operations: Sequence[KvOperation], extra: ExtraOperations | None = None
+    ) -> tuple[int, KvOutcome]:
+        """Runs the operations atomically and returns the revision and the outcome.
+
+        `extra` holds further operations to commit in the same transaction. In the results, the
+        revision is still `PENDING`.
+        """
+        auth = self._node.users.state
+        denied = self._denied(operations)
+        self._note(operations, extra, denied=bool(denied))
+        if denied and extra is None:
+            return 0, KvOutcome([], denied)
+        verbs = {each.verb for each in operations}
+        linearizable = extra is not None or verbs <= READING
+        if "lock" in verbs and not denied:
+            await self._delays.enable()
+
+        async def attempt() -> tuple[int, KvOutcome]:
+            nonlocal linearizable
+            term = 0
+            if "lock" in verbs and not linearizable:
+                term = self._node.cluster.caught_up_term()
+                linearizable = not term
+            revision, pending = await self._read_state(operations, stale=not linearizable)
+            # The read may have caught up with a change to users.
+            if self._node.users.state is not auth and self._denied(operations):
+                raise PERMISSION_DENIED
+            outcome = await run_sliced(pending.steps(operations))
+            # Other operations have required a permission that includes reading.
+            if not verbs.isdisjoint(READING) and (rules := self._authorizer.rules) is not None:
+                visible = [
+                    each
+                    async for each in time_sliced(outcome.results)
+                    if rules.allows("key", each[1].key, Access.READ)
+                ]
+                outcome = KvOutcome(visible, outcome.errors)
+            if denied:
+                outcome = KvOutcome([], denied)
+            extra_request = (
+                await extra.evaluate(linearizable=linearizable) if extra is not None else None
+            )
+            request = None
+            if not outcome.errors and (extra is None or not extra.errors):
+                request = await run_sliced(
+                    encode_transaction(pending, self._prefix, revision, extra_request)
+                )
+            if request is not None:
+                request.fields += self._no_new_delays(operations, revision)
+                commit_revision = await write_encoded(
+                    self._node, b"".join(request.fields), request.cost, term
+                )
+                if commit_revision:
+                    return commit_revision, outcome
+            elif linearizable:
+                return revision, outcome
+            linearizable = True
+            raise ConflictError
+
+        keys = [self._prefix + each.key for each in operations]
+        return await self._writes.run(
+            [*keys, *(extra.keys if extra is not None else ())], attempt, concurrent=True
+        )
+
+    def _no_new_delays(self, operations: Sequence[KvOperation], revision: int) -> list[bytes]:
+        """Returns conditions that fail if a lock to acquire is taken and lost after `revision`."""
+        keys = [DELAYS + each.key for each in operations if each.verb == "lock"]
+        if keys and (permissions := self._authenticator.permissions()) is not None:
+            keys = [key for key in keys if permissions.readable.covers(key, b"")]
+        return [_equals(key, _MOD_BELOW, revision + 1) for key in keys]
+
+    def _note(
+        self, operations: Sequence[KvOperation], extra: ExtraOperations | None, *, denied: bool
+    ) -> None:
+        """Describes the operations for the audit log."""
+        if CURRENT.get() is None:
+            return
+        writes = [each for each in operations if each.verb not in READING]
+        for each in operations if denied else writes:
+            tree = each.verb.endswith("-tree")
+            note_change(
+                action=each.verb, key=self._prefix + each.key, prefix=tree, session=each.session
+            )
+        if denied:
+            note_error(PERMISSION_DENIED)
+        elif not writes and (extra is None or extra.only_reads):
+            note_kind(None)
+
+    def _denied(self, operations: Sequence[KvOperation]) -> list[tuple[int, PreconditionError]]:
+        denied: list[tuple[int, PreconditionError]] = []
+        if not self._authenticator.enabled:
+            return denied
+        has_rules = self._authorizer.rules is not None
+        for position, each in enumerate(operations):
+            if has_rules and each.verb.startswith("get"):
+                continue  # Consul filters the results instead
+            writing = each.verb not in READING or (has_rules and each.verb == "check-not-exists")
+            try:
+                self.permit(each.key, tree=each.verb in TREES, writing=writing)
+            except EtcdError as error:
+                denied.append((position, DeniedError(to_api_error(error).text)))
+        return denied
+
+    async def _read_state(
+        self, operations: Sequence[KvOperation], *, stale: bool
+    ) -> tuple[int, PendingKeys]:
+        """Reads all the state that the operations refer to."""
+        if not stale:
+            await self.linearize()
+        keys = {each.key: None for each in operations if each.verb not in TREES}
+        sessions = {each.session: None for each in operations if each.verb == "lock"}
+        cleared = {each.key: None for each in operations if each.verb == "delete-tree"}
+        prefixes = [start + key for key in cleared for start in (NOTES, LOCKS)]
+        prefixes = [each for each in prefixes if self._may_write(each, prefix_end(each))]
+        parts = [part for key in keys for part in _parts(self._prefix, key)]
+        parts += [SESSIONS + bytes_of(each) for each in sessions]
+        locked = [each.key for each in operations if each.verb == "lock"]
+        parts += [DELAYS + key for key in locked]
+        if prefixes:
+            requests = [RangeRequest(key=each) for each in parts]
+            requests += [
+                RangeRequest(key=each, range_end=prefix_end(each), limit=1, keys_only=True)
+                for each in prefixes
+            ]
+            revision, responses = await read_ranges(self._node, requests, stale=True)
+            values = [stored_value(each.kvs[0]) if each.kvs else None for each in responses]
+        else:
+            revision, values = await self.index.read(parts)
+        rest = iter(values)
+        found = {key: assemble_entry(key, next(rest), next(rest), next(rest)) for key in keys}
+        parsed_sessions = {each: _session(next(rest)) for each in sessions}
+        delayed = {key for key in locked if self._delays.is_delayed(key, next(rest))}
+        auxiliary_prefixes = {each for each in prefixes if next(rest)}
+        if trees := [each.key for each in operations if each.verb == "get-tree"]:
+            with self.read_budget() as charge:
+                for tree in trees:
+                    found.update((await self._tree(tree, charge, revision=revision))[1])
+        if self._authenticator.enabled:
+            async for key, stored in time_sliced(found.items()):
+                found[key] = self._without_undeletable(key, stored)
+        live_sessions = {
+            id_: session for id_, session in parsed_sessions.items() if session is not None
+        }
+        return revision, PendingKeys(found, live_sessions, delayed.__contains__, auxiliary_prefixes)
+
+    def _without_undeletable(self, key: bytes, found: StoredEntry) -> StoredEntry:
+        """Omits a metadata key or lock key that the client may not delete. Such keys outlive the
+        value and are then ignored."""
+        if not (found.note or found.lock):
+            return found
+        note = found.note if self._may_write(NOTES + key) else 0
+        lock = found.lock if self._may_write(LOCKS + key) else 0
+        return found._replace(note=note, lock=lock)
+
+    def _may_write(self, key: bytes, end: bytes = b"") -> bool:
+        permissions = self._authenticator.permissions()
+        return permissions is None or permissions.writable.covers(key, end)
+
+
+def _parts(prefix: bytes, key: bytes) -> list[bytes]:
+    return [prefix + key, NOTES + key, LOCKS + key]
+
+
+def _small_tree(prefixes: Sequence[bytes], view: StateView) -> Job[tuple[int, list[bytes] | None]]:
+    """Reads the keys under each prefix, unless there are too many for one page."""
+    bodies = []
+    for each in prefixes:
+        request = RangeRequest(
+            key=each, range_end=prefix_end(each), limit=limits.INLINE_READ_KEYS_MAX
+        )
+        result = yield from view.range(request)
+        if result.more:
+            return view.revision, None
+        bodies.append(result.body)
+    return view.revision, bodies
+
+
+def _first_keys(
+    prefix: bytes, separator: bytes, may_read: Callable[[bytes], bool], view: StateView
+) -> Job[tuple[int, list[bytes] | None]]:
+    """Lists the readable keys under a prefix, and skips the rest of each folder after its first.
+    Gives up if that would pin the view for long."""
+    keys: list[bytes] = []
+    start, stop, count, visited = prefix, prefix_end(prefix), 1, 0
+    while visited < limits.LISTED_KEYS_MAX:
+        listing = yield from view.list_level((start, stop), 0, b"", count)
+        if not listing.keys:
+            return view.revision, keys
+        count = min(2 * count, limits.INLINE_READ_KEYS_MAX)
+        for key, _ in listing.keys:
+            start, visited = key + b"\0", visited + 1
+            if not visited % limits.INDEXED_PER_ITERATION:
+                yield
+            if may_read(key):
+                keys.append(key)
+                if (end := key.find(separator, len(prefix))) >= 0:
+                    start, count = prefix_end(key[: end + len(separator)]), 1
+                    break
+    return view.revision, None
+
+
+def _versions(values: Sequence[StoredValue | None]) -> list[int]:
+    return [0 if each is None else each.modified for each in values]
+
+
+def _session(stored: StoredValue | None) -> Session | None:
+    return None if stored is None else Session.read(stored.value)
+
+
+# ---- building the store transaction --------------------------------------------------------------
+
+
+class EncodedTxn:
+    """The fields of a TxnRequest, and their `quota_cost`."""
+
+    def __init__(self, fields: list[bytes]) -> None:
+        self.fields = fields
+        self.cost = 0
+
+    def put(self, key: bytes, value: bytes, lease: int) -> None:
+        request = bytes_field(1, key) + bytes_field(2, value) + int_field(3, lease)
+        self.fields.append(bytes_field(2, bytes_field(2, request)))
+        self.cost += _EMPTY_PUT_COST + len(key) + len(value)
+
+
+def transaction(
+    pending: PendingKeys, prefix: bytes, revision: int, *, always: bool = False
+) -> TxnRequest | None:
+    """Returns `encode_transaction` as a message. With `always`, even if it has only conditions."""
+    txn = run(encode_transaction(pending, prefix, revision, None))
+    fields = txn.fields if txn else run(_conditions(pending, prefix, revision))
+    return TxnRequest.FromString(b"".join(fields)) if txn or always else None
+
+
+def encode_transaction(
+    pending: PendingKeys, prefix: bytes, revision: int, extra: TxnRequest | None
+) -> Job[EncodedTxn | None]:
+    """Returns the transaction that commits `pending` and `extra` if the read set is unchanged since
+    `revision`, or None if there are no writes. `prefix` is the key prefix of the values."""
+    # Without a cleared tree, there are no more written keys than operations.
+    if not (
+        pending.cleared
+        or any(entry != pending.found[key].entry for key, entry in pending.written.items())
+        or (extra is not None and extra.success)
+    ):
+        return None
+    fields = yield from _conditions(pending, prefix, revision)
+    txn = EncodedTxn(fields)
+    for tree in pending.cleared:
+        for key in _parts(prefix, tree):
+            if key == prefix + tree or key in pending.auxiliary_prefixes:
+                fields.append(_delete(key, prefix_end(key)))
+    for key, entry in pending.written.items():
+        yield
+        if entry == (found := pending.found[key]).entry:
+            continue
+        # Do not accidentally detach a value from the lease of the session that will delete it.
+        if entry is not None and key not in pending.relies_on_values:
+            fields.append(_equals(prefix + key, _LEASE, found.lease))
+        if entry is None:
+            fields += _deletes(found, key, prefix)
+        else:
+            _add_puts(txn, found, entry, prefix)
+    if extra is not None:
+        fields.append(extra.SerializeToString())
+        txn.cost += quota_cost(extra)
+    return txn
+
+
+def _conditions(pending: PendingKeys, prefix: bytes, revision: int) -> Job[list[bytes]]:
+    fields, found = [], pending.found
+    for tree in pending.relies_on_trees:
+        compare = unchanged_since(revision, prefix + tree, prefix_end(prefix + tree))
+        fields.append(TxnRequest(compare=[compare]).SerializeToString())
+    for key in pending.relies_on_values:
+        fields.append(_equals(prefix + key, _MOD, found[key].revision))
+        yield
+    for key in pending.relies_on_locks:
+        fields.append(_equals(LOCKS + key, _MOD, found[key].lock))
+        yield
+    fields += [_equals(NOTES + key, _MOD, found[key].note) for key in pending.relies_on_notes]
+    for key, created in pending.relies_on_creation.items():
+        fields.append(_equals(prefix + key, _CREATE, created))
+    return fields
+
+
+def _add_puts(txn: EncodedTxn, found: StoredEntry, entry: ConsulEntry, prefix: bytes) -> None:
+    key, before, fields = entry.key, found.entry, txn.fields
+    if before is not None and entry.created == PENDING:  # deleted and then recreated
+        fields += _deletes(found, key, prefix)
+        before = None
+    held = lease_of(entry.session)
+    lease = held if entry.ends_with_session else 0
+    txn.put(prefix + key, entry.value, lease)
+    new_holder = entry.session != (before.session if before is not None else "")
+    # `found` omits the companion keys that the client may not write.
+    lock_exists = bool(entry.session and (new_holder or (found.lock and found.note)))
+    note = note_of(entry, held=lock_exists and not entry.ends_with_session)
+    if note:
+        txn.put(NOTES + key, note, lease)
+    elif found.note and before is not None:
+        fields.append(_delete(NOTES + key))
+    if new_holder and entry.session:
+        txn.put(LOCKS + key, entry.session.encode(), held)
+    elif new_holder:
+        fields.append(_delete(LOCKS + key))
+
+
+def _deletes(found: StoredEntry, key: bytes, prefix: bytes) -> list[bytes]:
+    exist = True, found.note, found.lock
+    return [
+        _delete(each) for each, exists in zip(_parts(prefix, key), exist, strict=True) if exists
+    ]
+
+
+# These return fields of a TxnRequest. Building its messages would take ten times as long.
+
+_EMPTY_PUT_COST: Final = put_cost(PutRequest())
+_CREATE: Final = Compare(target=Compare.CREATE, create_revision=0).SerializeToString()[:-1]
+_MOD: Final = Compare(target=Compare.MOD, mod_revision=0).SerializeToString()[:-1]
+_MOD_BELOW: Final = Compare(result=Compare.LESS).SerializeToString() + _MOD
+_LEASE: Final = Compare(target=Compare.LEASE, lease=0).SerializeToString()[:-1]
+"""A comparison's target, and the tag of its operand."""
+
+
+def _equals(key: bytes, target: bytes, operand: int) -> bytes:
+    return bytes_field(1, bytes_field(3, key) + target + varint(operand))
+
+
+def _delete(key: bytes, range_end: bytes = b"") -> bytes:
+    return bytes_field(2, bytes_field(3, bytes_field(1, key) + bytes_field(2, range_end)))

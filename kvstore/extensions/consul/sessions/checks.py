@@ -1,0 +1,156 @@
+"""Invalidates a session when one of its checks fails or is deregistered, or its node is.
+
+Every member does this; revoking a lease is idempotent. The decision depends only on the current
+state, so a member that starts later finds what the others left undone.
+
+A member's view of the catalog can lag behind its copy of the sessions. A session is therefore
+evaluated only after the view has caught up with the session's creation. Otherwise, a check that was
+registered just before would appear to be missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+from kvstore.base.async_interface import cancel_and_wait
+from kvstore.errors import EtcdError
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.nodes import ALIVE
+from kvstore.extensions.consul.catalog.view import ConsulView, topic_of
+from kvstore.extensions.consul.checks.states import checks_of
+from kvstore.extensions.consul.key_cache import sync_keys
+from kvstore.extensions.consul.model.keys import SESSIONS, Session, prefix_end
+from kvstore.extensions.consul.storage import Leases
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.interface import ServerContext
+from kvstore.pb.kv_pb2 import Event
+from kvstore.registry.interface import PRINCIPAL
+from kvstore.store.statemachine import MEMBER
+
+_LOG = logging.getLogger(__name__)
+_RETRY_S: Final = 0.5
+_MISSING: Final = "Missing"
+
+
+def failed_check(session: Session, statuses: Mapping[str, str]) -> str:
+    """Describes the session's first missing or critical check. Returns "" if there is none.
+
+    `serfHealth` passes on a node that has no agent.
+    """
+    for check_id in sorted(session.check_ids):
+        if check_id not in statuses and check_id != ALIVE:
+            return f"{_MISSING} check '{check_id:.100}' registration"
+        if statuses.get(check_id) == "critical":
+            return f"Check '{check_id:.100}' is in critical state"
+    return ""
+
+
+def _depends_on_catalog(session: Session) -> bool:
+    return bool(session.node_created or session.check_ids - {ALIVE})
+
+
+class SessionChecks:
+    """Ties sessions to the catalog on one member. `run` is its background task."""
+
+    def __init__(self, context: ServerContext, view: ConsulView, leases: Leases) -> None:
+        self._member = context.node
+        self._catalog = context.registry.catalog
+        self._view = view
+        self._leases = leases
+        self._monitors: dict[bytes, asyncio.Task[None]] = {}
+        """A task for each session that depends on the catalog, by the session's key."""
+
+    async def admit(self, session: Session) -> Session:
+        """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass
+        in this member's applied state."""
+        await self._refresh()
+        if (created := self._node_created(session.node)) != session.node_created:
+            session = session._replace(node_created=created)
+        if failure := self._failure(session):
+            raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, failure)
+        return session
+
+    async def run(self) -> None:
+        """Monitors the sessions until canceled."""
+        PRINCIPAL.set(MEMBER)
+        try:
+            await sync_keys(
+                self._member, SESSIONS, prefix_end(SESSIONS), self._loaded, self._changed
+            )
+        finally:
+            await cancel_and_wait(*self._monitors.values())
+
+    async def _loaded(self, found: Sequence[Any], _revision: int) -> None:
+        for key in list(self._monitors):
+            self._stop(key)
+        for kv in found:
+            self._start(kv)
+
+    def _changed(self, event: Event) -> None:
+        self._stop(event.kv.key)
+        if event.type == Event.PUT:
+            self._start(event.kv)
+
+    def _start(self, kv: Any) -> None:
+        session = Session.read(kv.value)
+        if session is not None and kv.lease and _depends_on_catalog(session):
+            self._monitors[kv.key] = asyncio.create_task(self._monitor(session, kv.lease))
+
+    def _stop(self, key: bytes) -> None:
+        task = self._monitors.pop(key, None)
+        if task is not None:
+            task.cancel()
+
+    async def _monitor(self, session: Session, lease: int) -> None:
+        """Waits for the session to fail, then revokes its lease."""
+        failure = ""
+        while not self._view.change_index.closed:
+            try:
+                failure = failure or await self._wait_for_failure(session)
+                if failure:
+                    _LOG.info("invalidating Consul session %r: %r", session.id, failure)
+                    await self._leases.revoke(lease)
+                return
+            except EtcdError as error:
+                _LOG.debug("cannot monitor Consul session %r: %s; retrying", session.id, error)
+                await asyncio.sleep(_RETRY_S)
+
+    async def _wait_for_failure(self, session: Session) -> str:
+        """Returns the reason for the failure, or "" if the member is stopping."""
+        await self._catalog.catch_up()
+        change_index, topic = self._view.change_index, topic_of("node", session.node)
+        while not change_index.closed:
+            index = change_index.index(topic)
+            await self._refresh()
+            failure = self._failure(session)
+            if failure.startswith(_MISSING):  # the check may have moved during the refresh
+                await self._refresh()
+                failure = self._failure(session)
+            if failure:
+                return failure
+            await change_index.wait(topic, index, limits.WAIT_DEFAULT_S)
+        return ""
+
+    async def _refresh(self) -> None:
+        await self._view.keys.refresh()
+        await self._view.settle()
+
+    def _node_created(self, name: str) -> int:
+        node = self._view.keys.nodes.get(name)
+        return node.created if node is not None and node.external else 0
+
+    def _failure(self, session: Session) -> str:
+        if session.node_created not in (0, self._node_created(session.node)):
+            return f"{_MISSING} node registration"
+        node = self._view.keys.nodes.get(session.node)
+        states = node.check_states() if node is not None else []
+        for check_id in session.check_ids:
+            for entry in self._view.check_owners(session.node, check_id):
+                states += checks_of(entry.valid_instance)
+        # Another user's copy of a check must not invalidate the session, so critical ones go first.
+        states.sort(key=lambda each: each.status != "critical")
+        return failed_check(session, {each.definition.id: each.status for each in states})

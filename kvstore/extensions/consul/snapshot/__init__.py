@@ -1,0 +1,1 @@
+"""Consul's snapshots: `/v1/snapshot`, the archive format, and saving and restoring the data."""

@@ -1,0 +1,1 @@
+"""Parses manifests and stored resources, and computes what applying a manifest changes."""

@@ -1,0 +1,1 @@
+"""Decides which resources apply to a workload or a host, and merges them."""

@@ -1,0 +1,409 @@
+"""Precedence rules for resources with the same target.
+
+**For a caller.** Exactly one VirtualService applies to a host; routes are not merged. An exact host
+name wins, then the longest pattern. Among equals, a resource exported specifically to the caller's
+namespace wins over one exported to all, and then the oldest wins. Resources without a route for the
+caller are skipped.
+
+DestinationRules come from one namespace: the first of the caller's, the service's and the root
+namespace that has any. Other namespaces never apply, because their users could otherwise disable
+encryption for others. Rules with a workload selector win, then those with the more specific host.
+Rules for the same host are merged.
+
+**For a destination.** The most specific PeerAuthentication that sets a mode applies: port, then
+selector, namespace and mesh. At the same level the oldest wins; if it sets no mode, a newer one can
+only set STRICT. The default accepts both plaintext and mutual TLS. AuthorizationPolicies and
+RequestAuthentications are additive. The most specific Sidecar applies to a caller in the same way.
+
+**At a gateway.** Gateway resources select it by label. All VirtualServices for a host that are
+bound to such a Gateway apply together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple, TypeVar
+
+from kvstore.extensions.mesh.gateway_api.targeting import rules_at, tokens_at, tokens_by_host
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE, Host, covers
+from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
+from kvstore.extensions.mesh.policy.merging import merge_rules
+from kvstore.extensions.mesh.policy.policies import Caller, Choice, Hidden, Policies, SelectorIndex
+from kvstore.extensions.mesh.resources.access import (
+    AuthorizationPolicy,
+    JwtRule,
+    MutualTls,
+    PeerAuthentication,
+    RequestAuthentication,
+)
+from kvstore.extensions.mesh.resources.common_types import (
+    Labels,
+    StringMatch,
+    is_visible,
+    matches_labels,
+)
+from kvstore.extensions.mesh.resources.egress_policy import EgressPolicy, OutboundMode
+from kvstore.extensions.mesh.resources.gateway import Gateway, Server
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, qualified_name
+from kvstore.extensions.mesh.resources.registry_entries import Endpoint, ServiceEntry
+from kvstore.extensions.mesh.resources.routing import (
+    HttpMatch,
+    HttpRoute,
+    StreamMatch,
+    StreamRoute,
+    VirtualService,
+)
+from kvstore.extensions.mesh.resources.settings import MeshSettings
+from kvstore.extensions.mesh.resources.traffic import DestinationRule
+
+MatchT = TypeVar("MatchT", HttpMatch, StreamMatch)
+SelectingT = TypeVar("SelectingT", PeerAuthentication, EgressPolicy)
+
+
+class Routes(NamedTuple):
+    """The routes of a VirtualService that apply to one caller."""
+
+    http: tuple[HttpRoute, ...] = ()
+    tls: tuple[StreamRoute, ...] = ()
+    tcp: tuple[StreamRoute, ...] = ()
+
+
+# ---- VirtualServices ----------------------------------------------------------------------------
+
+
+def virtual_service_of(policies: Policies, host: Host, caller: Caller) -> Choice[VirtualService]:
+    """Returns the VirtualService that applies to a mesh client."""
+    candidates: list[tuple[bool, str, MeshResource[VirtualService]]] = []
+    hidden: list[Hidden] = []
+    for named, each in policies.routes_by_host.of(host.name):
+        if not is_visible(each.spec.export_to, caller.namespace):
+            hidden.append(Hidden(each, f"is not exported to {caller.namespace}"))
+        elif any(routes_for(each.spec, caller)):
+            candidates.append(("*" in each.spec.export_to, named, each))
+        else:
+            hidden.append(Hidden(each, "has no route for this caller"))
+    if not candidates:
+        return Choice(None, tuple(hidden))
+    _, first_named, _ = candidates[0]
+    best = min((each for each in candidates if each[1] == first_named), key=lambda each: each[0])
+    for is_public, named, each in candidates:
+        if each is best[2]:
+            continue
+        if named != best[1]:
+            why = "which has a more specific host"
+        elif is_public != best[0]:
+            why = f"which is exported specifically to {caller.namespace}"
+        else:
+            why = "which is older"
+        hidden.append(Hidden(each, f"is hidden by {qualified_name(best[2], each)}, {why}"))
+    return Choice(best[2], tuple(hidden))
+
+
+def routes_for(service: VirtualService, caller: Caller, port: int = 0) -> Routes:
+    """Returns a caller's routes, with only the matches that apply to it. `port` is the destination
+    port, or 0 for any.
+
+    Routes after a catch-all route are unreachable and are omitted.
+    """
+    http: list[HttpRoute] = []
+    for route in service.http:
+        matches = _matches(route.match, service, caller, port)
+        if matches is not None:
+            http.append(replace(route, match=matches))
+            if http[-1].is_catch_all:
+                break
+    return Routes(
+        tuple(http),
+        _streams(service.tls, service, caller, port),
+        _streams(service.tcp, service, caller, port),
+    )
+
+
+def _streams(
+    routes: Sequence[StreamRoute], service: VirtualService, caller: Caller, port: int
+) -> tuple[StreamRoute, ...]:
+    found = [(route, _matches(route.match, service, caller, port)) for route in routes]
+    return tuple(replace(route, match=match) for route, match in found if match is not None)
+
+
+def _matches(
+    matches: tuple[MatchT, ...], service: VirtualService, caller: Caller, port: int
+) -> tuple[MatchT, ...] | None:
+    """Returns the matches that apply to a caller, or None if the route does not apply to it."""
+    if not matches:
+        return () if caller.gateway in service.gateways else None
+    return tuple(each for each in matches if _is_for(each, service, caller, port)) or None
+
+
+def _is_for(
+    match: HttpMatch | StreamMatch, service: VirtualService, caller: Caller, port: int
+) -> bool:
+    if port and match.port not in (0, port):
+        return False
+    return (
+        caller.gateway in (match.gateways or service.gateways)
+        and match.source_namespace in ("", caller.namespace)
+        and matches_labels(match.source_labels, caller.labels)
+    )
+
+
+# ---- DestinationRules ---------------------------------------------------------------------------
+
+
+def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choice[DestinationRule]:
+    """Returns the DestinationRule that applies to a caller. Its spec includes the subsets of merged
+    rules."""
+    hidden: list[Hidden] = []
+    matching: list[tuple[str, MeshResource[DestinationRule]]] = []
+    for named, each in policies.rules_by_host.of(host.name):
+        if not is_visible(each.spec.export_to, caller.namespace):
+            hidden.append(Hidden(each, f"is not exported to {caller.namespace}"))
+        elif each.spec.workload_selector and (
+            each.name.namespace != caller.namespace
+            or not matches_labels(each.spec.workload_selector, caller.labels)
+        ):
+            hidden.append(Hidden(each, "selects other callers (workloadSelector)"))
+        else:
+            matching.append((named, each))
+    namespaces = (caller.namespace, _owner(policies, host, caller), ROOT_NAMESPACE)
+    candidates = next(
+        (found for namespace in namespaces if (found := _in_namespace(matching, namespace))), []
+    )
+    if not candidates:
+        hidden += (
+            Hidden(each, f"applies only to callers in {each.name.namespace}")
+            for _, each in matching
+        )
+        return Choice(None, tuple(hidden))
+    selected = [pair for pair in candidates if pair[1].spec.workload_selector] or candidates
+    named, best = selected[0]
+    joined = [each for how, each in selected if how == named]
+    for _, each in matching:
+        if each not in joined:
+            why = _why_hidden(each, best, caller)
+            hidden.append(Hidden(each, f"is hidden by {best.name}, {why}"))
+        elif each is not best and each.spec.traffic_policy and best.spec.traffic_policy:
+            why = (
+                f"contributes only its subsets; the trafficPolicy comes from the older {best.name}"
+            )
+            hidden.append(Hidden(each, why))
+    return Choice(replace(best, spec=merge_rules(each.spec for each in joined)), tuple(hidden))
+
+
+def _in_namespace(
+    pairs: list[tuple[str, MeshResource[DestinationRule]]], namespace: str
+) -> list[tuple[str, MeshResource[DestinationRule]]]:
+    return [pair for pair in pairs if pair[1].name.namespace == namespace]
+
+
+def _why_hidden(each: AnyResource, best: MeshResource[DestinationRule], caller: Caller) -> str:
+    if each.name.namespace != best.name.namespace:
+        if best.name.namespace == caller.namespace:
+            return "which is in the caller's namespace"
+        return f"because rules in {best.name.namespace} take precedence"
+    if best.spec.workload_selector:
+        return "which selects this caller"
+    return "which has a more specific host"
+
+
+# ---- ServiceEntries -----------------------------------------------------------------------------
+
+
+def service_entry_of(policies: Policies, host: Host, caller: Caller) -> Choice[ServiceEntry]:
+    """Returns the ServiceEntry that describes a host."""
+    best: MeshResource[ServiceEntry] | None = None
+    hidden = []
+    for _, each in policies.entries_by_host.of(host.name):
+        if not is_visible(each.spec.export_to, caller.namespace):
+            hidden.append(Hidden(each, f"is not exported to {caller.namespace}"))
+        elif best is None:
+            best = each
+        else:
+            hidden.append(Hidden(each, f"is hidden by {best.name}"))
+    return Choice(best, tuple(hidden))
+
+
+def workload_entries_of(
+    policies: Policies, namespace: str, labels: Labels
+) -> list[MeshResource[Endpoint]]:
+    """Returns the WorkloadEntries in a namespace that have all these labels."""
+    candidates = policies.workload_entries_by_app.get((namespace, labels.get("app", "")), ())
+    return [each for each in candidates if matches_labels(labels, each.spec.labels)]
+
+
+def _owner(policies: Policies, host: Host, caller: Caller) -> str:
+    """Returns the namespace to which a host belongs."""
+    if host.service:
+        return host.service.namespace
+    entry = service_entry_of(policies, host, caller).resource
+    return entry.name.namespace if entry else ""
+
+
+def mutual_tls_of(
+    policies: Policies, namespace: str, labels: Labels | None = None, port: int = 0
+) -> MutualTls:
+    """Returns the mutual TLS mode of a workload port. Never returns UNSET.
+
+    Without labels, returns the namespace's mode, for callers that cannot distinguish its instances.
+    """
+    resource = peer_authentication_of(policies, namespace, labels, port).resource
+    return mode_of(resource.spec, port) if resource else MutualTls.PERMISSIVE
+
+
+def peer_authentication_of(
+    policies: Policies, namespace: str, labels: Labels | None = None, port: int = 0
+) -> Choice[PeerAuthentication]:
+    """Returns the PeerAuthentication that sets an instance's mutual TLS mode."""
+    best: MeshResource[PeerAuthentication] | None = None
+    hidden = []
+    oldest: dict[int, MeshResource[PeerAuthentication]] = {}
+    for level, each in _levels(policies.peer_authentications_by_label, namespace, labels):
+        mode, first = mode_of(each.spec, port), oldest.setdefault(level, each)
+        if mode is MutualTls.UNSET:
+            hidden.append(Hidden(each, "sets no mode and inherits it from a broader policy"))
+        elif best is None and first is not each and mode is not MutualTls.STRICT:
+            # Istio ignores all but the oldest, so a newer one must not loosen the inherited mode.
+            hidden.append(Hidden(each, f"is hidden by {first.name}, which is older"))
+        elif best is None:
+            best, best_level = each, level
+        else:
+            why = "which is older" if level == best_level else "which is more specific"
+            hidden.append(Hidden(each, f"is hidden by {best.name}, {why}"))
+    return Choice(best, tuple(hidden))
+
+
+def egress_policy_of(
+    policies: Policies, caller: Caller
+) -> MeshResource[EgressPolicy] | MeshResource[MeshSettings] | None:
+    """Returns the resource that sets a workload's outbound traffic policy."""
+    levels = _levels(policies.egress_policies_by_label, caller.namespace, caller.labels)
+    found = next((each for _, each in levels), None)
+    if found and found.spec.outbound_traffic_policy:
+        return found
+    # As in Istio, a Sidecar that sets no policy inherits only from the mesh settings.
+    is_closed = policies.settings.outbound_traffic_policy is OutboundMode.REGISTRY_ONLY
+    return policies.settings_resource if is_closed else found
+
+
+def any_applies(resources: SelectorIndex[SelectingT], namespace: str, labels: Labels) -> bool:
+    """Returns whether any of these resources takes part in the choice for a workload."""
+    return any(_levels(resources, namespace, labels))
+
+
+def _levels(
+    resources: SelectorIndex[SelectingT], namespace: str, labels: Labels | None
+) -> Iterator[tuple[int, MeshResource[SelectingT]]]:
+    """Yields resources from most to least specific, oldest first within a level."""
+    found = []
+    for each in resources.of(labels or {}):
+        if each.spec.selector:
+            if each.name.namespace == namespace:
+                found.append((0, each))
+        elif each.name.namespace == namespace:
+            found.append((1, each))
+        elif each.name.namespace == ROOT_NAMESPACE:
+            found.append((2, each))
+    yield from sorted(found, key=lambda pair: pair[0])
+
+
+def mode_of(spec: PeerAuthentication, port: int) -> MutualTls:
+    """Returns the mode that a policy sets for a port."""
+    own = spec.port_level_mtls.get(port, MutualTls.UNSET)
+    return spec.mtls if own is MutualTls.UNSET else own
+
+
+def authorization_policies_of(
+    policies: Policies, namespace: str, labels: Labels
+) -> list[MeshResource[AuthorizationPolicy]]:
+    """Returns all AuthorizationPolicies that apply to an instance."""
+    found = [
+        each
+        for each in policies.authorization_policies_by_label.of(labels)
+        if each.name.namespace in (namespace, ROOT_NAMESPACE)
+    ]
+    return [
+        *found,
+        *rules_at(policies.target_gateways, policies.authorization_policies, labels, found),
+    ]
+
+
+def request_authentications_of(
+    policies: Policies, namespace: str, labels: Labels
+) -> list[MeshResource[RequestAuthentication]]:
+    """Returns all RequestAuthentications that apply to an instance. Their issuers are additive."""
+    found = _selecting_authentications(policies, namespace, labels)
+    return [*found, *tokens_at(policies.target_gateways, policies.request_authentications, labels)]
+
+
+class JwtRules(NamedTuple):
+    """The JWT rules of one listener."""
+
+    common: list[JwtRule]
+    by_host: list[tuple[StringMatch, list[JwtRule]]]
+    """The first host that matches a request adds its rules to the common ones."""
+
+
+def jwt_rules_of(
+    policies: Policies, namespace: str, labels: Labels, ports: Container[int]
+) -> JwtRules:
+    """Returns the JWT rules of an instance's listener, which policies know by these numbers."""
+
+    def rules(resources: list[MeshResource[RequestAuthentication]]) -> list[JwtRule]:
+        return [rule for each in resources for rule in each.spec.jwt_rules]
+
+    by_host = tokens_by_host(
+        policies.target_gateways, policies.request_authentications, labels, ports
+    )
+    return JwtRules(
+        rules(_selecting_authentications(policies, namespace, labels)),
+        [(host, rules(resources)) for host, resources in by_host],
+    )
+
+
+def _selecting_authentications(
+    policies: Policies, namespace: str, labels: Labels
+) -> list[MeshResource[RequestAuthentication]]:
+    found = policies.request_authentications_by_label.of(labels)
+    return [each for each in found if each.name.namespace in (namespace, ROOT_NAMESPACE)]
+
+
+def selected(policies: Policies, labels: Labels) -> Iterator[MeshResource[Gateway]]:
+    """Returns the Gateway resources that select a gateway with these labels, oldest first."""
+    return (each for each in policies.gateways if serves_listeners(labels, each))
+
+
+def bound_to(
+    policies: Policies, gateway: MeshResource[Gateway], server: Server, caller: Caller
+) -> Iterator[tuple[MeshResource[VirtualService], Routes]]:
+    """Yields the VirtualServices bound to a server, oldest first, with their routes for it.
+    `caller` is the gateway."""
+    caller = caller._replace(gateway=gateway.name)
+    for each in policies.routes_by_gateway.get(gateway.name, ()):
+        if is_visible(each.spec.export_to, caller.namespace) and hosts_of(server, each):
+            routes = routes_for(each.spec, caller, server.port)
+            if any(routes):
+                yield each, routes
+
+
+def hosts_of(server: Server, resource: MeshResource[VirtualService]) -> list[str]:
+    """Returns the intersection of a server's and a VirtualService's hosts, keeping the more
+    specific of two overlapping names."""
+    overlapping = {
+        name if covers(host.name, name) else host.name
+        for host in server.hosts
+        if host.namespace in ("*", resource.name.namespace)
+        for own in resource.spec.hosts
+        for name in _names(own)
+        if covers(host.name, name) or covers(name, host.name)
+    }
+    return sorted(overlapping)
+
+
+def _names(host: Host) -> tuple[str, ...]:
+    """Returns all names by which a gateway's clients may request a host. In the mesh, `example.com`
+    is parsed as a service."""
+    if host.service is None:
+        return (host.name,)
+    short = str(host)
+    return (short, f"{short}.svc", host.name)

@@ -1,0 +1,1 @@
+"""The registry bridge, which synchronizes discovery nodes and instances in both directions."""

@@ -1,0 +1,123 @@
+"""The registry bridge: clients' nodes become instances, and other instances become nodes.
+
+Each direction is a level-triggered reconciler. Events only mark a path or an instance as dirty; a
+pass compares the current states and makes conditional writes. Every member with the listener runs
+both, because the leader may have none. Followers wait first, and then normally find nothing to do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+from kvstore.base.async_interface import wait_event
+from kvstore.errors import EtcdError, detach
+from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
+from kvstore.extensions.zookeeper.bridge.nodes import BridgeContext
+from kvstore.extensions.zookeeper.bridge.ownership import Ownership
+from kvstore.extensions.zookeeper.bridge.publisher import Publisher
+from kvstore.extensions.zookeeper.bridge.registrar import Registrar
+from kvstore.extensions.zookeeper.model import DUBBO_PATH
+
+if TYPE_CHECKING:
+    from kvstore.extensions.zookeeper.tree import Tree
+    from kvstore.registry.interface import Catalog, Delta
+    from kvstore.store.node.interface import Node
+    from kvstore.store.statemachine.znodes import NodeEvent
+
+
+_LOG = logging.getLogger(__name__)
+_FOLLOWER_DELAY_S: Final = 0.5
+_RETRY_S: Final = 0.5
+_POLL_S: Final = 0.25
+"""The interval at which an idle bridge looks for changes to users and namespaces."""
+
+
+class Bridge:
+    """One member's bridge between the tree and the registry."""
+
+    def __init__(self, node: Node, catalog: Catalog, tree: Tree, services_path: str) -> None:
+        self._access = BridgeAccess(tree.prefix)
+        self._context = BridgeContext(node, catalog, tree, services_path, self._current_access)
+        registrar = Registrar(self._context)
+        self.ownership = Ownership(self._context, registrar.owns)
+        self._publisher = Publisher(self._context, registrar.owns, self.ownership)
+        self._reconcilers = (registrar, self._publisher)
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Reconciles in the background."""
+        unsubscribe = self._context.tree.subscribe(self._nodes_changed, self._is_relevant)
+        subscription = self._context.catalog.subscribe(self._instances_changed)
+        self._reload()
+        tasks = [asyncio.create_task(self._run(each)) for each in self._reconcilers]
+        try:
+            yield
+        finally:
+            unsubscribe()
+            subscription.close()
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    def _reload(self) -> None:
+        for reconciler in self._reconcilers:
+            reconciler.reload()
+
+    def _is_relevant(self, path: str) -> bool:
+        """Includes the ancestors of the services, whose deletion can unblock a rejected node."""
+        base = self._context.services_path
+        return path.startswith((base, DUBBO_PATH)) or base.startswith(path)
+
+    def _nodes_changed(self, events: Sequence[NodeEvent] | None) -> None:
+        if events is None:
+            self._reload()
+            return
+        for reconciler in self._reconcilers:
+            reconciler.nodes_changed(events)
+
+    def _instances_changed(self, deltas: Sequence[Delta] | None) -> None:
+        if deltas is None:
+            self._reload()
+            return
+        for reconciler in self._reconcilers:
+            reconciler.instances_changed(deltas)
+
+    def _current_access(self) -> BridgeAccess:
+        if self._access.update(self._context.node.users.state):
+            self._reload()
+        return self._access
+
+    async def _run(self, reconciler: Registrar | Publisher) -> None:
+        context = self._context
+        await context.catalog.wait_ready()
+        logged = ""
+        while True:
+            while not reconciler.wakeup.is_set():
+                await wait_event(reconciler.wakeup, _POLL_S)
+                self._current_access()
+                self._publisher.check_names()
+            if not context.node.is_leader:
+                await asyncio.sleep(_FOLLOWER_DELAY_S)
+            reconciler.wakeup.clear()
+            try:
+                await context.tree.ready()
+                # A lagging member would otherwise redo changes that have since been undone.
+                await context.catalog.catch_up()
+                await reconciler.reconcile()
+            except EtcdError as error:
+                if error.message != logged:
+                    _LOG.info("cannot synchronize ZooKeeper's nodes with the registry: %s", error)
+                logged = error.message
+                detach(error)
+            except Exception:
+                _LOG.exception("the ZooKeeper registry bridge failed; reloading")
+                reconciler.reload()
+            else:
+                logged = ""
+                continue
+            await asyncio.sleep(_RETRY_S)
+            reconciler.wakeup.set()

@@ -1,0 +1,132 @@
+"""What both directions of the registry bridge share: tree access, scheduling and batch sizes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from kvstore.errors import EtcdError
+from kvstore.extensions.zookeeper.model import DUBBO_PATH
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.store.statemachine import MEMBER, CommandKind
+from kvstore.store.statemachine.znodes import (
+    PUBLISHED_ACL,
+    PUBLISHED_VERSION,
+    Keys,
+    TreeView,
+    Znode,
+)
+
+if TYPE_CHECKING:
+    from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
+    from kvstore.extensions.zookeeper.tree import Tree
+    from kvstore.model.interface import InstanceName
+    from kvstore.registry.interface import Catalog, CatalogEntry
+    from kvstore.store.node.interface import Node
+    from kvstore.store.statemachine import Job
+
+
+T = TypeVar("T")
+
+_SLICE_ITEMS: Final = 100
+"""The nodes or instances that are processed without yielding to the event loop."""
+BATCH_BYTES: Final = 256 * 1024
+"""The data size after which a log entry takes no more."""
+
+
+class BridgeContext(NamedTuple):
+    """The dependencies of the bridge."""
+
+    node: Node
+    catalog: Catalog
+    tree: Tree
+    services_path: str
+    access: Callable[[], BridgeAccess]
+    """Returns the current permissions. If they have changed, it first schedules a reload."""
+
+    async def get_nodes(self, paths: Iterable[str]) -> dict[str, Znode | None]:
+        """Reads nodes at one revision."""
+        return await self.tree.read(lambda view: {path: view.get(path) for path in paths})
+
+    async def children(self, path: str) -> list[str]:
+        """Lists the paths of a node's children, even if the node itself is missing."""
+        return [f"{path}/{name}" for name in await self.tree.scan(lambda tree: tree.children(path))]
+
+    async def deletable_leaf(self, path: str) -> str:
+        """Returns the first node without children at or below a path, and resets its counters.
+
+        Keys from the etcd API that are not valid nodes would otherwise prevent its deletion.
+        """
+        while children := await self.children(path):
+            path = children[0]
+        request = DeleteRangeRequest(key=Keys(self.tree.prefix).counters(path))
+        await self.node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
+        return path
+
+    async def instance_paths(self, *, dubbo: bool) -> list[str]:
+        """Lists the nodes in Curator's layout and, with `dubbo`, Dubbo's provider nodes."""
+
+        def reading(tree: TreeView) -> Job[list[str]]:
+            parents = yield from _children(tree, self.services_path)
+            if dubbo:
+                interfaces = yield from _children(tree, DUBBO_PATH)
+                parents += [f"{interface}/providers" for interface in interfaces]
+            paths: list[str] = []
+            for parent in parents:
+                paths += yield from _children(tree, parent)
+                yield
+            return paths
+
+        return await self.tree.scan(reading)
+
+
+class Reconciler:
+    """The scheduling state of one direction of the bridge."""
+
+    def __init__(self, context: BridgeContext) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self.wakeup = asyncio.Event()
+        self._stale = True
+        self._dirty_paths: set[str] = set()
+        self._dirty_names: set[InstanceName] = set()
+
+    def reload(self) -> None:
+        """Schedules a comparison of all nodes and instances."""
+        self._stale = True
+        self.wakeup.set()
+
+    async def _scan_nodes(self, *, dubbo: bool) -> None:
+        """Begins that comparison by scheduling all nodes."""
+        self._stale = False
+        try:
+            self._dirty_paths.update(await self._context.instance_paths(dubbo=dubbo))
+        except EtcdError:
+            self._stale = True
+            raise
+
+
+def _children(tree: TreeView, path: str) -> Job[list[str]]:
+    if tree.get(path) is None:
+        return []
+    names = yield from tree.children(path)
+    return [f"{path.rstrip('/')}/{name}" for name in names]
+
+
+def is_published(node: Znode) -> bool:
+    """Returns whether the bridge created the node for an instance of another API."""
+    return node.acl == PUBLISHED_ACL and node.stat.version >= PUBLISHED_VERSION
+
+
+def is_imported(entry: CatalogEntry) -> bool:
+    """Returns whether `service import` copied the instance. The application's own registration
+    replaces such a copy."""
+    return (
+        not entry.lease and entry.instance is not None and "imported_from" in entry.instance.extra
+    )
+
+
+def take(items: set[T]) -> list[T]:
+    """Removes and returns one batch."""
+    return [items.pop() for _ in range(min(len(items), _SLICE_ITEMS))]

@@ -1,0 +1,132 @@
+"""Decides which service a path belongs to, and which changes would impersonate it. Performs no I/O.
+
+`SERVICE.NAMESPACE` belongs to that namespace's service, and all nodes in it are its instances. The
+other directories belong to the `default` namespace, where clients' nodes and published ones mix.
+
+The port rejects such changes, and the publisher undoes those that arrive through the etcd API or an
+older member. The log therefore needs no knowledge of the registry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import TYPE_CHECKING, Final
+
+from kvstore.extensions.zookeeper.bridge.nodes import BridgeContext, is_imported
+from kvstore.extensions.zookeeper.model import curator_names
+from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName, ServiceName, id_of, label_of
+from kvstore.store.statemachine.znodes import (
+    Create,
+    CreateMode,
+    Delete,
+    Perm,
+    SetAcl,
+    SetData,
+    permits,
+)
+
+if TYPE_CHECKING:
+    from kvstore.model.instances import Instance
+    from kvstore.registry.interface import CatalogEntry
+    from kvstore.store.statemachine.znodes import Operation
+
+
+_DIRECTORY_MODES: Final = (CreateMode.PERSISTENT, CreateMode.CONTAINER)
+
+
+class Ownership:
+    """The owners of the paths below the services path, as of the member's catalog."""
+
+    def __init__(self, context: BridgeContext, has_node: Callable[[CatalogEntry], bool]) -> None:
+        """`has_node` identifies the instances that were registered from nodes."""
+        self._catalog = context.catalog
+        self._access = context.access
+        self._has_node = has_node
+        self._base = context.services_path.rstrip("/") + "/"
+
+    def namespaced(self, directory: str) -> ServiceName | None:
+        """Returns the service outside the `default` namespace that has this directory name."""
+        name, _, namespace = directory.partition(".")
+        if not namespace or namespace == DEFAULT_NAMESPACE or name != label_of(name):
+            return None
+        service = ServiceName(namespace, name)
+        exists = self._catalog.has_namespace(namespace) or self._catalog.service(service)
+        return service if exists else None
+
+    def is_reserved(self, path: str) -> bool:
+        """Returns whether only the bridge may have a node at an instance's path.
+
+        A node does not record its writer, so one user of the tree without permission suffices.
+        """
+        directory, _, id_ = path.removeprefix(self._base).partition("/")
+        service = self._service(directory)
+        if not self._access().outsiders(service):
+            return False
+        if service.namespace != DEFAULT_NAMESPACE:
+            return True
+        name = InstanceName(*service, id_of(id_))
+        return self._directory(self._catalog.entry(name)) == directory and bool(
+            self._access().denied_writer(name)
+        )
+
+    async def catch_up(self) -> None:
+        """Waits until `forbids` reflects every change that was committed before this call."""
+        await self._catalog.wait_ready()
+        await self._catalog.catch_up()
+
+    def forbids(self, user: str, operations: Iterable[Operation]) -> bool:
+        """Returns whether a user's write must be denied. Without a catalog, it fails closed."""
+        below = [each for each in operations if each.path.startswith(self._base)]
+        if not below:
+            return False
+        # A multi can have thousands of operations for one large service.
+        directories = cache(self._directories)
+        return not self._catalog.ready or any(
+            self._forbids(user, operation, directories) for operation in below
+        )
+
+    def _forbids(
+        self, user: str, operation: Operation, directories: Callable[[ServiceName], set[str | None]]
+    ) -> bool:
+        directory, _, id_ = operation.path.removeprefix(self._base).partition("/")
+        service = self._service(directory)
+        outsiders = self._access().outsiders(service)
+        # A published node's ACL does not stop the setData of a super user.
+        if not outsiders or not isinstance(operation, Create | Delete | SetAcl | SetData):
+            return False
+        is_namespaced = service.namespace != DEFAULT_NAMESPACE
+        in_use = directory in directories(service)
+        if id_ and self.is_reserved(operation.path):
+            # Clients' nodes from before the namespace existed can be removed.
+            return in_use or isinstance(operation, Create)
+        if user not in outsiders or not (in_use or is_namespaced):
+            return False
+        if id_:
+            return isinstance(operation, Create)
+        if isinstance(operation, Create):
+            # Consumers create a missing directory to watch it, but must not obstruct it.
+            is_readable = permits(operation.acl, Perm.READ, ())
+            return not (is_readable and operation.flags in _DIRECTORY_MODES)
+        return isinstance(operation, SetAcl)
+
+    def _service(self, directory: str) -> ServiceName:
+        return self.namespaced(directory) or ServiceName(DEFAULT_NAMESPACE, label_of(directory))
+
+    def _directories(self, service: ServiceName) -> set[str | None]:
+        return {self._directory(each) for each in self._catalog.entries(service)}
+
+    def _directory(self, entry: CatalogEntry | None) -> str | None:
+        """Returns the directory in which an instance has its node whenever it is routable.
+
+        An imported copy does not count, because its application must be able to take over.
+        """
+        if entry is None or entry.instance is None or self._has_node(entry):
+            return None
+        if entry.name.namespace == DEFAULT_NAMESPACE and is_imported(entry):
+            return None
+        return self.names(entry.instance)[0]
+
+    def names(self, instance: Instance) -> tuple[str, str]:
+        """Returns the names of the directory and the node in which an instance is published."""
+        return curator_names(instance, self.namespaced)

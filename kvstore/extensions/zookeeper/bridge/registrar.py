@@ -1,0 +1,202 @@
+"""Registers the instances that ZooKeeper's clients announce with nodes.
+
+Such an instance has no lease, so neither heartbeats nor self-preservation apply to it. It exists
+while its node does. A field marks it as the bridge's own, and no other instance is changed,
+except an imported copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from kvstore.errors import NO_SPACE, EtcdError
+from kvstore.extensions.zookeeper.bridge.nodes import (
+    BATCH_BYTES,
+    BridgeContext,
+    Reconciler,
+    is_imported,
+    is_published,
+    take,
+)
+from kvstore.extensions.zookeeper.model import DUBBO_PATH, from_node, is_instance_path
+from kvstore.model.instances import Instance, encode, ports_in_order
+from kvstore.model.interface import InstanceName, ValidationError, instance_key
+from kvstore.registry.interface import WRITE_BATCH_ITEMS, after_register, deregistered
+from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
+from kvstore.store.statemachine.znodes import EventType, NodeEvent, Znode
+
+if TYPE_CHECKING:
+    from kvstore.registry.interface import CatalogEntry, Delta
+
+
+_LOG = logging.getLogger(__name__)
+_FIELD: Final = "zookeeper_tree"
+_FIELD_BYTES: Final = f'"{_FIELD}"'.encode()
+_NODE_DELETED: Final = deregistered("its ZooKeeper node was deleted, or its session ended").line
+
+
+class Registrar(Reconciler):
+    """Makes the registry match the clients' nodes."""
+
+    def __init__(self, context: BridgeContext) -> None:
+        super().__init__(context)
+        prefix = context.tree.prefix.decode(errors="replace")
+        self._markers = [
+            {"prefix": prefix, "path": base} for base in (context.services_path, DUBBO_PATH)
+        ]
+        self._names: dict[str, InstanceName] = {}
+        self._requested: dict[InstanceName, dict[str, Instance]] = {}
+        """The valid nodes by instance and path. Several nodes can describe one instance."""
+        self._logged: set[str] = set()
+        """The paths whose current problem has been logged."""
+
+    def owns(self, entry: CatalogEntry) -> bool:
+        """Returns whether this bridge registered the instance."""
+        if entry.lease or _FIELD_BYTES not in entry.value or entry.instance is None:
+            return False
+        return entry.instance.extra.get(_FIELD) in self._markers
+
+    def nodes_changed(self, events: Sequence[NodeEvent]) -> None:
+        """Schedules the changed nodes."""
+        base = self._context.services_path
+        for event in events:
+            if event.type != EventType.CHILDREN_CHANGED and is_instance_path(event.path, base):
+                self._dirty_paths.add(event.path)
+                self.wakeup.set()
+
+    def instances_changed(self, deltas: Sequence[Delta]) -> None:
+        """Schedules the changed instances that have a node or should have one."""
+        for delta in deltas:
+            if delta.name in self._requested or (delta.after and _FIELD_BYTES in delta.after.value):
+                self._dirty_names.add(delta.name)
+                self.wakeup.set()
+
+    async def reconcile(self) -> None:
+        """Processes the scheduled changes. After an EtcdError, the rest remains scheduled."""
+        # The nodes are known up to this revision once the paths that are dirty now have been read.
+        revision = self._context.tree.revision
+        if self._stale:
+            await self._scan()
+        paths = set(self._dirty_paths)
+        while paths:
+            await self._read(take(paths))
+        items: list[BatchItem] = []
+        names = set(self._dirty_names)
+        while names:
+            for name in take(names):
+                entry = self._catalog.entry(name)
+                if entry is not None and entry.revision > revision:
+                    # Another member may have registered it for a node that is still unknown here.
+                    self.wakeup.set()
+                elif (item := self._change(name, entry)) is not None:
+                    items.append(item)
+                else:
+                    self._dirty_names.discard(name)
+            await asyncio.sleep(0)
+        # Deletions are separate and first, because a full store rejects a batch with a put.
+        await self._submit([each for each in items if not each.value])
+        await self._submit([each for each in items if each.value])
+
+    async def _scan(self) -> None:
+        await self._scan_nodes(dubbo=True)
+        self._dirty_paths.update(self._names, self._logged)
+        for service in list(self._catalog.services):
+            entries = self._catalog.entries(service)
+            self._dirty_names.update(each.name for each in entries if _FIELD_BYTES in each.value)
+            await asyncio.sleep(0)
+
+    async def _read(self, paths: list[str]) -> None:
+        self._dirty_paths.difference_update(paths)
+        try:
+            nodes = await self._context.get_nodes(paths)
+        except EtcdError:
+            self._dirty_paths.update(paths)
+            raise
+        for path in paths:
+            if (name := self._names.pop(path, None)) is not None:
+                self._dirty_names.add(name)
+                del self._requested[name][path]
+                if not self._requested[name]:
+                    del self._requested[name]
+            if (instance := self._parse(path, nodes[path])) is not None:
+                self._names[path] = instance.name
+                self._requested.setdefault(instance.name, {})[path] = instance
+                self._dirty_names.add(instance.name)
+        await asyncio.sleep(0)
+
+    def _parse(self, path: str, node: Znode | None) -> Instance | None:
+        if node is None or is_published(node):
+            self._logged.discard(path)
+            return None
+        base = self._context.services_path
+        try:
+            instance = from_node(path, node.data or b"", base)
+        except ValidationError as error:
+            self._log_once(path, str(error))
+            return None
+        assert instance is not None, path
+        # The payload stays in the node, and only `from_curator` sets `extra`.
+        marker = self._markers[0 if instance.extra else 1]
+        return instance._replace(extra={_FIELD: marker}, ports=ports_in_order(instance.ports))
+
+    def _change(self, name: InstanceName, entry: CatalogEntry | None) -> BatchItem | None:
+        """Returns the write that an instance needs, if any."""
+        key = instance_key(name)
+        nodes = self._requested.get(name)
+        if not nodes:
+            if entry is None or not self.owns(entry):
+                return None
+            return BatchItem(key, entry.revision, BatchAction.DELETE, reason=_NODE_DELETED)
+        # A Dubbo provider has a node for each interface, and may have one in Curator's layout.
+        curator = self._markers[0]
+        path = min(
+            nodes, key=lambda p: (nodes[p].extra[_FIELD] != curator, not nodes[p].routable, p)
+        )
+        if entry is not None and not (self.owns(entry) or is_imported(entry)):
+            self._log_once(path, f"{name} is registered through another API; use another ID")
+            return None
+        before = entry.instance if entry is not None else None
+        requested = nodes[path]
+        if before is not None:
+            # Other APIs record the details of an operator's override there.
+            kept = before.extra if _FIELD in before.extra else {}
+            requested = requested._replace(extra={**kept, **requested.extra})
+        after = after_register(requested, before, self._context.node.wall_ms())
+        if after is before:
+            self._logged.discard(path)
+            return None
+        if (user := self._context.access().denied_writer(name)) is not None:
+            self._log_once(
+                path, f"user {user!r} can write nodes but not {key.decode()}; grant that permission"
+            )
+            return None
+        try:
+            value = encode(after)
+        except ValidationError as error:
+            self._log_once(path, str(error))
+            return None
+        expected = ABSENT if entry is None else entry.revision
+        return BatchItem(key, expected, BatchAction.PUT_KEEP, value, reason=after.reason.line)
+
+    async def _submit(self, items: list[BatchItem]) -> None:
+        """The names stay dirty, so the next pass verifies the result or resolves a conflict."""
+        while items:
+            batch: list[BatchItem] = []
+            size = 0
+            while items and len(batch) < WRITE_BATCH_ITEMS and size < BATCH_BYTES:
+                batch.append(items.pop())
+                size += len(batch[-1].value)
+            self.wakeup.set()
+            result = await self._context.node.kv.write_batch_async(batch)
+            if any(each.failure == BatchFailure.NO_SPACE for each in result.outcomes):
+                raise NO_SPACE
+
+    def _log_once(self, path: str, problem: str) -> None:
+        if path not in self._logged:
+            self._logged.add(path)
+            # A Dubbo URL can contain secrets.
+            shown = path.partition("%3A%2F%2F")[0]
+            _LOG.warning("cannot register ZooKeeper node %.300r as an instance: %s", shown, problem)

@@ -1,0 +1,1 @@
+"""Decides whether instances are alive: heartbeats, expiry, self-preservation and health checks."""

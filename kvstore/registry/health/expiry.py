@@ -1,0 +1,680 @@
+"""The leader's handling of missed heartbeats: marks instances DOWN and eventually removes them.
+
+    heartbeats ─► liveness ─► missed, recovered, overdue ─► self-preservation ─► desired state
+                                                                                 │
+    catalog ─► actual state ────────────────────────────────────────────────────►┴─► BATCH entries
+
+Invariants:
+
+1. The manager reconciles desired and actual state. It writes each difference conditionally and
+   compares again after a conflict, so a decision is never lost or applied twice.
+2. Only instances with a lease granted by the registry are tracked.
+3. A batch is valid only in the term in which it was built. A new leader gives every instance its
+   full TTL again. Active self-preservation continues, because its record is in the store.
+4. Mass expiry is written in many small entries with a delay after each, so other writes wait behind
+   at most one of them. All due instances are collected before the first is written.
+5. Before an instance is removed, the lessor stops renewing its lease, so a successful renewal is
+   never followed by that removal.
+6. Like a lease, an instance outlives its deadlines by the leader's longest stall since its last
+   heartbeat.
+
+An operator ends self-preservation through its record: deleting it lifts the hold, and setting
+"state": "confirmed" confirms that the instances are gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.base.tasks import cancel_and_wait
+from kvstore.errors import EtcdError
+from kvstore.model.instances import Status, ValidationError, encode
+from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
+from kvstore.model.names import (
+    SELF_PRESERVATION_PREFIX,
+    InstanceName,
+    ServiceName,
+    instance_key,
+    self_preservation_key,
+    service_of_key,
+)
+from kvstore.model.times import milliseconds, rfc3339
+from kvstore.registry import limits
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
+from kvstore.registry.health.liveness import Liveness, TrackedLease
+from kvstore.registry.health.reserve import submit_health
+from kvstore.registry.health.self_preservation import Decision, DecisionKind, SelfPreservation
+from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
+from kvstore.store.node.callbacks import awaited
+from kvstore.store.node.maintenance.cleanup import median_clock_ms
+from kvstore.store.statemachine import (
+    ABSENT,
+    ANY_REVISION,
+    BatchAction,
+    BatchFailure,
+    BatchItem,
+    CommandKind,
+)
+from kvstore.store.statemachine.features import CLOCK_CORRECTION
+from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS
+
+if TYPE_CHECKING:
+    from kvstore.store.node.node import Node
+
+
+_LOG = logging.getLogger(__name__)
+CONFIRMED: Final = "confirmed"
+"""The record state with which an operator confirms that the held instances are gone."""
+_HOLDING: Final = "holding"
+
+
+class _TrackedService:
+    """The leader's tracking state for one service."""
+
+    __slots__ = ("released", "self_preservation", "total")
+
+    def __init__(self, self_preservation: SelfPreservation) -> None:
+        self.self_preservation = self_preservation
+        self.total = 0
+        self.released: tuple[int, ...] = ()
+        """The instances that were released when self-preservation last ended."""
+
+
+class ExpiryManager:
+    """Expires instances while this member is the leader.
+
+    `leadership_changed`, `renewed` and `holds_lease` are member hooks.
+    """
+
+    def __init__(self, node: Node, catalog: Catalog) -> None:
+        self._node = node
+        self._catalog = catalog
+        self._liveness = Liveness(limits.HEARTBEAT_MARGIN_S, node.leases.longest_stall_s)
+        self._names: dict[int, InstanceName] = {}
+        self._services: dict[ServiceName, _TrackedService] = {}
+        self._active: dict[ServiceName, None] = {}
+        """Services whose self-preservation state is not idle."""
+        self._pending: dict[InstanceName, list[CatalogEntry]] = {}
+        """New or changed instances that have not been processed yet, each with its previous
+        entries."""
+        self._confirmed: set[int] = set()
+        self._todo: dict[int, None] = {}
+        """Leases of instances that may need a write."""
+        self._overdue: dict[int, None] = {}
+        self._in_flight: set[int] = set()
+        """Leases of the instances in the batch that is being written."""
+        self._deferred: set[int] = set()
+        """Leases in the latest batch that were extended while it was being written."""
+        self._dirty_records: dict[ServiceName, None] = {}
+        """Services whose self-preservation record may need a write."""
+        self._written: dict[ServiceName, bytes] = {}
+        """The records that this leader has written."""
+        self._preparing = False
+        self._stopped = False
+        self._task: asyncio.Task[None] | None = None
+        self._catalog.subscribe(self._changed)
+
+    # ---- member hooks --------------------------------------------------------------------
+
+    def leadership_changed(self, is_leader: bool) -> None:
+        """Handles gaining or losing leadership."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+        self._reset()
+        self._preparing = is_leader
+        if is_leader and not self._stopped:
+            self._task = asyncio.get_running_loop().create_task(self._lead(), name="expiry")
+
+    async def stop(self) -> None:
+        """Stops permanently, before the member transfers leadership.
+
+        Leases remain held, so that no instance is removed just because a server stops.
+        """
+        self._stopped = True
+        task, self._task = self._task, None
+        await cancel_and_wait(task)
+
+    def renewed(self, leases: Sequence[int], now: float) -> None:
+        """Handles lease renewals, ignoring leases that do not belong to instances."""
+        if extending := self._node.renewals.extending:
+            leases = [each for each in leases if not (each in extending and self._defer(each, now))]
+        for lease in self._liveness.renewed(leases, now):
+            self._todo[lease] = None
+            self._overdue.pop(lease, None)
+            self._confirmed.discard(lease)
+            service = self._names[lease].of
+            tracked = self._services[service]
+            self._apply_decision(
+                service, tracked.self_preservation.discard((lease,), tracked.total)
+            )
+
+    def _defer(self, lease: int, now: float) -> bool:
+        """Postpones the removal of an instance that is marked as silent, or else returns False.
+
+        The instance recovers with the write of the request that extends its lease.
+        """
+        entry = self._entry(lease)
+        if entry is None or entry.instance is None:
+            return False
+        is_going_down = (
+            lease in self._in_flight
+            and self._heartbeat_state(lease) is HeartbeatState.SILENT
+            and entry.instance.reported is Status.UP  # or else the request may write nothing
+        )
+        if not (entry.instance.silent or is_going_down):
+            return False
+        if is_going_down:
+            self._deferred.add(lease)
+        self._liveness.postpone(lease, now)
+        self._overdue.pop(lease, None)
+        return True
+
+    def holds_lease(self, lease: int) -> bool:
+        """Returns whether this manager, rather than the lessor, is responsible for expiring the
+        lease.
+
+        Leases that are not tracked yet are safe, because a new leader resets every lease's TTL.
+        """
+        return lease in self._liveness
+
+    def _now(self) -> float:
+        return self._node.clock()
+
+    # ---- tracking ------------------------------------------------------------------------
+
+    def _reset(self) -> None:
+        self._liveness.demote()
+        tables: tuple[dict[Any, Any] | set[int], ...] = (
+            *(self._names, self._services, self._active, self._todo, self._overdue),
+            *(self._pending, self._dirty_records, self._written, self._confirmed),
+        )
+        for table in tables:
+            table.clear()
+
+    async def _prepare(self) -> None:
+        """Starts tracking all instances, yielding to the event loop periodically."""
+        await self._catalog.wait_ready()
+        # Apply earlier leaders' decisions first. If they were applied later, an instance that
+        # missed its heartbeat would appear to have sent one since.
+        await self._node.linearize()
+        for catalog_service in self._catalog.services.values():
+            self._pending.update((entry.name, []) for entry in catalog_service.entries.values())
+        await self._process_pending()
+        for service, record in list(self._catalog.self_preservation.items()):
+            if not self._is_engaged(service):
+                self._resume(service, record.fields)
+        self._preparing = False
+
+    def _track(self, entry: CatalogEntry) -> None:
+        """Tracks an instance if the registry granted its lease."""
+        if not entry.owned:
+            self._untrack(entry.lease, entry.name)  # overwritten by a client
+            return
+        instance = entry.valid_instance
+        lease = entry.lease
+        if lease not in self._liveness:
+            self._names[lease] = entry.name
+            self._tracked(entry.name.of).total += 1
+        silent = instance.silent or instance.stale
+        self._liveness.track(
+            TrackedLease(lease, instance.ttl_s, instance.grace_s, silent), self._now()
+        )
+        if silent or self._liveness.is_silent(lease):
+            # Other instances need no write.
+            self._todo[lease] = None
+
+    def _handle_reregistration(self, states: Sequence[CatalogEntry]) -> None:
+        """Treats re-registration as a heartbeat for an instance that is tracked as having missed
+        one.
+
+        The heartbeat that accompanied the registration may have gone to the previous leader.
+        """
+        lease = states[-1].lease
+        if not self._liveness.is_silent(lease):
+            return
+        silent = [_is_silent(entry) for entry in states if entry.lease == lease]
+        if not silent[-1] and any(silent):
+            self.renewed((lease,), self._now())
+
+    def _untrack(self, lease: int, name: InstanceName) -> None:
+        """Stops tracking an instance that was removed or moved to another lease."""
+        if self._names.get(lease) != name:
+            return
+        del self._names[lease]
+        self._liveness.untrack(lease)
+        self._todo.pop(lease, None)
+        self._overdue.pop(lease, None)
+        self._confirmed.discard(lease)
+        tracked = self._services[name.of]
+        tracked.total -= 1
+        self._apply_decision(name.of, tracked.self_preservation.discard((lease,), tracked.total))
+        self._drop_if_idle(name.of)
+
+    def _drop_if_idle(self, service: ServiceName) -> None:
+        tracked = self._services[service]
+        if tracked.self_preservation.idle:
+            self._active.pop(service, None)
+            if not tracked.total:
+                del self._services[service]
+
+    def _tracked(self, service: ServiceName) -> _TrackedService:
+        tracked = self._services.get(service)
+        if tracked is None:
+            tracked = self._services[service] = _TrackedService(
+                SelfPreservation(self._catalog.settings(service))
+            )
+        return tracked
+
+    def _resume(self, service: ServiceName, record_fields: Any) -> None:
+        """Resumes self-preservation that the previous leader activated."""
+        held = [
+            entry.lease
+            for entry in self._catalog.entries(service)
+            if entry.owned and entry.instance is not None and entry.instance.stale
+        ]
+        try:
+            until_ms = milliseconds(str(record_fields.get("until", "")))
+        except ValidationError:
+            until_ms = 0
+        tracked = self._tracked(service)
+        # The deadline is on the previous leader's clock. The local clock may be ahead of it,
+        # whereas log time tends to lag.
+        now_ms = min(self._node.wall_ms(), self._node.machine.clock_ms)
+        left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.SELF_PRESERVATION_HOLD_MAX_S)
+        tracked.self_preservation.resume(held, self._now() + left_s)
+        self._liveness.hold(held)
+        self._active[service] = None
+        self._written[service] = b""
+        if record_fields.get("state") == CONFIRMED:
+            self._apply_decision(service, tracked.self_preservation.confirm())
+        self._apply_decision(service, tracked.self_preservation.discard((), tracked.total))
+
+    def _changed(self, deltas: Sequence[Delta] | None) -> None:
+        """Handles catalog changes."""
+        if self._task is None:
+            return
+        if deltas is None:
+            for lease, name in list(self._names.items()):
+                entry = self._catalog.entry(name)
+                if entry is None or entry.lease != lease:
+                    self._untrack(lease, name)
+            self._preparing = True
+            return
+        for delta in deltas:
+            before, after = delta.before, delta.after
+            if before is not None and (after is None or after.lease != before.lease):
+                self._untrack(before.lease, before.name)
+            if after is not None:
+                previous_entries = self._pending.setdefault(after.name, [])
+                if before is not None:
+                    previous_entries.append(before)
+
+    async def _process_pending(self) -> None:
+        """Processes new and changed instances, yielding to the event loop periodically.
+
+        Parsing is deferred to this point because thousands can be committed together. Their
+        deadlines start here instead of at the commit, which adds at most one tick.
+        """
+        for number, name in enumerate(list(self._pending), 1):
+            previous_entries = self._pending.pop(name, [])
+            entry = self._catalog.entry(name)
+            if entry is not None:
+                self._track(entry)
+                self._handle_reregistration([*previous_entries, entry])
+            if number % limits.WRITE_SLICE_ITEMS == 0:
+                await asyncio.sleep(0)
+
+    # ---- deadlines -------------------------------------------------------------------------
+
+    def _tick(self) -> None:
+        """Processes due deadlines and advances self-preservation."""
+        now = self._now()
+        due = self._liveness.due(now, limits.DEADLINES_PER_ITERATION)
+        missed: dict[ServiceName, list[int]] = {}
+        for lease in due.silent:
+            self._todo[lease] = None
+            missed.setdefault(self._names[lease].of, []).append(lease)
+        for service, leases in missed.items():
+            tracked = self._services[service]
+            if not tracked.self_preservation.engaged:
+                tracked.self_preservation.settings = self._catalog.settings(service)
+            self._active[service] = None
+            self._apply_decision(
+                service, tracked.self_preservation.record_missed(leases, now, tracked.total)
+            )
+        self._overdue.update(dict.fromkeys(due.overdue))
+        for service in list(self._active):
+            alerted = self._services[service]
+            self._apply_operator_action(service, alerted.self_preservation)
+            self._apply_decision(service, alerted.self_preservation.tick(now))
+            self._drop_if_idle(service)
+        if not self._preparing:
+            # A write with an unknown outcome can create a record after self-preservation has ended.
+            for service in self._catalog.self_preservation:
+                if not self._is_engaged(service):
+                    self._dirty_records[service] = None
+
+    def _apply_operator_action(
+        self, service: ServiceName, self_preservation: SelfPreservation
+    ) -> None:
+        """Lifts self-preservation if its record was deleted, or confirms it if the record is
+        confirmed."""
+        if not self_preservation.engaged or service not in self._written:
+            return
+        record = self._catalog.self_preservation.get(service)
+        if record is None:
+            self._apply_decision(service, self_preservation.lift())
+        elif record.fields.get("state") == CONFIRMED:
+            self._apply_decision(service, self_preservation.confirm())
+
+    def _apply_decision(self, service: ServiceName, decision: Decision | None) -> None:
+        """Applies a self-preservation decision for a service."""
+        if self._services[service].self_preservation.engaged:
+            self._dirty_records[service] = None
+        if decision is None:
+            return
+        kind, leases = decision
+        self._dirty_records[service] = None
+        if kind is DecisionKind.ENGAGED:
+            leases += self._hold_released(self._services[service])
+        self._todo.update(dict.fromkeys(leases))
+        if kind.ends:
+            self._services[service].released = leases
+            _LOG.warning(
+                "self-preservation ended for service %s (%s); released %d held instances",
+                service,
+                kind.value,
+                len(leases),
+            )
+            confirmed = kind is DecisionKind.CONFIRMED
+            if confirmed:
+                self._confirmed.update(leases)
+            self._liveness.release(leases, self._now(), removed=confirmed)
+        else:
+            if kind is DecisionKind.ENGAGED:
+                _LOG.warning(
+                    "self-preservation activated for service %s: holding %d of %d instances that "
+                    "missed their heartbeats together",
+                    service,
+                    len(leases),
+                    self._services[service].total,
+                )
+            self._liveness.hold(leases)
+            for lease in leases:
+                self._overdue.pop(lease, None)
+
+    def _hold_released(self, tracked: _TrackedService) -> tuple[int, ...]:
+        """Holds the just-released instances again if self-preservation reactivates before their
+        release was written.
+
+        To observers it never ended: the record still exists and the instances are still marked
+        stale.
+        """
+        self_preservation, again = tracked.self_preservation, []
+        for lease in tracked.released:
+            entry = self._entry(lease) if lease not in self_preservation else None
+            if entry is None or entry.instance is None or not entry.instance.stale:
+                continue
+            if self._liveness.is_silent(lease) and lease not in self._confirmed:
+                again.append(lease)
+        self_preservation.also_hold(again)
+        return tuple(again)
+
+    def _heartbeat_state(self, lease: int) -> HeartbeatState:
+        """Returns an instance's heartbeat state."""
+        if not self._liveness.is_silent(lease):
+            return HeartbeatState.BEATING
+        if lease in self._services[self._names[lease].of].self_preservation:
+            return HeartbeatState.HELD
+        return HeartbeatState.CONFIRMED if lease in self._confirmed else HeartbeatState.SILENT
+
+    # ---- writing ---------------------------------------------------------------------------
+
+    async def _lead(self) -> None:
+        await asyncio.gather(self._run(), self._keep_log_time(), return_exceptions=True)
+
+    async def _keep_log_time(self) -> None:
+        while True:
+            delay_s = limits.EXPIRY_TICK_S
+            try:
+                if not self._preparing:  # `_resume` needs the previous leader's time.
+                    await _update_log_time(self._node, self._node.term)
+            except Exception as error:  # No failure may stop the expiry of instances.
+                _LOG.warning("cannot update the time of the service history: %s; retrying", error)
+                delay_s = limits.CLOCK_STEP_S
+            await asyncio.sleep(delay_s)
+
+    async def _run(self) -> None:
+        """Runs the reconciliation loop until this member loses leadership."""
+        while True:
+            delay_s = limits.EXPIRY_RETRY_S
+            try:
+                if self._preparing:
+                    await self._prepare()
+                await self._process_pending()
+                # Collect all due instances first, because self-preservation depends on their
+                # number.
+                self._tick()
+                while self._liveness.has_due(self._now()):
+                    await asyncio.sleep(0)
+                    self._tick()
+                started = self._node.clock()
+                more = await self._write()
+                # Leave half of the time for other writes, which queue behind each batch.
+                took_s = self._node.clock() - started if more else limits.EXPIRY_TICK_S
+                delay_s = min(took_s, limits.EXPIRY_TICK_S)
+            except EtcdError as error:
+                _LOG.info("cannot expire instances: %s; retrying", error)
+            except Exception:
+                _LOG.exception("instance expiry failed; retrying")
+            await asyncio.sleep(delay_s)
+
+    async def _write(self) -> bool:
+        """Proposes pending writes. Returns True if there may be more.
+
+        Deletions go in separate entries, because they succeed even when the database is full.
+        """
+        more = await self._propose(self._deletions())
+        return await self._propose(self._puts()) or more
+
+    async def _propose(self, source: Iterator[tuple[int, BatchItem | None]]) -> bool:
+        """Proposes one batch from (lease, item) pairs. Returns True if the batch was full.
+
+        An item of None means that the lease needs no write.
+        """
+        items: list[BatchItem] = []
+        leases: list[int] = []
+        size = 0
+        full = False
+        for number, (lease, item) in enumerate(source, 1):
+            if number % limits.WRITE_SLICE_ITEMS == 0:
+                await asyncio.sleep(0)
+            if item is None:
+                continue
+            items.append(item)
+            leases.append(lease)
+            size += len(item.key) + len(item.value)
+            full = len(items) >= limits.WRITE_BATCH_ITEMS or size >= limits.WRITE_BATCH_BYTES
+            if full:
+                break
+        if not items:
+            return False
+        in_flight = self._in_flight = set(leases)
+        self._deferred.clear()
+        try:
+            response = await submit_health(self._node, items, if_term=self._node.term)
+        except EtcdError:
+            in_flight.clear()
+            for lease, item in zip(leases, items, strict=True):
+                self._requeue(lease, item)
+            raise
+        finally:
+            in_flight.clear()
+        for lease, item, outcome in zip(leases, items, response.outcomes, strict=True):
+            if outcome.failure is not BatchFailure.NONE:
+                self._requeue(lease, item)
+            elif not lease and item.action == BatchAction.PUT_KEEP:
+                self._written[service_of_key(item.key, SELF_PRESERVATION_PREFIX)] = item.value
+        return full
+
+    def _requeue(self, lease: int, item: BatchItem) -> None:
+        """Requeues an item whose write failed or has an unknown outcome.
+
+        Removals need no requeuing, because they become due again.
+        """
+        if not lease:
+            self._dirty_records[service_of_key(item.key, SELF_PRESERVATION_PREFIX)] = None
+        elif item.action == BatchAction.PUT_KEEP and lease in self._names:
+            self._todo[lease] = None
+            if lease in self._deferred and not self._defer(lease, self._now()):
+                self.renewed((lease,), self._now())  # it is not DOWN, so no write will revive it
+
+    def _deletions(self) -> Iterator[tuple[int, BatchItem | None]]:
+        """Yields the pending deletions, dequeuing each as it is consumed."""
+        for service in list(self._dirty_records):
+            if not self._is_engaged(service):
+                del self._dirty_records[service]
+                self._written.pop(service, None)
+                if service in self._catalog.self_preservation:
+                    yield (
+                        0,
+                        BatchItem(self_preservation_key(service), ANY_REVISION, BatchAction.DELETE),
+                    )
+        # An instance confirmed as gone becomes DOWN first, unless an alarm could reject that write.
+        down_first = self._confirmed if not self._node.machine.alarms else ()
+        for lease in list(self._overdue):
+            if (lease in self._todo and lease in down_first) or self._has_stale_record(lease):
+                continue
+            if lease in self._overdue:
+                del self._overdue[lease]
+                yield lease, self._removal_item(lease)
+
+    def _puts(self) -> Iterator[tuple[int, BatchItem | None]]:
+        """Yields the pending puts, with None for state that is already up to date."""
+        now_ms = self._node.wall_ms()
+        for service in list(self._dirty_records):
+            if self._is_engaged(service):
+                del self._dirty_records[service]
+                yield 0, self._record_item(service, now_ms)
+        for lease in list(self._todo):
+            if lease in self._todo and not self._has_stale_record(lease):
+                del self._todo[lease]
+                yield lease, self._heartbeat_item(lease, now_ms)
+
+    def _is_engaged(self, service: ServiceName) -> bool:
+        tracked = self._services.get(service)
+        return tracked is not None and tracked.self_preservation.engaged
+
+    def _has_stale_record(self, lease: int) -> bool:
+        """Returns whether self-preservation has ended but its record, which must be deleted first,
+        still exists."""
+        name = self._names.get(lease)
+        return (
+            name is not None
+            and name.of in self._dirty_records
+            and name.of in self._catalog.self_preservation
+            and not self._is_engaged(name.of)
+        )
+
+    def _heartbeat_item(self, lease: int, now_ms: int) -> BatchItem | None:
+        entry = self._processed_entry(lease)
+        if entry is None or entry.instance is None:
+            return None
+        after = after_heartbeat_state(entry.instance, self._heartbeat_state(lease), now_ms)
+        if after is entry.instance:
+            return None
+        return BatchItem(
+            instance_key(entry.name),
+            entry.revision,
+            BatchAction.PUT_KEEP,
+            encode(after, VALUE_BYTES_MAX + HEARTBEAT_STATE_BYTES),
+            reason=after.reason.line,
+        )
+
+    def _removal_item(self, lease: int) -> BatchItem | None:
+        entry = self._processed_entry(lease)
+        if (
+            entry is None
+            or entry.instance is None
+            or self._heartbeat_state(lease) is HeartbeatState.HELD
+        ):
+            return None
+        self._node.leases.mark_expiring((lease,))
+        reason = expired(entry.instance).line
+        return BatchItem(
+            instance_key(entry.name), entry.revision, BatchAction.DELETE, reason=reason
+        )
+
+    def _entry(self, lease: int) -> CatalogEntry | None:
+        """Returns the current entry for a lease, or None."""
+        name = self._names.get(lease)
+        entry = self._catalog.entry(name) if name is not None else None
+        return entry if entry is not None and entry.lease == lease else None
+
+    def _processed_entry(self, lease: int) -> CatalogEntry | None:
+        """Like `_entry`, but returns None while a change to the instance is unprocessed.
+
+        That change may count as a heartbeat. The instance is evaluated again once it has been
+        processed.
+        """
+        entry = self._entry(lease)
+        return None if entry is None or entry.name in self._pending else entry
+
+    def _record_item(self, service: ServiceName, now_ms: int) -> BatchItem | None:
+        """Returns the write that updates a service's self-preservation record, if one is needed."""
+        tracked = self._services[service]
+        self_preservation = tracked.self_preservation
+        record = self._catalog.self_preservation.get(service)
+        before = record.fields if record is not None else {}
+        if service in self._written and (record is None or before.get("state") == CONFIRMED):
+            return None  # An operator ended it; the next tick handles that.
+        left_ms = int((self_preservation.until - self._now()) * 1000)
+        record_fields = {
+            "since": before.get("since") or rfc3339(now_ms),
+            "until": before.get("until") or rfc3339(now_ms + left_ms),
+            "silent": len(self_preservation.held),
+            "of": tracked.total,
+            "held_by": self._node.config.name,
+            "state": _HOLDING,
+        }
+        value = json.dumps(record_fields, sort_keys=True, separators=(",", ":")).encode()
+        if self._written.get(service) == value:
+            return None
+        expected = record.revision if record is not None else ABSENT
+        return BatchItem(self_preservation_key(service), expected, BatchAction.PUT_KEEP, value)
+
+
+def _is_silent(entry: CatalogEntry) -> bool:
+    instance = entry.instance
+    return instance is not None and (instance.silent or instance.stale)
+
+
+# ---- log time ------------------------------------------------------------------------------------
+# Log time dates the service history, and follows the latest clock of any proposer, so a clock that
+# is ahead stops it. The leader then enables the feature `CLOCK_CORRECTION` and sets it back. From
+# then on, log time jumps only to the median of the members' clocks.
+
+
+async def _update_log_time(node: Node, term: int) -> None:
+    features, step_ms = node.maintenance.features, limits.CLOCK_STEP_S * 1000
+    is_enabled = CLOCK_CORRECTION in node.machine.features
+    behind_ms = node.wall_ms() - node.machine.clock_ms
+    is_jump = is_enabled and behind_ms > JOURNAL_STEP_MAX_MS
+    is_step = behind_ms >= step_ms and (features.has_instances() or node.machine.journal_records)
+    if is_step or is_jump or behind_ms < -JOURNAL_STEP_MAX_MS:
+        # Log time may have followed this member's own clock, so every step asks the others.
+        median_ms = await median_clock_ms(node, node.machine.clock_ms)
+        behind_ms, payload = median_ms - node.machine.clock_ms, median_ms.to_bytes(8)
+        if behind_ms < -JOURNAL_STEP_MAX_MS or (is_enabled and behind_ms >= step_ms):
+            await features.demand(CLOCK_CORRECTION)
+            await awaited(partial(node.write, CommandKind.SET_CLOCK, payload, term=term))
+        elif is_step and not is_jump:
+            await node.kv.write_batch_async([], if_term=term)
+        else:  # Only this member's clock is wrong.
+            await asyncio.sleep(limits.EXPIRY_RETRY_S)

@@ -1,0 +1,1 @@
+"""Watches on services: their change feeds, and the acknowledgments of subscribers."""

@@ -1,0 +1,1 @@
+"""A member's maintenance: compaction, defragmentation, cleanup and corruption checks."""

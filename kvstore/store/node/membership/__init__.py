@@ -1,0 +1,1 @@
+"""Adding, promoting and removing members, and checking that a peer belongs to the cluster."""

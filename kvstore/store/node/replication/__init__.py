@@ -1,0 +1,1 @@
+"""Decides when, and through which members, entries and commit notices reach the followers."""

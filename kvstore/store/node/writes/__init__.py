@@ -1,0 +1,1 @@
+"""The path of a write on a member: admission, proposal and response."""

@@ -1,0 +1,113 @@
+"""Keeps writes in flight from exceeding the quota and using up the health reserve.
+
+The quota is checked when a write arrives, against a size that excludes unapplied writes. Rejecting
+a write because of those would be premature, because they may fail or reuse free pages. Instead,
+each member limits the data that it has in flight to a share of the remaining space. Further writes
+wait in the proposal queue. The NOSPACE alarm overtakes them, and rejects them when they are
+applied.
+
+A write can take more space than its size suggests, and older members do not limit their writes. The
+reserve therefore starts at the size that the store had when the alarm took effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from kvstore.errors import NO_SPACE
+from kvstore.pb.rpc_pb2 import NOSPACE, AlarmType
+from kvstore.store.node.member import MemberCore
+from kvstore.store.node.writes.proposals import UNLIMITED_WINDOW_BYTES
+from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, reserve_bytes
+
+_MEASUREMENT_S: Final = 1.0
+_MIN_SPACE_DIVISOR: Final = 8
+"""The remaining space counts as at least this fraction of the reserve. A compacted store reuses its
+pages, and can stay just below its quota for long."""
+
+
+class QuotaTracker:
+    """One member's accounting of the space near its quota."""
+
+    def __init__(self, core: MemberCore, raise_alarm: Callable[[AlarmType], None]) -> None:
+        self._core = core
+        core.proposals.window_bytes = self._window_bytes
+        self._raise_alarm = raise_alarm
+        self._may_raise_alarm = True
+        """A full queue rejects the alarm too, so it is attempted only once per tick."""
+        self._reserve_bytes = reserve_bytes(core.machine.config.quota_bytes)
+        self._overshoot_bytes = 0
+        """How far the store exceeded its quota when the alarm took effect."""
+        self._filling = not core.machine.over_quota(0)
+        """Whether no alarm has taken effect since the store was last below its quota. Neither a
+        restart nor clearing the alarm may extend the reserve."""
+        self._reserved_bytes = 0
+        """The cost of this member's health updates in flight."""
+        self._live = (0, 0, 0.0)
+        """With compaction by size: a lower bound on what it cannot free, and the compact revision
+        and the time until which that holds (see `space`)."""
+
+    def measured(self, live_bytes: int) -> None:
+        """Records a new lower bound on the live data, and raises the alarm if that is too much."""
+        core = self._core
+        self._live = live_bytes, core.machine.compact_revision, core.clock() + _MEASUREMENT_S
+        if self.is_full(0):
+            self._raise_alarm(NOSPACE)
+
+    def is_full(self, cost_bytes: int) -> bool:
+        """Returns whether a write of this cost must be rejected."""
+        machine = self._core.machine
+        is_over = machine.over_quota(cost_bytes)
+        if not (is_over and machine.config.quota_counts_use):
+            return is_over
+        live_bytes, compacted, until = self._live
+        if compacted != machine.compact_revision or self._core.clock() > until:
+            live_bytes = 0
+        return live_bytes + cost_bytes >= (machine.config.quota_bytes or DEFAULT_QUOTA_BYTES)
+
+    @property
+    def _has_alarm(self) -> bool:
+        return any(alarm == NOSPACE for _, alarm in self._core.machine.alarms)
+
+    @property
+    def _writers(self) -> int:
+        return max(len(self._core.raft.conf.voters), 1)
+
+    def _window_bytes(self) -> int:
+        """Returns how much data this member may have in flight. Raises the alarm if it is due."""
+        left_bytes = self._core.machine.quota_left_bytes
+        if left_bytes is None or self._has_alarm:
+            return UNLIMITED_WINDOW_BYTES
+        if left_bytes <= 0:
+            if self._may_raise_alarm and self.is_full(0):
+                self._may_raise_alarm = False
+                self._raise_alarm(NOSPACE)
+            return 0
+        space_bytes = max(left_bytes, self._reserve_bytes // _MIN_SPACE_DIVISOR)
+        return space_bytes // self._writers
+
+    def update(self) -> None:
+        """Measures the overshoot. Called on every tick, and before the reserve is used."""
+        self._may_raise_alarm = True
+        left_bytes = self._core.machine.quota_left_bytes
+        if left_bytes is None or left_bytes > 0:
+            self._filling, self._overshoot_bytes = True, 0
+        elif self._filling:
+            self._filling, self._overshoot_bytes = not self._has_alarm, -left_bytes
+
+    @contextmanager
+    def reserving(self, cost_bytes: int, percent: int) -> Iterator[None]:
+        """Accounts for a health update in flight. Raises NO_SPACE if it would use the reserve
+        beyond `percent`, assuming that every voter has as much in flight as this member."""
+        self.update()
+        available = self._overshoot_bytes + self._reserve_bytes * percent // 100
+        needed = cost_bytes + self._reserved_bytes * self._writers
+        if self._core.machine.over_quota(needed - available):
+            raise NO_SPACE
+        self._reserved_bytes += cost_bytes
+        try:
+            yield
+        finally:
+            self._reserved_bytes -= cost_bytes

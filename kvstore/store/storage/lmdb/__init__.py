@@ -1,0 +1,1 @@
+"""The ordered store on LMDB: transactions, long keys, checksums and verification of its file."""

@@ -1,0 +1,414 @@
+"""Verifies every page and record of an LMDB file without LMDB, which crashes on corrupt pages.
+
+    file      two meta pages, then branch, leaf, overflow and free pages
+    meta      the records of the free list and of the main database, which lists the tables
+    page      header (own number, flags, bounds of the unused space), node offsets, ..., nodes
+    node      value size or child page, flags, key size, key, value or first overflow page
+
+Only records have checksums (`checksummed`). The rest is redundant enough to be verified: nodes fill
+the end of their page exactly, keys lie between their parent's, each database counts its pages and
+records, and every page is either free or referenced once.
+"""
+
+from __future__ import annotations
+
+import mmap
+import struct
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache
+from itertools import islice
+from operator import add, lt, or_
+from typing import Final, Literal, NamedTuple
+
+import google_crc32c
+
+from kvstore.store.storage.errors import DiskError
+from kvstore.store.storage.limits import KEY_BYTES_MAX
+from kvstore.store.storage.lmdb.checksummed import CRC_BYTES, RESIDUE, crc_reset_bytes, table_seed
+from kvstore.store.storage.lmdb.long_keys import ID_BYTES, NODES
+
+Read = Callable[[int, int], bytes]
+"""Returns the bytes at an offset, up to a length."""
+KeysRead = Literal["none", "ends", "all"]
+"""Which keys of a leaf its summary covers."""
+Leaf = tuple[int, bytes, bytes]
+"""The number of records in a leaf, and the lowest and the highest of the keys that were read.
+If none was read, the lowest is above the highest."""
+
+_extend: Final = google_crc32c.extend
+_MAGIC: Final = 0xBEEFC0DE
+_HEADER_BYTES: Final = {1: 16, 3: 24}
+"""The size of a page header in each file format: LMDB 0.9 and 1.0."""
+_META: Final = struct.Struct("=II16x48s48sQQ")
+_DATABASE: Final = struct.Struct("=IHHQQQQQ")
+_BOUNDS: Final = struct.Struct("=HHH")
+_NODE: Final = struct.Struct("=IHH")
+_NUMBER: Final = struct.Struct("=Q")
+_BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 1, 2, 4, 8
+_PAGE_KINDS: Final = 0x6F
+"""The flags that determine how LMDB reads a page."""
+_BIG_VALUE, _TABLE = 1, 2
+_KEY_FLAGS, _INTEGER_KEYS, _ENCRYPTED = 0x7E, 8, 0x2000
+_DEPTH_MAX: Final = 32
+_NO_PAGE: Final = 2**64 - 1
+_ABOVE_ALL_KEYS: Final = b"\xff" * 512
+_TAIL: Final = "/tail"
+"""The suffix of the table that has the rest of another table's long keys (`long_keys`)."""
+_FREE_LIST, _MAIN = "(free list)", "(main)"
+
+
+class Problem(NamedTuple):
+    """A corrupt part of a store."""
+
+    location: str
+    reason: str
+
+
+class _Database(NamedTuple):
+    page_bytes: int
+    flags: int
+    depth: int
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
+    records: int
+    root: int
+
+
+class _CorruptPageError(Exception):
+    """The current page cannot be used."""
+
+
+def _require(condition: object, reason: str) -> None:
+    if not condition:
+        raise _CorruptPageError(reason)
+
+
+class PageVerifier:
+    """Verifies one store. While another process writes to it, a read transaction must be open."""
+
+    def __init__(
+        self,
+        read: Read,
+        databases: Collection[str],
+        *,
+        max_problems: int = 1,
+        unchanged: bytes = b"",
+        leaves: Sequence[Leaf | None] = (),
+    ) -> None:
+        """A store has exactly the `databases`, if any are given, or none at all.
+
+        `unchanged` has a 1 for each page that is the same as when the store was known to be
+        intact. `leaves` has the summaries of such pages (`leaf_summarizer`). Their records are only
+        counted. Their keys are compared with the parent's bounds only if the parent has changed."""
+        self._databases = set(databases)
+        self._read = read
+        self._unchanged, self._leaves = unchanged, leaves
+        self._skipped_overflow_pages = 0
+        self._max_problems = max_problems
+        self.problems: list[Problem] = []
+        self.records: dict[str, int] = {}
+        """The number of records that were found in each table."""
+        self._header_bytes = self._page_bytes = self._transaction = 0
+        self._seen = bytearray()
+        self._tables: dict[str, _Database] = {}
+        self._pointers: Counter[str] = Counter()
+        self._nodes: Counter[str] = Counter()
+        """By table, the pointers to long-key nodes, and the recorded number of those nodes."""
+        # The database that is being verified.
+        self._name = ""
+        self._seed = 0
+        self._crc_reset = b""
+        self._found: Counter[int] = Counter()
+        """Its pages by kind, and its records under 0."""
+
+    def run(self) -> list[Problem]:
+        """Returns up to `max_problems` problems. An unreadable page is one too."""
+        try:
+            free_list, main = self._read_meta()
+        except (_CorruptPageError, struct.error, DiskError) as error:
+            self._report("its meta pages", error)
+            return self.problems
+        self._database(_MAIN, main)
+        if self._tables and self._databases and (differing := self._databases ^ {*self._tables}):
+            self._report("its table names", f"missing or unknown: {sorted(differing)}")
+        for name, table in self._tables.items():
+            self._database(name, table)
+            self.records[name] = self._found[0]
+        self._database(_FREE_LIST, free_list)
+        known = self._seen
+        if self._unchanged and known.count(0) == self._skipped_overflow_pages:
+            known = bytearray(map(or_, known, self._unchanged))
+        if not self.problems and (0 in known or self._seen.count(0) < self._skipped_overflow_pages):
+            self._report(f"page {known.find(0)}", "it is neither free nor in use")
+        for name, pointers in () if self._unchanged else self._pointers.items():
+            nodes = self._nodes[name]
+            if not self.problems and name + _TAIL in self._tables and pointers != nodes:
+                self._report(f"table {name}", f"{nodes} long-key nodes but {pointers} pointers")
+        return self.problems
+
+    def _report(self, location: str, reason: object) -> None:
+        if isinstance(reason, DiskError) and not reason.is_unreadable:
+            raise reason
+        if len(self.problems) < self._max_problems:
+            self.problems.append(Problem(location, getattr(reason, "reason", str(reason))))
+
+    def _read_meta(self) -> tuple[_Database, _Database]:
+        """Returns the free list and the main database of the latest transaction."""
+        start = self._read(0, 32)
+        for version, size in _HEADER_BYTES.items():
+            if struct.unpack_from("=II", start, size) == (_MAGIC, version):
+                self._header_bytes = header = size
+                break
+        else:
+            raise _CorruptPageError("not an LMDB file")
+        page_bytes = _DATABASE.unpack(_META.unpack(self._read(header, _META.size))[2])[0]
+        _require(page_bytes.bit_count() == 1 and 512 <= page_bytes <= 65536, "invalid page size")
+        self._page_bytes, self._summarize = page_bytes, leaf_summarizer(start)
+        before, pages = b"", self._read(0, 2 * page_bytes)
+        while pages != before:  # a commit may be writing one of them
+            before, pages = pages, self._read(0, 2 * page_bytes)
+        metas = []
+        for at in (0, page_bytes):
+            magic, other_version, free, main, last, transaction = _META.unpack_from(
+                pages, at + header
+            )
+            free_list = _Database(*_DATABASE.unpack(free))
+            flags = _BOUNDS.unpack_from(pages, at + header - _BOUNDS.size)[0]
+            found = magic, other_version, free_list.page_bytes, flags & _PAGE_KINDS
+            _require(found == (_MAGIC, version, page_bytes, _META_PAGE), "invalid header")
+            _require(not free_list.flags & _ENCRYPTED, "invalid flags")
+            metas.append((transaction, last, free_list, _Database(*_DATABASE.unpack(main))))
+        # LMDB selects a meta page by the parity of the latest transaction.
+        even, odd = metas[0][0], metas[1][0]
+        _require(even == odd == 0 or (abs(even - odd), odd % 2) == (1, 1), "invalid transactions")
+        self._transaction, last, free_list, main = metas[odd > even]
+        # Free pages at the end may never have been written.
+        is_plausible = last < 2**40 and self._read(max(last - 2**20, 0) * page_bytes, 1)
+        _require(last and is_plausible, "invalid size")
+        self._seen = bytearray(last + 1)
+        is_usable = self._unchanged and page_bytes == mmap.PAGESIZE
+        self._unchanged = self._unchanged.ljust(last + 1, b"\0") if is_usable else b""
+        self._leaves = self._leaves[: last + 1] if is_usable else ()
+        self._claim(0, 2)
+        return free_list, main
+
+    def _claim(self, number: int, count: int = 1) -> None:
+        """Accounts for pages, which must not have been referenced before."""
+        pages = self._seen[number : number + count]
+        _require(len(pages) == count > 0, f"page {number} is beyond the end of the store")
+        _require(1 not in pages, f"page {number} is referenced twice")
+        self._seen[number : number + count] = b"\1" * count
+
+    def _database(self, name: str, record: _Database) -> None:
+        self._name, self._found = name, Counter()
+        self._seed = table_seed(name)
+        self._crc_reset = crc_reset_bytes(self._seed)
+        known = len(self.problems)
+        if name == _FREE_LIST:
+            # Its other flags are those of the environment.
+            flags = (record.flags ^ _INTEGER_KEYS) & _KEY_FLAGS
+        else:
+            # The page size is unused here, but other values keep a store from opening.
+            flags = record.flags | record.page_bytes
+        if flags or record.depth > _DEPTH_MAX or (record.root == _NO_PAGE) != (record.depth == 0):
+            self._report(f"the record of table {name}", "invalid flags or depth")
+        elif record.depth:
+            self._page(record.root, record.depth, b"", None)
+        if self._unchanged and record.overflow_pages > self._found[_OVERFLOW]:
+            self._skipped_overflow_pages += record.overflow_pages - self._found[_OVERFLOW]
+            self._found[_OVERFLOW] = record.overflow_pages
+        found = tuple(self._found[kind] for kind in (_BRANCH, _LEAF, _OVERFLOW, 0))
+        if len(self.problems) == known and found != record[3:7]:
+            self._report(
+                f"table {name}",
+                f"it has {found[3]} records in {sum(found[:3])} pages, but should have "
+                f"{record.records} in {sum(record[3:6])}",
+            )
+
+    def _page(self, number: int, depth: int, low: bytes, high: bytes | None) -> None:
+        """Verifies a subtree whose keys must be at least `low` and less than `high`."""
+        if len(self.problems) >= self._max_problems:
+            return
+        kind, header = _LEAF if depth == 1 else _BRANCH, self._header_bytes
+        try:
+            self._claim(number)
+            page = self._read_page(number, kind)
+            _, lower, upper = _BOUNDS.unpack_from(page, header - _BOUNDS.size)
+            if header == _HEADER_BYTES[3]:  # its offsets exclude the header
+                page = page[header:]
+                header = 0
+            _require(header < lower <= upper and lower % 2 == 0, "invalid bounds")
+            offsets = memoryview(page)[header:lower].cast("H").tolist()
+            _require(min(offsets) == upper and len(set(offsets)) == len(offsets), "invalid nodes")
+            self._found[kind] += 1
+            if depth > 1:
+                self._branch(number, page, offsets, depth, low, high)
+            else:
+                self._leaf(page, offsets, low, high)
+        except (_CorruptPageError, struct.error, UnicodeDecodeError, DiskError) as error:
+            self._report(f"table {self._name}, page {number}", error)
+
+    def _read_page(self, number: int, kind: int) -> bytes:
+        page = self._read(number * self._page_bytes, self._page_bytes)
+        _require(len(page) == self._page_bytes, "the file is truncated")
+        flags = _BOUNDS.unpack_from(page, self._header_bytes - _BOUNDS.size)[0]
+        _require(
+            (_NUMBER.unpack_from(page)[0], flags) == (number, kind), "invalid page number or flags"
+        )
+        if self._header_bytes == _HEADER_BYTES[3]:
+            # LMDB 1.0 would modify a page of a later transaction in place.
+            written_in = _NUMBER.unpack_from(page, _NUMBER.size)[0]
+            _require(written_in <= self._transaction, "invalid transaction")
+        return page
+
+    def _branch(
+        self,
+        number: int,
+        page: bytes,
+        offsets: list[int],
+        depth: int,
+        low: bytes,
+        high: bytes | None,
+    ) -> None:
+        unpack, body = _NODE.unpack_from, page[_NODE.size :]
+        numbers, upper_bits, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
+        _require_filled(page, offsets, key_sizes)
+        keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
+        keys = [low, *self._sortable(keys[1:])]  # LMDB ignores the first one
+        _require_order(keys, low, high)
+        leaves = self._leaves if depth == 2 and self._name not in (_MAIN, _FREE_LIST) else ()
+        seen, sizes = self._seen, []
+        for child, bits, start, end in zip(
+            numbers, upper_bits, keys, [*keys[1:], high], strict=True
+        ):
+            # A table's first and last leaf are always parsed, which proves its name.
+            leaf = leaves[child] if start and not bits and child < len(leaves) else None
+            if leaf and leaf[1] > leaf[2] and not self._unchanged[number]:
+                # Below a changed branch, a leaf may be unchanged because its write was lost.
+                leaf = self._summarize(self._read_page(child, _LEAF), child, "ends")
+            if leaf and end and start <= leaf[1] and leaf[2] < end and not seen[child]:
+                seen[child] = 1
+                sizes.append(leaf[0])
+            else:
+                self._page(child | bits << 32, depth - 1, start, end)
+        self._found.update({0: sum(sizes), _LEAF: len(sizes)})
+
+    def _leaf(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> None:
+        unpack = _NODE.unpack_from
+        sizes, flags, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
+        self._found[0] += len(offsets)
+        inline: Sequence[int] = sizes
+        if any(flags):
+            reference_bytes = 8 if self._header_bytes == _HEADER_BYTES[1] else 24
+            pairs = zip(sizes, flags, strict=True)
+            inline = [reference_bytes if flag == _BIG_VALUE else size for size, flag in pairs]
+        is_padded = self._header_bytes == _HEADER_BYTES[3]  # LMDB 1.0 aligns values
+        key_spans = [size + (size & 1) for size in key_sizes] if is_padded else key_sizes
+        lengths = list(map(add, key_spans, inline))
+        _require_filled(page, offsets, lengths)
+        body = page[_NODE.size :]
+        keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
+        _require_order(self._sortable(keys), low, high)
+        records = [body[at : at + size] for at, size in zip(offsets, lengths, strict=True)]
+        if is_padded:
+            parts = zip(keys, records, key_spans, strict=True)
+            records = [key + record[span:] for key, record, span in parts]
+        table, is_tail = self._name.removesuffix(_TAIL), self._name.endswith(_TAIL)
+        self._pointers[table] += key_sizes.count(KEY_BYTES_MAX + 1 + is_tail * ID_BYTES)
+        if is_tail and keys[0] == NODES:
+            self._nodes[table] = int.from_bytes(records[0][len(NODES) : -CRC_BYTES])
+        is_plain = not (any(flags) or self._name in (_MAIN, _FREE_LIST))
+        if is_plain and _extend(self._seed, self._crc_reset.join(records)) == RESIDUE:
+            return
+        for key, record, size, flag in zip(keys, records, sizes, flags, strict=True):
+            value = record[len(key) :]
+            try:
+                _require(flag in ((_TABLE,) if self._name == _MAIN else (0, _BIG_VALUE)), "flags")
+                self._record(key, self._overflow(value, size) if flag == _BIG_VALUE else value)
+            except (_CorruptPageError, DiskError) as error:
+                self._report(f"table {self._name}, key {key[:64].hex()} (hex)", error)
+
+    def _overflow(self, reference: bytes, size: int) -> bytes:
+        """Returns a value that has its own pages."""
+        header, (number,) = self._header_bytes, _NUMBER.unpack_from(reference)
+        self._claim(number)
+        page = self._read_page(number, _OVERFLOW)
+        (count,) = struct.unpack_from("=I", page, header - 4)
+        repeated = reference[16:] in (b"", _NUMBER.pack(count))
+        _require(repeated and header + size <= count * len(page), "invalid number of pages")
+        if count > 1:
+            self._claim(number + 1, count - 1)
+        self._found[_OVERFLOW] += count
+        return self._read(number * len(page) + header, size)
+
+    def _record(self, key: bytes, value: bytes) -> None:
+        if self._name == _MAIN:
+            self._tables[key.removesuffix(b"\0").decode()] = _Database(*_DATABASE.unpack(value))
+        elif self._name == _FREE_LIST:
+            (transaction,), (count,) = _NUMBER.unpack(key), _NUMBER.unpack_from(value)
+            _require(transaction <= self._transaction and 8 * count < len(value), "invalid entry")
+            pages = struct.unpack_from(f"={count}Q", value, 8)
+            _require(all(map(lt, pages[1:], pages)), "free pages are out of order")
+            for number in pages:
+                self._claim(number)
+        else:
+            _require(_extend(self._seed, key + value) == RESIDUE, "record checksum mismatch")
+
+    def _sortable(self, keys: list[bytes]) -> list[bytes]:
+        if self._name != _FREE_LIST:
+            return keys
+        return [_NUMBER.unpack(key)[0].to_bytes(8) for key in keys]
+
+
+def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf | None]:
+    """Returns a function that summarizes a page of this file, unless it is not a plausible leaf.
+
+    A lost or torn write leaves the records of other keys, with valid checksums. The keys at both
+    ends of the page reveal that. Only reading all keys also reveals an old sector between them.
+    """
+    is_old = first_page[16:24] == struct.pack("=II", _MAGIC, 1)
+    header = _HEADER_BYTES[1 if is_old else 3]
+    base = 0 if is_old else header
+    key_start = base + _NODE.size
+    last_max = mmap.PAGESIZE - key_start
+    unpack = struct.Struct(f"=Q{header - 14}xHHH").unpack_from
+    unpack_size = struct.Struct("=H").unpack_from
+
+    @lru_cache  # Leaves whose records have one size often have the same offsets.
+    def last_node(listed: bytes, first: int) -> int:
+        """Returns the highest offset, or 0 if a record has lost its offset."""
+        offsets = memoryview(listed).cast("H").tolist()
+        is_valid = offsets and min(offsets) == first and len(set(offsets)) == len(offsets)
+        return max(offsets) if is_valid else 0
+
+    def summarize(page: bytes, number: int, which: KeysRead) -> Leaf | None:
+        found, flags, lower, first = unpack(page)
+        if found != number or flags != _LEAF or lower % 2:
+            return None
+        listed = page[header : base + lower]
+        if which == "none":
+            return len(listed) // 2, _ABOVE_ALL_KEYS, b""
+        last = last_node(listed, first)
+        if not 0 < last <= last_max:
+            return None
+        keys = []
+        for offset in memoryview(listed).cast("H") if which == "all" else (first, last):
+            at = key_start + offset
+            keys.append(page[at : at + unpack_size(page, at - 2)[0]])
+        keys.sort()
+        return len(listed) // 2, keys[0], keys[-1]
+
+    return summarize
+
+
+def _require_filled(page: bytes, offsets: list[int], lengths: Sequence[int]) -> None:
+    """Verifies that the nodes, each padded to an even size, fill the rest of the page."""
+    total = _NODE.size * len(offsets) + sum(lengths) + sum([each & 1 for each in lengths])
+    _require(min(offsets) + total == len(page), "a node is missing or has an invalid size")
+
+
+def _require_order(keys: list[bytes], low: bytes, high: bytes | None) -> None:
+    in_range = low <= keys[0] and (high is None or keys[-1] < high)
+    _require(in_range and all(map(lt, keys, islice(keys, 1, None))), "keys are out of order")

@@ -1,0 +1,474 @@
+"""The production store, backed by one LMDB file.
+
+- `writemap` is never used, because it turns a full disk into a SIGBUS.
+- Commits are not synced. The WAL and snapshots provide durability.
+- The map is much larger than the quota. It reserves address space, not disk space.
+- Copies are compacted and streamed through a pipe in the copy thread. `close` waits for them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+import lmdb
+
+from kvstore.base.atomic_files import create_new
+from kvstore.store.storage.errors import (
+    CopyCanceledError,
+    StorageError,
+    StoreCorruptError,
+    StoreFailedError,
+    StoreFullError,
+)
+from kvstore.store.storage.fault_points import store_point
+from kvstore.store.storage.limits import (
+    COPY_CHUNK_BYTES,
+    COPY_PIPE_BYTES,
+    MAP_BYTES_MIN,
+    MAP_QUOTA_FACTOR,
+    PREALLOCATE_BYTES_MAX,
+    PREALLOCATE_BYTES_MIN,
+    READERS_MAX,
+    SPARE_TXNS,
+)
+from kvstore.store.storage.lmdb.checksummed import table_seed
+from kvstore.store.storage.lmdb.engine import engine_version, open_file, table_name
+from kvstore.store.storage.lmdb.txn import (
+    Fail,
+    LmdbLongTxn,
+    LmdbReadTxn,
+    LmdbTable,
+    LmdbWriteTxn,
+    stat_bytes,
+)
+from kvstore.store.storage.page_cache import WriteBack
+from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec, database_names, tail_name
+
+_CORRUPTION_ERRORS: Final = (
+    lmdb.CorruptedError,
+    lmdb.PageNotFoundError,
+    lmdb.InvalidError,
+    lmdb.VersionMismatchError,
+    lmdb.PanicError,
+    *(  # These exist only if the library includes LMDB 1.0.
+        getattr(lmdb, name) for name in ("ProblemError", "BadChecksumError") if hasattr(lmdb, name)
+    ),
+)
+_LOW_SPACE_BYTES: Final = 16 * 1024**2
+"""With less free space than this, a failed commit is treated as a full disk. LMDB reports only
+EIO."""
+_META_PAGES: Final = 2
+_TABLE_FLAGS_END: Final = 6
+"""LMDB's table record starts with padding and key ordering flags, which are all zero for our
+tables."""
+
+
+class LmdbStore:
+    """An open LMDB file; implements `store.Store`. LMDB also creates `<path>-lock`."""
+
+    def __init__(
+        self,
+        path: Path,
+        tables: Sequence[TableSpec],
+        *,
+        quota_bytes: int = 0,
+        map_bytes: int | None = None,
+        read_only: bool = False,
+        time_commit: Callable[
+            [], contextlib.AbstractContextManager[object]
+        ] = contextlib.nullcontext,
+    ) -> None:
+        """Opens or creates the file. Raises StoreCorruptError, StoreFailedError or
+        IncompatibleEngineError.
+
+        `map_bytes` overrides the map size derived from the quota, for testing a full store. With
+        `read_only`, another process may write to the file concurrently. Each commit runs inside
+        `time_commit()`, in the committing thread.
+        """
+        self._path = path
+        self._time_commit = time_commit
+        self._writing = False
+        self._copies = 0
+        self._copies_changed = threading.Condition()
+        self._closed = False
+        self._long_thread: ThreadPoolExecutor | None = None
+
+        if map_bytes is None:
+            map_bytes = max(MAP_QUOTA_FACTOR * quota_bytes, MAP_BYTES_MIN)
+        store_point("store.before_open", path)
+        try:
+            self._env = open_file(
+                path,
+                map_size=map_bytes,
+                max_dbs=2 * len(tables) + 1,
+                max_readers=READERS_MAX,
+                max_spare_txns=SPARE_TXNS,
+                sync=False,
+                writemap=False,
+                readonly=read_only,
+                create=not read_only,
+                mode=0o600,
+            )
+        except lmdb.Error as error:
+            self._fail("opening", error)
+        self._page_bytes: int = self._env.stat()["psize"]
+        self._size_bytes = self._in_use_bytes = 0
+        """The sizes after the last commit, cached because every put needs one; 0 if unknown."""
+
+        # Before reading, verify that no write-back has failed and that the file is complete.
+        self._write_back = WriteBack(path)
+        try:
+            self.check_written()
+            self._check_not_truncated()
+            self._tables = self._open_tables(tables, read_only)
+        except (lmdb.Error, StoreCorruptError) as error:
+            self._write_back.close()
+            self._env.close()
+            if isinstance(error, lmdb.Error):
+                self._fail("opening", error)
+            raise
+        self._preallocator = Preallocator(path, self._page_bytes, self.size_bytes())
+        store_point("store.after_open", path)
+
+    def _check_not_truncated(self) -> None:
+        """Raises StoreCorruptError if the file ends before its last page in use.
+
+        The file is memory-mapped, so reading past its end would cause a SIGBUS on every start. LMDB
+        itself can leave a valid file short if its last pages are free and were never written, but
+        `Preallocator` prevents that by preallocating them.
+        """
+        missing = truncation_error(self._env, self._path)
+        if missing:
+            raise StoreCorruptError(self._path, "its page structure", missing)
+
+    def _open_tables(self, tables: Sequence[TableSpec], read_only: bool) -> dict[str, LmdbTable]:
+        # Create all tables atomically in one transaction. A read-only transaction would invalidate
+        # the table handles when it ends.
+        with self._env.begin(write=not read_only) as txn:
+            self._check_tables(tables, txn)
+            if not read_only:
+                return {spec.name: self._open_table(spec, txn) for spec in tables}
+        return {spec.name: self._open_table(spec) for spec in tables}
+
+    def _check_tables(self, tables: Sequence[TableSpec], txn: lmdb.Transaction) -> None:
+        """Raises StoreCorruptError unless the file contains exactly these tables.
+
+        LMDB lists tables in an unnamed database without checksums. If a name there were corrupt,
+        LMDB would create an empty table and its data would be lost.
+        """
+        found = {table_name(bytes(name)): bytes(record) for name, record in txn.cursor()}
+        expected = {name.encode() for name in database_names(tables)}
+        if found and set(found) != expected:
+            differing = ", ".join(repr(name) for name in sorted(set(found) ^ expected))
+            raise StoreCorruptError(
+                self._path, "its table names", f"missing or unknown: {differing}"
+            )
+        for name, record in found.items():
+            if record[:_TABLE_FLAGS_END].strip(b"\0"):
+                raise StoreCorruptError(
+                    self._path, f"the record of table {name!r}", "unexpected flags are set"
+                )
+
+    def _open_table(self, spec: TableSpec, txn: lmdb.Transaction | None = None) -> LmdbTable:
+        tail = None
+        create = txn is not None
+        root = self._env.open_db(spec.name.encode(), txn, create=create)
+        if spec.long_keys:
+            tail = self._env.open_db(tail_name(spec.name).encode(), txn, create=create)
+        return LmdbTable(
+            name=spec.name,
+            path=str(self._path),
+            root=root,
+            seed=table_seed(spec.name),
+            tail=tail,
+            tail_seed=table_seed(tail_name(spec.name)),
+            grows=spec.grows,
+        )
+
+    @property
+    def engine(self) -> EngineInfo:
+        """The engine that wrote the file, for the snapshot header."""
+        return EngineInfo("lmdb", engine_version(self._env), self._page_bytes)
+
+    def read(self) -> LmdbReadTxn:
+        try:
+            return LmdbReadTxn(self._env.begin(), self._tables, self._fail)
+        except lmdb.Error as error:
+            self._fail("starting a read transaction", error)
+
+    def write(self, *, long: bool = False) -> LmdbWriteTxn:
+        assert not self._writing, "a write transaction is already open"
+        thread = self._long_writer() if long else None
+        try:
+            if thread is None:
+                raw = self._env.begin(write=True)
+            else:
+                raw = thread.submit(self._env.begin, write=True).result()
+        except lmdb.Error as error:
+            self._fail("starting a write transaction", error)
+        self._writing = True
+        if thread is None:
+            return LmdbWriteTxn(raw, self._tables, self._fail, self._write_ended, self._time_commit)
+        return LmdbLongTxn(
+            raw, self._tables, self._fail, self._write_ended, self._time_commit, thread
+        )
+
+    def _long_writer(self) -> ThreadPoolExecutor:
+        """Returns the thread that begins and ends long transactions, starting it on first use."""
+        if self._long_thread is None:
+            self._long_thread = ThreadPoolExecutor(1, "lmdb-commit")
+        return self._long_thread
+
+    def size_bytes(self) -> int:
+        if not self._size_bytes:
+            self._size_bytes = (int(self._env.info()["last_pgno"]) + 1) * self._page_bytes
+        return self._size_bytes
+
+    def size_in_use_bytes(self) -> int:
+        if not self._in_use_bytes and not self._closed:
+            with contextlib.closing(self.read()) as txn:
+                tables = sum(map(txn.size_bytes, self._tables))
+            metadata = _META_PAGES * self._page_bytes + stat_bytes(self._env.stat())
+            self._in_use_bytes = metadata + tables
+        return self._in_use_bytes
+
+    def check_written(self) -> None:
+        if reason := self._write_back.failure():
+            raise StoreCorruptError(self._path, "its on-disk pages", f"a write failed ({reason})")
+
+    def sync(self) -> None:
+        store_point("store.before_final_sync", self._path)
+        try:
+            self._env.sync(True)
+        except lmdb.Error as error:
+            self._fail("syncing", error)
+        store_point("store.after_final_sync", self._path)
+
+    def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
+        store_point("store.before_copy", path)
+        try:
+            with (
+                contextlib.closing(self.read()) as txn,
+                create_new(path, 0o600) as file,
+                contextlib.ExitStack() as undo,
+            ):
+                undo.callback(path.unlink, missing_ok=True)
+                self.copy_into(txn, lambda chunk: _write_all(file.fileno(), chunk), stop=stop)
+                os.fdatasync(file.fileno())
+                store_point("store.after_copy", path)
+                undo.pop_all()
+        except CopyCanceledError:
+            raise CopyCanceledError(path) from None
+        except OSError as error:
+            raise StoreFailedError(self._path, f"copying to {path}", str(error)) from error
+
+    def copy_into(
+        self,
+        txn: ReadTxn,
+        write: Callable[[bytes], object],
+        *,
+        stop: Callable[[], bool] = lambda: False,
+    ) -> None:
+        assert isinstance(txn, LmdbReadTxn)
+        with self._copies_changed:
+            if self._closed:
+                raise StoreFailedError(self._path, "copying", "the store is closed")
+            self._copies += 1
+        try:
+            # Once the kernel has evicted an unwritten page, reading it fails without a clear cause.
+            self.check_written()
+            with contextlib.closing(self._open_image(txn)) as image:
+                while chunk := image.read():
+                    if stop():
+                        raise CopyCanceledError(self._path)
+                    store_point("store.copy_piece", self._path)
+                    write(chunk)
+        finally:
+            with self._copies_changed:
+                self._copies -= 1
+                self._copies_changed.notify_all()
+
+    def clear_stale_readers(self) -> None:
+        with self._copies_changed:  # A backup's thread calls this, possibly during `close`.
+            if not self._closed:
+                self._env.reader_check()
+
+    def close(self) -> None:
+        with self._copies_changed:
+            self._closed = True
+            while self._copies:
+                self._copies_changed.wait()
+        if self._long_thread is not None:
+            self._long_thread.shutdown()
+        self._env.close()
+        self._write_back.close()
+
+    def _open_image(self, txn: LmdbReadTxn) -> LmdbImage:
+        return LmdbImage(
+            self._env,
+            txn.raw,
+            path=self._path,
+            fail=self._fail,
+            check=self.check_written,
+        )
+
+    def _write_ended(self) -> None:
+        self._writing = False
+        self._size_bytes = self._in_use_bytes = 0
+        self._preallocator.extend(self.size_bytes())
+
+    def _fail(self, action: str, error: lmdb.Error) -> NoReturn:
+        raise self._translate_error(action, error) from error
+
+    def _translate_error(self, action: str, error: lmdb.Error) -> StorageError:
+        """Translates an LMDB error. LMDB reports a full disk only as "Input/output error"."""
+        if isinstance(error, _CORRUPTION_ERRORS):
+            return StoreCorruptError(self._path, "its page structure", f"{action}: {error}")
+        if isinstance(error, lmdb.MapFullError):
+            return StoreFullError(self._path, f"{action}: the LMDB map size is exhausted")
+        if isinstance(error, lmdb.ReadersFullError):
+            return StoreFailedError(
+                self._path, action, f"{READERS_MAX} read transactions are already open"
+            )
+        free_bytes = _free_bytes(self._path)
+        free = f"{free_bytes // 1024**2} MiB are free on its file system"
+        if free_bytes < _LOW_SPACE_BYTES:
+            return StoreFullError(self._path, f"{action}: {error}; {free}")
+        return StoreFailedError(self._path, action, f"{error}; {free}")
+
+
+def truncation_error(env: lmdb.Environment, path: Path) -> str:
+    """Returns an error message if the file ends before its last page in use, otherwise ""."""
+    size_bytes = (int(env.info()["last_pgno"]) + 1) * env.stat()["psize"]
+    actual_bytes = path.stat().st_size
+    return f"the file has {actual_bytes} bytes of {size_bytes}" if actual_bytes < size_bytes else ""
+
+
+def _free_bytes(path: Path) -> int:
+    stats = os.statvfs(path if path.exists() else path.parent)
+    return stats.f_bavail * stats.f_frsize
+
+
+def _write_all(fd: int, data: bytes) -> None:
+    written = 0
+    while written < len(data):
+        written += os.write(fd, memoryview(data)[written:])
+
+
+# ---- preallocation ------------------------------------------------------------------------------
+# Preallocates the store file one page at a time, ahead of LMDB.
+#
+# Linux caches a file in folios whose size matches the write that created them. LMDB writes up to
+# 256 KiB per call when the store grows, but single pages when puts modify it. On ext4 (since Linux
+# 6.16), writing one page iterates over every block in its folio. With a million keys, that cost 2
+# µs of a 17 µs put (`python -m benchmarks.applying --keys 1000000`). This module therefore writes
+# each page individually before LMDB uses it.
+
+
+class Preallocator:
+    """Maintains zeroed pages after the store's last page: twice the last transaction's growth."""
+
+    def __init__(self, path: Path, page_bytes: int, used_bytes: int) -> None:
+        self._path = path
+        self._page: Final = bytes(page_bytes)
+        self._used_bytes = used_bytes
+        self._end = 0
+
+    def extend(self, used_bytes: int) -> None:
+        """Preallocates beyond `used_bytes`. The store must not be written until this returns."""
+        grown, self._used_bytes = used_bytes - self._used_bytes, used_bytes
+        ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX)
+        if self._end < used_bytes + ahead // 2:
+            # This is only an optimization. If the disk is full, the next commit reports it.
+            with contextlib.suppress(OSError):
+                self._write_until(used_bytes + ahead)
+
+    def _write_until(self, end: int) -> None:
+        fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            # Never overwrite the store or pages that are already preallocated.
+            self._end = max(os.fstat(fd).st_size, self._used_bytes)
+            while self._end < end:
+                self._end += os.pwrite(fd, self._page, self._end)
+        finally:
+            os.close(fd)
+
+
+# ---- lmdb image ---------------------------------------------------------------------------------
+# Streams a compacted copy of the store, which LMDB writes to a pipe from a thread.
+
+
+class LmdbImage:
+    """A copy of the store that is read in chunks."""
+
+    def __init__(
+        self,
+        env: lmdb.Environment,
+        txn: Any,
+        *,
+        path: Path,
+        fail: Fail,
+        check: Callable[[], None],
+    ) -> None:
+        """Starts the copy. `check` runs at the end and raises if the copy may have stale pages."""
+        self._path = path
+        self._fail = fail
+        self._check = check
+        self._failure: Exception | None = None
+        self._lock = threading.Lock()
+
+        # LMDB can only copy to a file descriptor. A thread writes to a pipe, and `read` drains it
+        # at the consumer's rate.
+        self._read_fd, write_fd = os.pipe()
+        with contextlib.suppress(OSError):  # a larger pipe is only an optimization
+            fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, COPY_PIPE_BYTES)
+
+        def fill() -> None:
+            try:
+                env.copyfd(write_fd, compact=True, txn=txn)
+            except Exception as error:  # reported by the reading thread
+                self._failure = error
+            finally:
+                os.close(write_fd)
+
+        self._thread = threading.Thread(target=fill, name="lmdb-copy", daemon=True)
+        self._thread.start()
+
+    def read(self) -> bytes:
+        with self._lock:
+            if self._read_fd < 0:
+                raise CopyCanceledError(self._path)
+            chunk = read_all(self._read_fd, COPY_CHUNK_BYTES)
+        if not chunk:
+            self._thread.join()
+            if isinstance(self._failure, lmdb.Error):
+                self._fail("copying", self._failure)
+            if self._failure is not None:
+                raise StoreFailedError(self._path, "copying", str(self._failure)) from self._failure
+            self._check()
+        return chunk
+
+    def close(self) -> None:
+        with self._lock:
+            if self._read_fd >= 0:
+                os.close(self._read_fd)  # stops the copy thread if it is still writing
+                self._read_fd = -1
+        self._thread.join()
+
+
+def read_all(fd: int, size_bytes: int) -> bytes:
+    """Reads `size_bytes` from a pipe. Returns fewer only at EOF."""
+    chunk = os.read(fd, size_bytes)
+    while chunk and len(chunk) < size_bytes:
+        more = os.read(fd, size_bytes - len(chunk))
+        if not more:
+            break
+        chunk += more
+    return chunk
