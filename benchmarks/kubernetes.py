@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.sides import Kind, Side, StoreError, kinds, memory_mb
 from tests.support import builds
-from tests.support.kubernetes import Api, api_server, write_kubeconfig
+from tests.support.kubernetes.real import Api, api_server, write_kubeconfig
 from tests.support.third_party import started
 
 _DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"

@@ -21,11 +21,11 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import gateway_pb2 as gateway
 from kvstore.pb import mesh_pb2 as mesh
 from kvstore.registry.registry import Registry
-from tests.support.browser import Tab, browser
 from tests.support.builds import ROOT
-from tests.support.frontends import Frontends
-from tests.support.shop import open_shop, wall_clock, write_traffic_reports
-from tests.support.site import site
+from tests.support.in_process.frontends import Frontends
+from tests.support.ui.browser import Tab, browser
+from tests.support.ui.shop import open_shop, wall_clock, write_traffic_reports
+from tests.support.ui.site import site
 from tests.unit.store.node.nodes import put
 
 DOCS = ROOT / "docs" / "images"

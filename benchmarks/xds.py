@@ -35,7 +35,7 @@ from benchmarks.generator.requests import Request, framed, request
 from benchmarks.registry.harness import Report, cpu_s, memory_mb, milliseconds, percentile
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.pb import mesh_pb2, registry_pb2, rpc_pb2
-from tests.support.envoys import Envoy
+from tests.support.mesh.envoys import Envoy
 from tests.support.ports import free_ports
 from tests.support.servers import Server, make_cluster
 

@@ -10,9 +10,11 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.support import builds, heap, nightly_seeds, preloaded, side_by_side
+from tests.support import builds
+from tests.support.preloading import preloaded
+from tests.support.runner import heap, nightly_seeds, side_by_side
 
-pytest_plugins = ("tests.support.cpu_times", "tests.support.pauses")
+pytest_plugins = ("tests.support.runner.cpu_times", "tests.support.runner.pauses")
 
 # Must run before any project module is imported.
 builds.choose(builds.chosen())

@@ -27,7 +27,7 @@ from benchmarks.registry.harness import (
 )
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.pb import registry_pb2 as pb
-from tests.support.envoys import Envoy
+from tests.support.mesh.envoys import Envoy
 
 __all__ = ("MEASUREMENTS", "Scenario")
 

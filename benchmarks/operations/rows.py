@@ -15,9 +15,9 @@ from benchmarks.operations.maintenance import backup, compaction, page
 from benchmarks.operations.sizes import Sizes, steady_puts
 from benchmarks.sides import Side, StoreError, memory_mb
 from kvstore.pb import rpc_pb2
+from tests.support.faults.writers import Writers
 from tests.support.ports import free_ports
 from tests.support.servers import Server
-from tests.support.writers import Writers
 
 __all__ = ("LEAST_MEMBERS", "ROWS")
 

@@ -15,9 +15,9 @@ from benchmarks.requests.targets import FLAGS, Members, Row, Target, measure
 from benchmarks.security import CREDENTIALS
 from benchmarks.zookeeper import workloads
 from benchmarks.zookeeper.workloads import CONNECTIONS, HOT_NODES, VALUE, Load, path_of, pipeline
-from tests.support import zookeeper_frames as zk
 from tests.support.ports import free_ports
-from tests.support.real_zookeeper import four_letter_command, real_zookeeper
+from tests.support.zookeeper import frames as zk
+from tests.support.zookeeper.real import four_letter_command, real_zookeeper
 
 _HOT = [path_of(number) for number in range(HOT_NODES)]
 _WIDE = "/wide"

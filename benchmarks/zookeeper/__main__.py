@@ -25,8 +25,8 @@ from benchmarks.stats import ratios
 from benchmarks.zookeeper.workloads import JVM, WORKLOADS, Load, fill
 from tests.support import builds
 from tests.support.ports import free_ports
-from tests.support.real_zookeeper import four_letter_command, real_zookeeper
 from tests.support.servers import make_cluster
+from tests.support.zookeeper.real import four_letter_command, real_zookeeper
 
 _RAMP_UP_S = 0.3
 _OUR_WARMUP_S = 1.0

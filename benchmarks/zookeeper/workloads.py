@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 
 from benchmarks.comparison.processes import InvalidRunError
-from tests.support import zookeeper_frames as zk
+from tests.support.zookeeper import frames as zk
 
 JVM = ("-Xmx1000m",)
 """The heap limit that zkServer.sh sets. The compiler and the collector keep their defaults."""

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from tests.support.registries import Registries, registries
+from tests.support.consul.registries import Registries, registries
 from tests.support.third_party import cached_go_build, kill_the_leader, started
 from tests.support.time_limits import until
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
+from tests.support.consul.registries import Registries, registries
 from tests.support.ports import free_ports
-from tests.support.registries import Registries, registries
 from tests.support.third_party import (
     SOURCES,
     build,

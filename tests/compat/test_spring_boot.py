@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
+from tests.support.consul.registries import Registries, registries
 from tests.support.ports import free_ports
-from tests.support.registries import Registries, registries
 from tests.support.third_party import build, cached_build, kill_each, kill_the_leader, started
 from tests.support.time_limits import until
 from tests.support.tools import require

@@ -17,15 +17,15 @@ from kvstore.model.instances import Status
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from kvstore.store.node.users import MEMBER
 from kvstore.store.statemachine import CommandKind
-from tests.support.browser import Tab, browser
 from tests.support.event_loops import in_real_time
-from tests.support.frontend_users import Users
-from tests.support.frontends import Frontends
-from tests.support.gateway_api import gateway, route
-from tests.support.shop import open_shop, wall_clock
-from tests.support.site import site
+from tests.support.in_process.frontend_users import Users
+from tests.support.in_process.frontends import Frontends
+from tests.support.mesh.gateway_api import gateway, route
 from tests.support.time_limits import until_async, within_s
 from tests.support.tools import require
+from tests.support.ui.browser import Tab, browser
+from tests.support.ui.shop import open_shop, wall_clock
+from tests.support.ui.site import site
 from tests.unit.registry.cluster import payment, register
 from tests.unit.store.node.nodes import get, put
 

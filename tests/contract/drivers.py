@@ -31,9 +31,9 @@ from kvstore.frontends.grpc.http2 import frames
 from kvstore.pb import rpc_pb2
 from tests.contract.declarations import DNS, GRPC, HTTP
 from tests.contract.members import ANONYMOUS, TIMEOUT_S, Credential, Member
-from tests.support import zookeeper_frames as zk
-from tests.support.attacks import PREFACE, SETTINGS, h2_frame
-from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.faults.attacks import PREFACE, SETTINGS, h2_frame
+from tests.support.zookeeper import frames as zk
+from tests.support.zookeeper.raw import RawZooKeeper
 from tests.unit.extensions.eureka.eureka import record
 from tests.unit.frontends.grpc.http2.raw import request_headers
 

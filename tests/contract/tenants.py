@@ -14,9 +14,9 @@ from kvstore.pb import rpc_pb2
 from tests.contract import drivers
 from tests.contract.drivers import VALUE, Driver, new_name
 from tests.contract.members import TIMEOUT_S, Member
-from tests.support import zookeeper_frames as zk
 from tests.support.ports import free_ports
-from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.zookeeper import frames as zk
+from tests.support.zookeeper.raw import RawZooKeeper
 from tests.unit.extensions.eureka.eureka import record
 
 WHOLE_STORE = frozenset(("restore", "salvage", "force"))

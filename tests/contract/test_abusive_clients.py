@@ -25,11 +25,18 @@ from kvstore.frontends.http.server import IDLE_S
 from tests.contract.declarations import PORT_FLAGS
 from tests.contract.drivers import ONE_PER_API, Driver, each_driver, new_name
 from tests.contract.members import Member, single_member
-from tests.support import zookeeper_frames
-from tests.support.attacks import PREFACE, SETTINGS, Bystander, anonymous_mib, h2_frame, p99_s
 from tests.support.event_loops import in_real_time
+from tests.support.faults.attacks import (
+    PREFACE,
+    SETTINGS,
+    Bystander,
+    anonymous_mib,
+    h2_frame,
+    p99_s,
+)
 from tests.support.servers import Server
 from tests.support.time_limits import within_s
+from tests.support.zookeeper import frames as zookeeper_frames
 from tests.unit.frontends.grpc.http2.raw import request_headers
 
 pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(300)]

@@ -19,7 +19,7 @@ from kvstore.model.names import SERVICES_PREFIX
 from tests.contract.declarations import owned_rows
 from tests.contract.drivers import DRIVERS, Driver, new_name
 from tests.contract.members import Member, running, single_member
-from tests.support.api_data import Backup, mirroring
+from tests.support.in_process.api_data import Backup, mirroring
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 

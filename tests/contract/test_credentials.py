@@ -47,10 +47,10 @@ from tests.contract.drivers import (
 )
 from tests.contract.members import ANONYMOUS, TIMEOUT_S, Credential, Member, single_member
 from tests.support import token_kinds
-from tests.support import zookeeper_frames as frames
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
-from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.time_limits import until
+from tests.support.zookeeper import frames
+from tests.support.zookeeper.raw import RawZooKeeper
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 

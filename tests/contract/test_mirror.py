@@ -11,10 +11,10 @@ import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from kvstore.extensions.consul.catalog.nodes import ttl_key
-from tests.support.api_data import COMMAND, ApiMember, api_member, mirroring
 from tests.support.builds import ROOT
+from tests.support.in_process.api_data import COMMAND, ApiMember, api_member, mirroring
 from tests.support.time_limits import until, within_s
-from tests.support.zookeeper_apps import kazoo
+from tests.support.zookeeper.apps import kazoo
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 

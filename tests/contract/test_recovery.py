@@ -39,7 +39,7 @@ from tests.contract.tenants import (
     Tenant,
 )
 from tests.contract.test_copies import Store
-from tests.support.api_data import mirroring
+from tests.support.in_process.api_data import mirroring
 from tests.support.servers import make_cluster
 from tests.support.sizes import nightly
 from tests.support.time_limits import until, within_s
@@ -188,7 +188,7 @@ def salvage(lost: Lost, directory: Path):
 
 
 def force(lost: Lost, directory: Path):
-    """For a survivor that lags, see tests/unit/store/node/test_forced_history.py."""
+    """For a survivor that lags, see tests/unit/store/node/data/test_forced_history.py."""
     return _started(directory, lost.data_dir, "--force-new-cluster")
 
 

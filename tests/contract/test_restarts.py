@@ -27,12 +27,12 @@ from kvstore.pb import registry_pb2, rpc_pb2
 from tests.contract.declarations import DNS
 from tests.contract.drivers import DRIVERS, Driver, new_name
 from tests.contract.members import TIMEOUT_S, Member, running
-from tests.support import zookeeper_frames as zk
-from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.faults.writers import ELECTION_S
 from tests.support.rpc import Rpc
 from tests.support.servers import make_cluster
 from tests.support.traffic import leader_of
-from tests.support.writers import ELECTION_S
+from tests.support.zookeeper import frames as zk
+from tests.support.zookeeper.raw import RawZooKeeper
 from tests.unit.extensions.eureka.eureka import record
 
 pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(1200)]

@@ -21,9 +21,9 @@ from kvstore.client import gateway
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.pb import zookeeper_pb2
 from kvstore.store.statemachine.znodes import records
-from tests.support.api_data import ApiMember, Backup, api_member
+from tests.support.in_process.api_data import ApiMember, Backup, api_member
 from tests.support.time_limits import until, within_s
-from tests.support.zookeeper_apps import kazoo
+from tests.support.zookeeper.apps import kazoo
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
-from tests.support.pages import Page
-from tests.support.terminals import WAIT_S, Terminals
+from tests.support.documentation.pages import Page
+from tests.support.documentation.terminals import WAIT_S, Terminals
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(300)]

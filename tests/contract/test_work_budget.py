@@ -36,11 +36,11 @@ from tests.contract.declarations import DNS, GRPC, HTTP, LISTENERS
 from tests.contract.drivers import new_name
 from tests.contract.members import Member, running
 from tests.contract.metered_server import Meter, open_meter
-from tests.support import zookeeper_frames as zk
-from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.servers import STABLE_LEADER, make_cluster
 from tests.support.sizes import nightly, sized
 from tests.support.time_limits import until, within_s
+from tests.support.zookeeper import frames as zk
+from tests.support.zookeeper.raw import RawZooKeeper
 from tests.unit.extensions.eureka.eureka import record
 from tests.unit.extensions.zookeeper.sessions import event_of
 

@@ -25,7 +25,7 @@ from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from tests.fuzz.protobuf import WORDS, repairer
 from tests.fuzz.registry import Feed, Target, stateless
-from tests.support.recipe_actors import FakeLease
+from tests.support.client.recipe_actors import FakeLease
 
 __all__ = ("TARGETS",)
 

@@ -30,8 +30,8 @@ from kvstore.store.storage.layout import Layout, StoreMark, boot_id
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.wal.log import Wal, WalIdentity
 from raft.types import Entry, EntryKind, HardState
-from tests.fuzz.configuration import argv_of
-from tests.fuzz.on_disk import TARGETS as ON_DISK
+from tests.fuzz.core.configuration import argv_of
+from tests.fuzz.core.on_disk import TARGETS as ON_DISK
 from tests.fuzz.registry import Feed, RejectedError, Target, stateless
 from tests.golden import runner
 

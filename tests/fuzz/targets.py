@@ -13,35 +13,34 @@
 
 from __future__ import annotations
 
-from tests.fuzz import (
+from tests.fuzz import client_side, command_line, direct_client, kubeconfig
+from tests.fuzz.core import (
     backups,
     client_port,
-    client_side,
-    command_line,
     configuration,
-    consul_api,
-    consul_snapshots,
-    direct_client,
     dns_queries,
-    eureka_records,
-    gateway_quotas,
     grpc_methods,
     health_responses,
     http_fast_path,
-    issuer_responses,
     json_api,
-    kubeconfig,
+    on_disk,
+    peer_protocol,
+    real_member,
+    znodes,
+)
+from tests.fuzz.extensions import (
+    consul_api,
+    consul_snapshots,
+    eureka_records,
+    gateway_quotas,
+    issuer_responses,
     mesh,
     mesh_translation,
-    on_disk,
     other_datacenters,
-    peer_protocol,
     query_templates,
-    real_member,
     trace_headers,
     ui_api,
     xds_requests,
-    znodes,
     zookeeper_nodes,
     zookeeper_requests,
 )

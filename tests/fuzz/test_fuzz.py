@@ -19,9 +19,9 @@ from tests.fuzz.isolation import isolated
 from tests.fuzz.mutate import INPUT_BYTES_MAX, Mutator
 from tests.fuzz.registry import Target
 from tests.fuzz.targets import TARGETS
-from tests.sim import counts
+from tests.sim.campaigns import counts
 from tests.sim.prng import Prng
-from tests.support.nightly_seeds import fresh
+from tests.support.runner.nightly_seeds import fresh
 
 SEED = fresh(1)[0]
 LONG_INPUTS = int(os.environ.get("KVSTORE_FUZZ_INPUTS", "5000"))

@@ -17,13 +17,13 @@ from pathlib import Path
 import pytest
 
 from kvstore.extensions.consul.app import make_app
-from tests.fuzz.http_fast_path import WORDS
+from tests.fuzz.core.http_fast_path import WORDS
 from tests.fuzz.mutate import Mutator
 from tests.sim.prng import Prng
+from tests.support.consul.real import real_consul
 from tests.support.event_loops import in_real_time, on_loop
-from tests.support.frontends import http_frontends
-from tests.support.nightly_seeds import fresh
-from tests.support.real_consul import real_consul
+from tests.support.in_process.frontends import http_frontends
+from tests.support.runner.nightly_seeds import fresh
 from tests.support.sizes import sized
 from tests.support.tools import require
 

@@ -64,8 +64,8 @@ from kvstore.store.storage.wal.format import HEADER_BYTES, HEADER_MAGIC, decode_
 from raft.errors import WireError
 from raft.messages import from_wire
 from raft.types import Entry, EntryKind
-from tests.support.apis import build_api
 from tests.support.event_loops import run_simulated
+from tests.support.in_process.apis import build_api
 from tests.support.memory_store import MemoryStore
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.local_node import LocalNode

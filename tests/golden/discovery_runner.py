@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.xds.delta import DeltaRequest, DeltaSession
 from kvstore.extensions.mesh.xds.session import WILDCARD_TYPES, XdsSession
 from kvstore.extensions.mesh.xds.sotw import SotwRequest, SotwSession
-from tests.support.discovery_model import NOTHING, ModelResource
+from tests.support.mesh.discovery_model import NOTHING, ModelResource
 
 KINDS = dict(zip(("cluster", "endpoints", "listener", "routes"), ResourceType, strict=True))
 WORDS = {kind: word for word, kind in KINDS.items()}

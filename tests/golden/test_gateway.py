@@ -21,8 +21,8 @@ from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
 from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
 from tests.golden.mesh_runner import render
-from tests.support import gateways
-from tests.support.sample_mesh import instance, services
+from tests.support.mesh import gateways
+from tests.support.mesh.samples import instance, services
 
 FILES = sorted((Path(__file__).parent / "gateway").glob("*.yaml"))
 SEPARATOR = "\n# expected\n"
@@ -36,9 +36,9 @@ SHOP = services(
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_gateway_resources(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # tests/compat/test_hot_api_keys.py runs this code.
+    # tests/compat/gateway/test_hot_api_keys.py runs this code.
     monkeypatch.setattr(keys, "_SCRIPT", Template("(the script for busy keys)"))
-    # tests/compat/test_gateway_keys.py runs this one.
+    # tests/compat/gateway/test_keys.py runs this one.
     monkeypatch.setattr(key_in_url, "_SCRIPT", Template("(the script for keys in URLs)"))
     before = path.read_text()
     documents, _, _ = before.partition(SEPARATOR)

@@ -19,7 +19,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
 from tests.golden.mesh_runner import render
-from tests.support.sample_mesh import SHOP, sidecar
+from tests.support.mesh.samples import SHOP, sidecar
 
 FILES = sorted((Path(__file__).parent / "mesh").glob("*.yaml"))
 SEPARATOR = "\n# expected\n"

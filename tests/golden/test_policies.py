@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.extensions.mesh.proxies import Proxy, RejectedResource, ResourceStatus
 from tests.golden.runner import check
-from tests.support.member_thread import MemberThread, member_thread
+from tests.support.in_process.member_thread import MemberThread, member_thread
 
 pytestmark = pytest.mark.integration
 

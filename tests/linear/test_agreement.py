@@ -16,7 +16,7 @@ from tests.linear.history import Operation, Outcome, Response
 from tests.linear.models import StoreModel
 from tests.linear.result import Verdict
 from tests.linear.settle import settle
-from tests.sim import counts
+from tests.sim.campaigns import counts
 from tests.sim.prng import Prng
 
 SEEDS = st.integers(0, 2**32)

@@ -13,7 +13,7 @@ from tests.linear.models import StoreModel
 from tests.linear.result import Verdict
 from tests.linear.run_check import check_run
 from tests.linear.settle import settle
-from tests.sim import counts
+from tests.sim.campaigns import counts
 from tests.sim.prng import Prng
 
 SMOKE = 12

@@ -10,7 +10,7 @@ from tests.linear import published, wgl
 from tests.linear.history import Operation
 from tests.linear.models import RegisterModel, TextMapModel
 from tests.linear.result import Verdict
-from tests.sim import counts
+from tests.sim.campaigns import counts
 
 
 def disagreements(

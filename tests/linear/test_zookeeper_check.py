@@ -18,7 +18,7 @@ from tests.linear.zookeeper_check import (
     check_sessions,
 )
 from tests.linear.zookeeper_model import Check, Create, Delete, SetData, Tree
-from tests.support import zookeeper_frames as zk
+from tests.support.zookeeper import frames as zk
 
 OWNER = 7
 QUEUED = Create("/a/n-", b"", zk.SEQUENTIAL | zk.EPHEMERAL)

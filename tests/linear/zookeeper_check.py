@@ -45,7 +45,7 @@ from tests.linear.zookeeper_model import (
     attempt,
     permits,
 )
-from tests.support import zookeeper_frames as zk
+from tests.support.zookeeper import frames as zk
 
 SUBTREE = "/tree"
 _STATES_MAX = 50_000

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from tests.linear.history import Operation, Outcome
 from tests.linear.wgl import Item, item
-from tests.support import zookeeper_frames as zk
+from tests.support.zookeeper import frames as zk
 
 Identities = Sequence[tuple[str, str]]
 """The scheme and ID of each identity of a connection."""

@@ -43,9 +43,9 @@ from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
 from kvstore.security.certificate_names import address_mismatch
 from kvstore.security.server_tls import TlsDialer
 from kvstore.store.peers.address import Address
-from tests.support import preloaded
 from tests.support.builds import environment
-from tests.support.fork_server import fork_server
+from tests.support.preloading import preloaded
+from tests.support.preloading.fork_server import fork_server
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until, until_async, within_s
 
@@ -493,7 +493,7 @@ def test_nightly_backups_and_spans_find_a_new_address(names, tmp_path):
 def test_nightly_envoy_reaches_a_member_alongside_hanging_names(names, tmp_path):
     from kvstore.extensions.mesh.agent.envoy.members import Members
     from kvstore.extensions.mesh.agent.envoy.tracing import collector_cluster
-    from tests.support.envoys import envoy
+    from tests.support.mesh.envoys import envoy
 
     members = Members(Client(BAD_FIRST)._connection, tmp_path).cluster("instance")
     collector = collector_cluster(("zipkin", "hang-collector.test", PORT, False), "")

@@ -17,7 +17,7 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2, v3election_pb2, v3lock_pb2
-from tests.support.attacks import (
+from tests.support.faults.attacks import (
     OPENINGS,
     PREFACE,
     SETTINGS,

@@ -6,9 +6,9 @@ from itertools import count
 
 import pytest
 
-from tests.process.test_consul_acl_storage import enable_authentication, with_consul
-from tests.support import preloaded
+from tests.process.consul.test_acl_storage import enable_authentication, with_consul
 from tests.support.command import kvstore
+from tests.support.preloading import preloaded
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 

@@ -25,9 +25,9 @@ from click.testing import CliRunner
 from kvstore.cli.main import cli
 from kvstore.client import AsyncClient, Client, KvError, NoSpaceError
 from tests.support.certificates import CertificateAuthority
-from tests.support.fault_cluster import fill_disk, mounted
+from tests.support.faults.cluster import fill_disk, mounted
+from tests.support.faults.proxy import Cut, PeerProxy, Rules
 from tests.support.ports import free_ports
-from tests.support.proxy import Cut, PeerProxy, Rules
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until, within_s
 from tests.support.tools import require
@@ -410,7 +410,7 @@ def test_full_disk(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.patches
 def test_stalled_disk(tmp_path: Path) -> None:
-    argv = (sys.executable, str(Path(__file__).with_name("hanging_server.py")), "serve")
+    argv = (sys.executable, str(Path(__file__).parent / "faults/hanging_server.py"), "serve")
     cluster = make_cluster(tmp_path, size=3, argv=argv)
     for server in cluster.servers:
         server.variables = {"HANG": str(tmp_path / server.name)}

@@ -14,10 +14,10 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.storage.limits import SEGMENT_BYTES
-from tests.support import preloaded
-from tests.support.attacks import open_files
 from tests.support.builds import environment
+from tests.support.faults.attacks import open_files
 from tests.support.ports import free_ports
+from tests.support.preloading import preloaded
 from tests.support.rpc import Rpc
 from tests.support.servers import Server
 from tests.support.sizes import nightly

@@ -18,7 +18,7 @@ import pytest
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.frames import Setting
 from kvstore.pb import rpc_pb2
-from tests.support.attacks import Bystander, anonymous_mib, p99_s
+from tests.support.faults.attacks import Bystander, anonymous_mib, p99_s
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import within_s

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import forked_commands
 from tests.support.ports import free_ports, free_range
+from tests.support.preloading import forked_commands
 from tests.support.servers import make_cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.integration, pytest.mark.timeout(600)]

@@ -22,10 +22,10 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from kvstore.pb import rpc_pb2
-from tests.support.collectors import OtlpCollector
+from tests.support.external.collectors import OtlpCollector
+from tests.support.external.spans import received_spans, wait_for_trace
 from tests.support.ports import free_ports
 from tests.support.servers import Server, make_cluster
-from tests.support.spans import received_spans, wait_for_trace
 from tests.support.time_limits import until, within_s
 
 PUT = "etcdserverpb.KV/Put"

@@ -12,8 +12,8 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from tests.support.attacks import Bystander, open_files, rss_mib
 from tests.support.event_loops import in_real_time
+from tests.support.faults.attacks import Bystander, open_files, rss_mib
 from tests.support.rpc import Rpc
 from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until, within_s

@@ -17,7 +17,7 @@ from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from tests.props.example_counts import examples
 from tests.support.event_loops import SimulatedLoop
-from tests.support.http2_harness import Http2Harness, split_at
+from tests.support.in_process.http2_harness import Http2Harness, split_at
 from tests.unit.frontends.grpc.http2.raw import PATH, frame, message, request_headers
 
 

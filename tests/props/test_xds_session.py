@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from kvstore.extensions.mesh.envoy.resources import Reference
-from tests.support.discovery_model import (
+from tests.support.mesh.discovery_model import (
     CLUSTER,
     ENDPOINTS,
     LISTENER,

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from tests.release.stages import PREREQUISITES, STAGES, Stage
 from tests.support.builds import ROOT
-from tests.support.pieces import Progress
+from tests.support.runner.pieces import Progress
 
 PAGE = "docs/internals/releasing.md"
 HEAD = "| Stage | Result | Commit | Date |\n|---|---|---|---|\n"

@@ -13,10 +13,10 @@ from dataclasses import replace
 import pytest
 
 from kvstore.client import Client
-from tests.process.test_tour import SERVICES, follow_getting_started
+from tests.process.examples.test_tour import SERVICES, follow_getting_started
 from tests.support.builds import ROOT
-from tests.support.pages import Page
-from tests.support.terminals import Terminals
+from tests.support.documentation.pages import Page
+from tests.support.documentation.terminals import Terminals
 from tests.support.time_limits import until
 
 _CLIENT = "pip install -q ./kvstore_client-*.whl"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tests.sim import stages as nightly
+from tests.sim.campaigns import stages as nightly
 
 
 class Stage(NamedTuple):
@@ -28,16 +28,16 @@ PREREQUISITES = {
 }
 """What the check cannot install, and a command that succeeds if the host has it."""
 
-_DOCKER = "tests/compat/test_docker.py"
-_UPGRADES = "tests/*/test_*_upgrade.py"
-_FORMATS = "tests/process/test_stored_data.py"
+_DOCKER = "tests/compat/deployment/test_docker.py"
+_UPGRADES = "tests/*/*/test_*_upgrade.py"
+_FORMATS = "tests/process/upgrades/test_stored_data.py"
 _ETCD = "tests/props/test_machine_against_etcd.py"
 _ZOOKEEPER_SEEDS = "zookeeper or znodes or failed_a_campaign"
 _ENGINE = ("a Docker engine",)
 
 
 def _pytest(name: str, arguments: str, needs: tuple[str, ...] = ()) -> Stage:
-    resuming = '-p tests.support.pieces --progress="$STATE/progress" --until="$UNTIL"'
+    resuming = '-p tests.support.runner.pieces --progress="$STATE/progress" --until="$UNTIL"'
     # Status 5 means that no test was left. The progress file then decides.
     command = f"python -m pytest -q --timeout 1800 {resuming} {arguments} || [ $? = 5 ]"
     return Stage(name, command, "progress", needs)

@@ -8,7 +8,7 @@ from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine import Member
 from raft.types import Role
 from tests.sim.clock import Clock
-from tests.sim.network import SimNetwork
+from tests.sim.networking.network import SimNetwork
 from tests.sim.params import Params
 from tests.sim.process import Process
 from tests.sim.world import World

@@ -17,16 +17,16 @@ from kvstore.store.node.data import restore
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import CopyCanceledError, StorageError
-from tests.sim.clients import Clients
+from tests.sim.checks.history_checks import EndedCluster
+from tests.sim.checks.registers import Registers
 from tests.sim.cluster import Cluster, config_of
 from tests.sim.faults import Faults
-from tests.sim.history_checks import EndedCluster
 from tests.sim.host import SimHost
-from tests.sim.operator import Operator
 from tests.sim.process import Process
-from tests.sim.registers import Registers
 from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.internals import durable_log
+from tests.sim.workloads.clients import Clients
+from tests.sim.workloads.operator import Operator
 from tests.sim.world import MS, SECOND
 
 __all__ = ("Disasters",)

@@ -18,17 +18,17 @@ from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.storage.errors import CopyCanceledError, StorageError
 from raft.types import Role
-from tests.sim.client_network import ClientNetwork
 from tests.sim.cluster import Cluster, url_of
-from tests.sim.corruption import Corruptor
-from tests.sim.damage import Damage
-from tests.sim.disk import CrashPolicy, VirtualDisk
 from tests.sim.hardware import Hardware
-from tests.sim.operator import Operator
+from tests.sim.networking.client_network import ClientNetwork
 from tests.sim.params import ENOUGH_FREE_BYTES, MIN_FREE_BYTES, Params
 from tests.sim.points import Points
 from tests.sim.prng import Prng
 from tests.sim.process import Process
+from tests.sim.storage.corruption import Corruptor
+from tests.sim.storage.damage import Damage
+from tests.sim.storage.disk import CrashPolicy, VirtualDisk
+from tests.sim.workloads.operator import Operator
 from tests.sim.world import MS, SECOND
 
 __all__ = ("Decision", "Faults", "plan")

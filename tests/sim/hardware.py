@@ -16,9 +16,9 @@ from kvstore.base.network.listeners import (
     ReservedFiles,
     reserved_files,
 )
-from tests.sim.disk import CrashPolicy, Hang
 from tests.sim.prng import Prng
 from tests.sim.process import Process
+from tests.sim.storage.disk import CrashPolicy, Hang
 from tests.sim.world import MS, SECOND
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from kvstore.store.node.threads import Report
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.store import TableSpec
-from tests.sim.disk import DiskSession, Hang, ProcessDied
-from tests.sim.store import SimStoreEngine
+from tests.sim.storage.disk import DiskSession, Hang, ProcessDied
+from tests.sim.storage.store import SimStoreEngine
 from tests.sim.world import US
 
 if TYPE_CHECKING:

@@ -22,12 +22,13 @@ from pathlib import Path
 import pytest
 
 from tests.props import example_counts
-from tests.sim import counts, full_runs
-from tests.sim.campaign import Campaign
-from tests.sim.pool import Job, run_jobs
-from tests.sim.stages import PROGRESS, SEEDS, STAGES, Stage
-from tests.support import builds, nightly_seeds
-from tests.support.pieces import Progress, note
+from tests.sim.campaigns import counts, full_runs
+from tests.sim.campaigns.campaign import Campaign
+from tests.sim.campaigns.pool import Job, run_jobs
+from tests.sim.campaigns.stages import PROGRESS, SEEDS, STAGES, Stage
+from tests.support import builds
+from tests.support.runner import nightly_seeds
+from tests.support.runner.pieces import Progress, note
 from tests.support.time_limits import QUIET
 
 __all__ = ("main",)
@@ -71,7 +72,8 @@ failure."""
 _TOO_FEW = "too few"
 _TIMES = "20"
 """The effort multiplier for property tests, relative to a normal test run."""
-_PYTEST = (sys.executable, "-m", "pytest", "-q", "--timeout", "0", "-p", "tests.support.pieces")
+_PYTEST = (sys.executable, "-m", "pytest", "-q", "--timeout", "0")
+_PYTEST += ("-p", "tests.support.runner.pieces")
 
 
 def _commit() -> str:

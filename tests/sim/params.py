@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from kvstore.registry.health.self_preservation import SelfPreservationSettings
-from tests.sim.network import NetworkParams
+from tests.sim.networking.network import NetworkParams
 from tests.sim.prng import Prng
-from tests.sim.secrets import replacements
+from tests.sim.workloads.secrets import replacements
 from tests.sim.world import MS, TICK, US
 
 __all__ = (

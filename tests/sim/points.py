@@ -10,8 +10,8 @@ from collections import Counter
 from typing import Final
 
 from kvstore.base import faults
-from tests.sim.disk import ProcessDied
 from tests.sim.prng import Prng
+from tests.sim.storage.disk import ProcessDied
 from tests.sim.world import MS, World
 
 __all__ = ("Points",)

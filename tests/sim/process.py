@@ -36,20 +36,20 @@ from kvstore.store.storage.errors import DiskError, StorageError
 from kvstore.store.storage.wal.log import Wal
 from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
+from tests.sim.checks.observer import ViolationError
 from tests.sim.clock import Clock
-from tests.sim.disk import CrashPolicy, DiskSession, Hang, ProcessDied, VirtualDisk
 from tests.sim.host import SimHost, SimWorker
 from tests.sim.loop import SimLoop
-from tests.sim.observer import ViolationError
 from tests.sim.prng import Prng
+from tests.sim.storage.disk import CrashPolicy, DiskSession, Hang, ProcessDied, VirtualDisk
 from tests.sim.tracking.internals import durable_log, fingerprint
 from tests.sim.world import SECOND, World
-from tests.support.apis import build_api
+from tests.support.in_process.apis import build_api
 from tests.support.internals import runtime_of
 
 if TYPE_CHECKING:
     from raft.types import HardState
-    from tests.sim.network import SimNetwork
+    from tests.sim.networking.network import SimNetwork
 
 __all__ = ("ZOOKEEPER_PREFIX", "Process")
 

@@ -20,9 +20,9 @@ import subprocess
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from tests.sim import counts, full_runs
-from tests.sim.stages import PROGRESS, STAGES
-from tests.support.pieces import Progress
+from tests.sim.campaigns import counts, full_runs
+from tests.sim.campaigns.stages import PROGRESS, STAGES
+from tests.support.runner.pieces import Progress
 
 __all__ = ("Counts", "bars", "main", "page", "stages", "text")
 

@@ -20,29 +20,29 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from tests.linear.history import Operation, WatchRecord
-from tests.sim import canary
-from tests.sim.backups import start_backups
-from tests.sim.client_network import ClientNetwork
-from tests.sim.clients import Clients, Recorder
+from tests.sim.checks import canary
+from tests.sim.checks.history_checks import check_histories
+from tests.sim.checks.liveness import LivenessPhase
+from tests.sim.checks.logged_errors import LoggedErrorHandler
+from tests.sim.checks.observer import Invariant, ViolationError
+from tests.sim.checks.registers import Registers
 from tests.sim.cluster import Cluster
 from tests.sim.disasters import Disasters
 from tests.sim.faults import Faults, plan
-from tests.sim.history_checks import check_histories
 from tests.sim.invariants import ALL
-from tests.sim.liveness import LivenessPhase
-from tests.sim.logged_errors import LoggedErrorHandler
-from tests.sim.observer import Invariant, ViolationError
-from tests.sim.operator import Operator
+from tests.sim.networking.client_network import ClientNetwork
 from tests.sim.params import PROFILES, Params, draw, overridden
 from tests.sim.points import Points
-from tests.sim.registers import Registers
-from tests.sim.registrants import Registrants
-from tests.sim.registry_readers import start_readers
 from tests.sim.topologies import Topologies
-from tests.sim.users import Administrator, start_users
-from tests.sim.watchers import Watcher
+from tests.sim.workloads.backups import start_backups
+from tests.sim.workloads.clients import Clients, Recorder
+from tests.sim.workloads.operator import Operator
+from tests.sim.workloads.registrants import Registrants
+from tests.sim.workloads.registry_readers import start_readers
+from tests.sim.workloads.users import Administrator, start_users
+from tests.sim.workloads.watchers import Watcher
+from tests.sim.workloads.zookeeper_clients import ZooKeeperClients
 from tests.sim.world import TICK, World
-from tests.sim.zookeeper_clients import ZooKeeperClients
 
 __all__ = ("SeedOutcome", "Seed", "main", "run_seed")
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.counts import record
+from tests.sim.campaigns.counts import record
 from tests.sim.run import run_seed
-from tests.support.nightly_seeds import fresh
+from tests.support.runner.nightly_seeds import fresh
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.sim import counts
+from tests.sim.campaigns import counts
+from tests.sim.campaigns.pool import Job, run_jobs
 from tests.sim.mutants import MUTANTS, injected
-from tests.sim.pool import Job, run_jobs
 
 KNOWN: dict[str, int] = {
     "M1": 7,

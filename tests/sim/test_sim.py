@@ -8,8 +8,8 @@ import os
 import pytest
 
 from kvstore.base import faults
-from tests.sim.campaign import Campaign, campaign
-from tests.sim.counts import record
+from tests.sim.campaigns.campaign import Campaign, campaign
+from tests.sim.campaigns.counts import record
 from tests.sim.params import DISASTERS as DISASTER_KINDS
 from tests.sim.params import (
     EDGE_KINDS,
@@ -23,8 +23,8 @@ from tests.sim.params import (
 from tests.sim.prng import Prng
 from tests.sim.run import run_seed
 from tests.sim.shrink import Case, shrink
+from tests.sim.workloads.zookeeper_clients import SUBTREE_COVERAGE
 from tests.sim.world import MS, World
-from tests.sim.zookeeper_clients import SUBTREE_COVERAGE
 
 LONG = int(os.environ.get("KVSTORE_SIM_LONG", "200"))
 SHORT = int(os.environ.get("KVSTORE_SIM_SHORT", "1000"))

@@ -13,12 +13,12 @@ from typing import Any, Final
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine.command import CommandKind
 from tests.linear.history import Put
-from tests.sim.client_network import CallStatus
-from tests.sim.clients import Clients, Rpc, Script, Sleep, run_script
+from tests.sim.checks.observer import ViolationError
 from tests.sim.cluster import url_of
 from tests.sim.faults import Faults
-from tests.sim.observer import ViolationError
+from tests.sim.networking.client_network import CallStatus
 from tests.sim.process import Process
+from tests.sim.workloads.clients import Clients, Rpc, Script, Sleep, run_script
 from tests.sim.world import MS, SECOND
 
 __all__ = ("Topologies",)

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.store.storage.errors import StorageError
-from tests.sim.disk import ProcessDied
-from tests.sim.event_log import EventLog
-from tests.sim.observer import Invariant, ViolationError
+from tests.sim.checks.event_log import EventLog
+from tests.sim.checks.observer import Invariant, ViolationError
 from tests.sim.prng import Prng
+from tests.sim.storage.disk import ProcessDied
 
 if TYPE_CHECKING:
     from kvstore.store.statemachine import Member, StateMachine

@@ -25,9 +25,9 @@ from benchmarks.generator.connection import ConnectionLostError
 from benchmarks.generator.transport import ConnectionSettings
 from kvstore.client import Client, KvError
 from kvstore.client.registry import Instance
-from tests.support import zookeeper_frames as frames
 from tests.support.certificates import IssuedCertificate
-from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.zookeeper import frames
+from tests.support.zookeeper.raw import RawZooKeeper
 
 SERVICES = [f"app-{number}" for number in range(20)]
 _TIMEOUT_S = 10

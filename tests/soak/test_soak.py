@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, KvError
-from tests.sim import counts
+from tests.sim.campaigns import counts
 from tests.soak.load import Credentials, Load, Ports
 from tests.soak.trends import Tolerance, grows, levels, plot
 from tests.support.builds import ROOT

@@ -16,15 +16,15 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.sim import counts
+from tests.sim.campaigns import counts
 from tests.soak.test_soak import make_leader
 from tests.soak.writers import Ports, Writers
 from tests.support import commits
-from tests.support import zookeeper_frames as frames
 from tests.support.ports import free_ports
-from tests.support.raw_zookeeper import RawZooKeeper
 from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.time_limits import until
+from tests.support.zookeeper import frames
+from tests.support.zookeeper.raw import RawZooKeeper
 
 pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(7200)]
 

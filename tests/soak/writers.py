@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from kvstore.client import Client
 from kvstore.client.registry import Instance, Status
-from tests.support import zookeeper_frames as frames
-from tests.support.raw_zookeeper import RawZooKeeper
+from tests.support.zookeeper import frames
+from tests.support.zookeeper.raw import RawZooKeeper
 
 _TIMEOUT_S = 30
 _METADATA = {f"label{number}": "x" * 500 for number in range(16)}

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
-from tests.support.fork_server import fork_server
+from tests.support.preloading.fork_server import fork_server
 
 __all__ = ("BEFORE_BOOTSTRAP_CHECK", "FORMAT_1", "preloaded", "require", "sources")
 

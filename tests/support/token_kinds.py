@@ -1,8 +1,8 @@
 """Selects the kind of token that tests use: `KVSTORE_TEST_TOKENS=simple`, `jwt` or `long-lived`.
 
 With `jwt`, members issue signed tokens. With `long-lived`, the helpers that log in create a
-long-lived token instead. `tests/process/test_token_kinds.py` runs the authentication tests with
-each kind.
+long-lived token instead. `tests/process/security/test_token_kinds.py` runs the authentication tests
+with each kind.
 """
 
 from __future__ import annotations

@@ -27,14 +27,13 @@ from kvstore.store.statemachine.znodes import Create, CreateMode, Delete, Reap, 
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
+from tests.unit.extensions.consul.acl.test_acl import secured
+from tests.unit.extensions.consul.acl.test_faults import record
 from tests.unit.extensions.consul.api import json_of, serving
-from tests.unit.extensions.consul.test_acl import secured
-from tests.unit.extensions.consul.test_acl_faults import record
-from tests.unit.extensions.consul.test_lock_delays import acquire, session
+from tests.unit.extensions.consul.sessions.test_lock_delays import acquire, session
 from tests.unit.extensions.mesh.services import test_retention as mesh
-from tests.unit.extensions.zookeeper import test_bridge as bridge
 from tests.unit.extensions.zookeeper import test_sessions as zookeeper
-from tests.unit.registry import test_health_checker as checks
+from tests.unit.extensions.zookeeper.bridge import test_bridge as bridge
 from tests.unit.registry.cluster import (
     Observer,
     beating,
@@ -43,6 +42,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
+from tests.unit.registry.health import test_checker as checks
 from tests.unit.store.node.nodes import get, grant, put
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -65,11 +65,11 @@ CASES = {
     "extensions/zookeeper/bridge/nodes.py": "test_bridge_does_not_repeat_an_undone_removal",
     "extensions/backups/job.py": "extensions/backups/test_schedule.py "
     "test_retention_deletes_only_predecessors",
-    "agent/importer/importer.py": "../process/test_import.py "
+    "agent/importer/importer.py": "../process/agent/test_import.py "
     "test_importer_spares_an_instance_that_has_changed",
     "agent/kubernetes/publisher.py": "agent/kubernetes/test_publisher.py "
     "test_service_taken_over_just_before_its_deletion_survives",
-    "agent/registration.py": "../process/test_registration_owner.py "
+    "agent/registration.py": "../process/agent/test_registration_owner.py "
     "test_the_agent_leaves_its_successor_alone",
 }
 """The test of each module's tasks, after its file if that is not this one."""

@@ -19,7 +19,7 @@ from kvstore.agent.containers.container import read_container
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.cli.main import cli
 from kvstore.server.flags import FLAGS
-from tests.support.fake_engine import container_info
+from tests.support.external.fake_engine import container_info
 
 ROOT = Path(__file__).resolve().parents[2]
 COMPOSE: dict[str, Any] = yaml.safe_load((ROOT / "docker-compose.yml").read_text())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tests.support.builds import ROOT
-from tests.support.monitoring import MONITORING, alert_rules, dashboard_queries
+from tests.support.external.monitoring import MONITORING, alert_rules, dashboard_queries
 from tests.unit.test_docs import code
 
 RULES = alert_rules()
@@ -37,7 +37,7 @@ def test_the_manual_lists_each_alert_as_it_is_defined() -> None:
 
 
 def test_each_alert_has_a_rule_test_and_a_fault_test() -> None:
-    for path in (MONITORING / "alerts_test.yml", ROOT / "tests/compat/test_alerts.py"):
+    for path in (MONITORING / "alerts_test.yml", ROOT / "tests/compat/deployment/test_alerts.py"):
         tested = set(re.findall(r'"(Kvstore\w+)"', path.read_text()))
         assert tested == {rule["alert"] for rule in RULES}, path
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import Command, OutputMatcher, Page, normalize
+from tests.support.documentation.pages import Command, OutputMatcher, Page, normalize
 
 PAGE = """\
 # Page

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import preloaded
 from tests.support.event_loops import in_real_time
+from tests.support.preloading import preloaded
 from tests.support.time_limits import until
 
 COMMAND = [sys.executable, "-m", "kvstore.cli.main"]
@@ -56,7 +56,7 @@ def test_preloader_survives_an_incomplete_request() -> None:
 
 def test_preloaded_child_is_terminated_by_signals() -> None:
     process = subprocess.Popen([*COMMAND, "--endpoints=127.0.0.1:1", "watch", "key"])
-    assert b"tests.support.preloader" in command_line(process)
+    assert b"tests.support.preloading.preloader" in command_line(process)
     process.terminate()
     assert process.wait(20) == -signal.SIGTERM
 

@@ -8,9 +8,9 @@ import pytest
 
 from tests.release.gate import HEAD, PAGE, Gate
 from tests.release.stages import PREREQUISITES, Stage
-from tests.sim.stages import STAGES as NIGHTLY
+from tests.sim.campaigns.stages import STAGES as NIGHTLY
 from tests.support.builds import ROOT
-from tests.support.pieces import note
+from tests.support.runner.pieces import note
 
 
 def commit(root, name, text="x", message="change"):

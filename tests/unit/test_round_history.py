@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.process.fault_rounds import History
+from tests.process.faults.fault_rounds import History
 
 Pairs = dict[str, tuple[str, int]]
 

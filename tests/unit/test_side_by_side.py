@@ -16,10 +16,11 @@ pytestmark = pytest.mark.integration
 
 
 CONFTEST = """
-from tests.support import preloaded, side_by_side
+from tests.support.preloading import preloaded
+from tests.support.runner import side_by_side
 
 preloaded.install()
-pytest_plugins = ("tests.support.cpu_times", "tests.support.pauses")
+pytest_plugins = ("tests.support.runner.cpu_times", "tests.support.runner.pauses")
 pytest_addoption = side_by_side.add_option
 pytest_runtestloop = side_by_side.run
 """
@@ -119,7 +120,7 @@ def test_ports():
 """
 CPU = """
 import subprocess, sys, time, pytest
-from tests.support import cpu_times
+from tests.support.runner import cpu_times
 
 cpu_times.BUDGETS_S["quick"] = 0.1
 BUSY = "import time\\nwhile time.process_time() < 0.15: pass\\nprint(flush=True); input()"
@@ -170,7 +171,7 @@ def test_cpu_time_includes_children_and_fails_nothing(passing_run) -> None:
 PAUSES = """
 import signal, subprocess, sys, time, pytest
 from pathlib import Path
-from tests.support import pauses
+from tests.support.runner import pauses
 from tests.support.time_limits import until
 
 pauses.PAUSE_S_MAX = 0.02

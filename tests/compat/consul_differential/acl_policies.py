@@ -8,7 +8,7 @@ import uuid
 from typing import Any
 
 from tests.compat.consul_differential.pair import Pair, Response, Side
-from tests.support.real_consul import ANONYMOUS, NODE
+from tests.support.consul.real import ANONYMOUS, NODE
 
 KEYS = ("a", "a/", "a/b", "a/b/c", "a/B", "a/b_c", "a/b-c", "ab", "A/b", "b/é", "b/x")
 SERVICES = ("web", "Web", "web-app", "web_app", "web-sidecar-proxy", "db", "db2")

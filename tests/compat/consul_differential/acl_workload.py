@@ -26,7 +26,7 @@ from tests.compat.consul_differential.acl_policies import (
     random_uuid,
 )
 from tests.compat.consul_differential.pair import DifferenceError, Pair, Response, Side
-from tests.support.real_consul import NODE, with_acls
+from tests.support.consul.real import NODE, with_acls
 from tests.support.time_limits import until
 
 CONSUL_CONFIG = {"node_id": node_id(NODE), **with_acls()}

@@ -21,7 +21,7 @@ from tests.compat.consul_differential.kv_model import (
 )
 from tests.compat.consul_differential.kv_txn import CHECKS, NODES, CatalogTransactions
 from tests.compat.consul_differential.pair import Pair, Response, Side
-from tests.support.real_consul import NODE
+from tests.support.consul.real import NODE
 
 KEYS = ("a", "ab", "a/", "a/b", "a/b/c", "a-b", "A", "b/c d", "b/é", "b/?#&", "b/+%", "b/.x")
 PREFIXES = ("", "a", "a/", "a/b", "b/", "b/c", "é", "missing")

@@ -12,9 +12,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from tests.compat.consul_differential.pair import DifferenceError, Pair, Side
+from tests.support.consul.real import ANONYMOUS, MANAGEMENT_TOKEN, real_consul, with_acls
+from tests.support.consul.registries import enable_authentication
 from tests.support.ports import free_ports
-from tests.support.real_consul import ANONYMOUS, MANAGEMENT_TOKEN, real_consul, with_acls
-from tests.support.registries import enable_authentication
 from tests.support.servers import READY, make_cluster
 from tests.support.time_limits import until
 

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from tests.compat.zookeeper_differential.runner import compare, kvstore, zookeeper
-from tests.support.zookeeper_security import Security
+from tests.support.zookeeper.security import Security
 
 
 def main() -> int:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.compat.zookeeper_differential.runner import random_round, record, zookeeper
 from tests.compat.zookeeper_differential.scenarios import SCENARIOS, SECURED_SCENARIOS, UNRECORDED
-from tests.support.zookeeper_security import Security
+from tests.support.zookeeper.security import Security
 
 RECORDING = Path(__file__).with_name("recorded.txt")
 SCRIPTS = {name: script for name, script in SCENARIOS.items() if script not in UNRECORDED}

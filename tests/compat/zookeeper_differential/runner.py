@@ -15,9 +15,9 @@ from tests.compat.zookeeper_differential.scenarios import SCENARIOS, SECURED_SCE
 from tests.compat.zookeeper_differential.transcript import Transcript
 from tests.compat.zookeeper_differential.workload import Round
 from tests.support.ports import free_ports
-from tests.support.real_zookeeper import SMALL_JVM, real_zookeeper
 from tests.support.servers import make_cluster
-from tests.support.zookeeper_security import Security
+from tests.support.zookeeper.real import SMALL_JVM, real_zookeeper
+from tests.support.zookeeper.security import Security
 
 ROUND_OPERATIONS = 500
 CONCURRENT_ROUNDS = 32

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from tests.compat.zookeeper_differential.protocol import Connection, Request, frame, handshake
 from tests.compat.zookeeper_differential.transcript import OPEN, Response, Session, Transcript
 from tests.support.time_limits import until
-from tests.support.zookeeper_security import PASSWORDS, SUBJECTS, SUPER_CREDENTIAL, sasl_response
+from tests.support.zookeeper.security import PASSWORDS, SUBJECTS, SUPER_CREDENTIAL, sasl_response
 
 
 def _wait_until_deleted(session: Session, path: str) -> None:

@@ -12,7 +12,7 @@ import pytest
 from tests.compat.zookeeper_differential.recording import SCRIPTS, recorded
 from tests.compat.zookeeper_differential.runner import first_difference, kvstore, record
 from tests.compat.zookeeper_differential.scenarios import SECURED_SCENARIOS
-from tests.support.zookeeper_security import Security
+from tests.support.zookeeper.security import Security
 
 pytestmark = [pytest.mark.integration, pytest.mark.compat, pytest.mark.process]
 

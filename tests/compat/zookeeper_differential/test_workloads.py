@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.zookeeper_differential.runner import compare, kvstore, zookeeper
-from tests.support.zookeeper_security import Security
+from tests.support.zookeeper.security import Security
 
 pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.process]
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from tests.compat.zookeeper_differential import protocol
 from tests.compat.zookeeper_differential.protocol import Connection, Request, Stat
-from tests.support.zookeeper_security import PASSWORDS, Security, sasl_response
+from tests.support.zookeeper.security import PASSWORDS, Security, sasl_response
 
 CREATES = ("create", "create2", "createContainer", "createTTL")
 WRITES = (*CREATES, "delete", "setData", "setACL")

@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.compat.zookeeper_differential.protocol import Request
 from tests.compat.zookeeper_differential.transcript import CREATES, OPEN, Session, Transcript
-from tests.support.zookeeper_security import PASSWORDS, SUBJECTS, SUPER_CREDENTIAL, digest
+from tests.support.zookeeper.security import PASSWORDS, SUBJECTS, SUPER_CREDENTIAL, digest
 
 SESSIONS = 3
 CREDENTIALS = ("ann:secret", "bob:hunter2", "ann:other")

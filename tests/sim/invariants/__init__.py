@@ -6,6 +6,8 @@ implemented.
 
 from __future__ import annotations
 
+from tests.sim.checks.observer import Invariant
+from tests.sim.checks.oracle import Oracle
 from tests.sim.invariants.i01_one_leader_per_term import OneLeaderPerTerm
 from tests.sim.invariants.i02_term_and_vote_monotonic import MonotonicTermAndVote
 from tests.sim.invariants.i03_one_vote_per_term import OneVotePerTerm
@@ -66,8 +68,6 @@ from tests.sim.invariants.i58_backups_are_complete import BackupsAreComplete
 from tests.sim.invariants.i59_bounded_expiry import BoundedExpiry
 from tests.sim.invariants.i60_repair_before_voting import RepairBeforeVoting
 from tests.sim.invariants.i61_damage_is_contained import DamageIsContained
-from tests.sim.observer import Invariant
-from tests.sim.oracle import Oracle
 
 __all__ = ("ALL",)
 

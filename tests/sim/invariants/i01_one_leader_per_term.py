@@ -14,7 +14,7 @@ from raft.messages import (
     TimeoutNow,
 )
 from raft.types import Role
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

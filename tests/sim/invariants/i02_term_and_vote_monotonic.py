@@ -19,7 +19,7 @@ from raft.messages import (
     VoteReply,
 )
 from raft.types import NO_NODE
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raft.messages import Message, RequestVote, VoteReply
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

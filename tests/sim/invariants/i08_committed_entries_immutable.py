@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raft.types import Entry
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.committed_log import committed_log_of
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raft.types import Entry, EntryKind, Role
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.internals import log_of
 from tests.sim.tracking.tails import LogTails
 

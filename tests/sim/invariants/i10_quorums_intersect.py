@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raft.messages import Message, RequestVote, VoteReply
 from raft.types import NO_NODE, ConfState, Role
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.internals import is_idle, loop_is_running
 
 if TYPE_CHECKING:

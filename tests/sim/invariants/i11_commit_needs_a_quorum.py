@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from raft.messages import AppendReply, Message
 from raft.types import ConfState, Role
+from tests.sim.checks.observer import Invariant
 from tests.sim.invariants.i10_quorums_intersect import majority
-from tests.sim.observer import Invariant
 from tests.sim.tracking.internals import progress_of
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """I12 (reliability R7): with a connected quorum and no faults, a stable leader is elected promptly.
 
-The liveness phase (tests/sim/liveness.py) picks the connected quorum and waits ten election
+The liveness phase (tests/sim/checks/liveness.py) picks the connected quorum and waits ten election
 timeouts for a leader. This invariant checks that the leader is stable. No new faults occur after
 the "safety" phase. Process starts and stops, membership changes and leadership transfers can still
 cause elections, as can the choice of the quorum shortly after the last start.
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raft.messages import Message, TimeoutNow
 from raft.types import Entry, Role
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.internals import is_up
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.durable import durable_logs
 from tests.sim.tracking.internals import log_of, purged_index, snapshot_indexes, state_of
 

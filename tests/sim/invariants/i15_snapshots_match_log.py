@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raft.messages import InstallSnapshot, Message
 from raft.types import ConfState, Entry
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.committed_log import committed_log_of
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from kvstore.store.node import limits
 from raft.limits import ENTRY_OVERHEAD_BYTES, READS_WAITING_MAX
 from raft.types import Role
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.internals import progress_of, read_queue, state_of
 
 if TYPE_CHECKING:

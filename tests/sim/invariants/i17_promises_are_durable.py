@@ -21,7 +21,7 @@ from raft.messages import (
     VoteReply,
 )
 from raft.types import Entry, Role
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.durable import DurableLog, durable_logs, image_of
 
 if TYPE_CHECKING:

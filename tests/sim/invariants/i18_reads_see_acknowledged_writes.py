@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raft.messages import Message, ReadReply
 from tests.linear.history import Delete, Operation, Outcome, Put, Range, Txn
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

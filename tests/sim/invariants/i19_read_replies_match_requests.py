@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raft.messages import ForwardRead, Heartbeat, HeartbeatReply, Message, ReadReply
+from tests.sim.checks.observer import Invariant
 from tests.sim.invariants.i10_quorums_intersect import majority
-from tests.sim.observer import Invariant
 from tests.sim.tracking.committed_log import committed_log_of
 from tests.sim.tracking.internals import state_of
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.linear.history import Operation, Outcome, Range
+from tests.sim.checks.observer import Invariant
 from tests.sim.invariants.i18_reads_see_acknowledged_writes import only_reads
-from tests.sim.observer import Invariant
 
 if TYPE_CHECKING:
     from tests.sim.world import World

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.store.statemachine.command import CommandKind
 from raft.types import Entry
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import AppliedEntry, canonical_history_of
 
 if TYPE_CHECKING:

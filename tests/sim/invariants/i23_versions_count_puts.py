@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from kvstore.store.statemachine.results import DELETE, Change
 from raft.types import Entry
 from tests.linear.history import KV
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of, kv_of
 
 if TYPE_CHECKING:

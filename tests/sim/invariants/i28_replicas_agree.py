@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.pb.rpc_pb2 import CORRUPT
 from raft.types import Entry
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.store_reads import running, state_hash
 

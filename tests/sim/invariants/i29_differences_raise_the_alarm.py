@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.pb.rpc_pb2 import CORRUPT
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.store_reads import kv_hash, running
 
 if TYPE_CHECKING:

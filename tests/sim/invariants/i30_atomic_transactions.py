@@ -13,7 +13,7 @@ from kvstore.pb.rpc_pb2 import TxnResponse
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.results import DELETE
 from raft.types import Entry
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import AppliedEntry, canonical_history_of
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.watch_progress import PerWatchState, name_of
 

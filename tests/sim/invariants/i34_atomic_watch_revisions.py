@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.linear.history import WatchRecord, WatchResponse
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.watch_progress import PerWatchState, name_of
 
 if TYPE_CHECKING:

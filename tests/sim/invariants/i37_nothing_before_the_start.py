@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.linear.history import Event, WatchRecord, WatchResponse
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.watch_progress import name_of
 

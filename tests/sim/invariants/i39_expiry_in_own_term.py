@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.store.statemachine.command import CommandKind, decode, read_expiry
 from raft.types import Entry, Role
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.store.statemachine.command import CommandKind
 from raft.types import Entry
+from tests.sim.checks.observer import Invariant
 from tests.sim.invariants.i30_atomic_transactions import difference
-from tests.sim.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from kvstore.registry.limits import REMOVAL_RETRY_S
 from kvstore.store.node import timing
 from raft.types import Role
 from tests.linear.history import Outcome
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.instances import InstanceChange, InstanceState, instances_of
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from kvstore.store.statemachine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
-    from tests.sim.registry_history import RegistryCall
+    from tests.sim.workloads.registry_history import RegistryCall
     from tests.sim.world import World
 
 __all__ = ("TimelyInstanceExpiry",)

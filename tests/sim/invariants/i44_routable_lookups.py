@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tests.sim.observer import Invariant
-from tests.sim.registry_history import Shown
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.instances import instances_of
 from tests.sim.tracking.routability import routable
+from tests.sim.workloads.registry_history import Shown
 
 if TYPE_CHECKING:
     from kvstore.store.statemachine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
-    from tests.sim.registry_history import Reading
+    from tests.sim.workloads.registry_history import Reading
     from tests.sim.world import World
 
 __all__ = ("RoutableLookups",)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raft.types import Entry
 from tests.linear.history import Operation, Outcome
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of, kv_of
 from tests.sim.tracking.written_values import values_written
 

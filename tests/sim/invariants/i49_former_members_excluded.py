@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from raft.messages import AppendReply, Message, VoteReply
 from raft.types import ConfChangeKind, Entry
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.internals import is_up
 
 if TYPE_CHECKING:

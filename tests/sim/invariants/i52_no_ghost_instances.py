@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from tests.linear.history import Outcome
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.instances import instances_of
 
 if TYPE_CHECKING:
     from kvstore.store.statemachine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
-    from tests.sim.registry_history import RegistryCall
+    from tests.sim.workloads.registry_history import RegistryCall
     from tests.sim.world import World
 
 __all__ = ("NoGhostInstances",)

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.instances import InstanceChange, instances_of
 
 if TYPE_CHECKING:
     from kvstore.store.statemachine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process
-    from tests.sim.registry_history import (
+    from tests.sim.workloads.registry_history import (
         HistoryResult,
         RegistryEvent,
         RegistryWatch,

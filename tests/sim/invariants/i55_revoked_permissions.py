@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 
 from kvstore.security.tokens import digest_of, index_of
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.users import authorization_error
 
 if TYPE_CHECKING:
     from kvstore.store.statemachine import ApplyResult
     from raft.types import Entry
-    from tests.sim.credentials import AccessRecord, Credentials
     from tests.sim.process import Process
+    from tests.sim.workloads.credentials import AccessRecord, Credentials
     from tests.sim.world import World
 
 __all__ = ("RevokedPermissionsDenied",)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.store.statemachine.command import CommandKind
 from raft.types import Entry, Role
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 from tests.sim.tracking.internals import command_in
 

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from tests.linear.history import Operation, Outcome
 from tests.linear.revision_check import writes
-from tests.sim.observer import Invariant
+from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
 
 if TYPE_CHECKING:
-    from tests.sim.backups import Backup
     from tests.sim.process import Process
+    from tests.sim.workloads.backups import Backup
     from tests.sim.world import World
 
 __all__ = ("BackupsAreComplete",)

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raft.messages import InstallSnapshot, Message
-from tests.sim.observer import Invariant
-from tests.sim.store import has_corrupt_pages
+from tests.sim.checks.observer import Invariant
+from tests.sim.storage.store import has_corrupt_pages
 
 if TYPE_CHECKING:
     from tests.sim.process import Process

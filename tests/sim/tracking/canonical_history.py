@@ -33,7 +33,7 @@ from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.wal.scan import scan_log
 from raft.types import Entry
 from tests.linear.history import KV, Event, deleted
-from tests.sim.observer import ViolationError
+from tests.sim.checks.observer import ViolationError
 from tests.sim.tracking.internals import (
     command_in,
     entries_between,

@@ -8,7 +8,7 @@ from kvstore.store.statemachine import znodes
 from kvstore.store.statemachine.jobs import run
 from kvstore.store.statemachine.znodes import payloads
 from tests.linear.zookeeper_model import Check, Create, Delete, SetAcl, SetData, Tree, Write
-from tests.support.zookeeper_frames import EPHEMERAL
+from tests.support.zookeeper.frames import EPHEMERAL
 
 __all__ = ("ZnodeHistory",)
 

@@ -27,7 +27,7 @@ from tests.support.policies.tokens import on_the_wire
 
 __all__ = ("compare_seeds", "disagreement")
 
-_TEST = "tests/compat/test_generated_policies.py"
+_TEST = "tests/compat/mesh/test_generated_policies.py"
 _SHRINK_ATTEMPTS_MAX = 150
 _GATEWAY_IP = "127.0.0.1"
 _VERDICTS = {

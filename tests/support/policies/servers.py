@@ -13,8 +13,8 @@ from typing import Any
 import grpc
 from envoy.service.auth.v3.external_auth_pb2 import CheckRequest, CheckResponse
 
+from tests.support.mesh.web_backends import LoopbackServer
 from tests.support.policies.layout import PROVIDERS
-from tests.support.web_backends import LoopbackServer
 
 __all__ = ("Servers",)
 

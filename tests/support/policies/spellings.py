@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from random import Random
 from typing import Any, NamedTuple
 
-from tests.support.checking_gateway import resource
+from tests.support.mesh.checking_gateway import resource
 
 _FORWARD = {"route": [{"destination": {"host": "payment"}}]}
 _SLASHES = (

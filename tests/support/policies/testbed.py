@@ -22,16 +22,16 @@ from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.model.instances import Instance, Status
 from tests.support.certificates import CertificateAuthority
-from tests.support.envoys import Envoy, identity
-from tests.support.gateways import gateway_metadata
-from tests.support.member_thread import member_thread
+from tests.support.in_process.member_thread import member_thread
+from tests.support.mesh.envoys import Envoy, identity
+from tests.support.mesh.gateways import gateway_metadata
+from tests.support.mesh.samples import IN_MESH
 from tests.support.policies.generator import IDENTITIES
 from tests.support.policies.layout import DETECTING, Layout, name_of
 from tests.support.policies.model import Listener, Request, Resource
 from tests.support.policies.servers import Servers
 from tests.support.policies.tokens import on_the_wire
 from tests.support.ports import free_ports
-from tests.support.sample_mesh import IN_MESH
 from tests.support.time_limits import until, within_s
 from tests.unit.registry.cluster import register
 

@@ -18,7 +18,7 @@ from kvstore.agent.containers.reconciler import ContainerReconciler
 from kvstore.model.checks.spec import HttpProbe
 from kvstore.model.checks.thresholds import CheckStatus
 from tests.support.event_loops import run_simulated
-from tests.support.fake_engine import FakeEngine, container_info
+from tests.support.external.fake_engine import FakeEngine, container_info
 from tests.unit.agent.test_registration import Cluster
 
 HOST = Host(address="10.0.0.5", zone="a")

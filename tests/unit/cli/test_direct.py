@@ -1,6 +1,6 @@
 """Compares the CLI's direct client with grpcio, on a member and on servers that misbehave.
 
-`tests/compat/test_direct_cli.py` does the same with TLS, clusters and etcd.
+`tests/compat/etcd/test_direct_cli.py` does the same with TLS, clusters and etcd.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from kvstore.client.registry import Check, Instance
 from kvstore.client.transport.endpoints import Endpoint
 from kvstore.client.transport.tls import Tls
 from tests.support.both_transports import run_direct, same
-from tests.support.member_thread import MemberThread, member_thread
+from tests.support.in_process.member_thread import MemberThread, member_thread
 from tests.support.time_limits import within_s
 
 PATIENT = ("--command-timeout=60s", "--dial-timeout=30s")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.member_thread import MemberThread, member_thread
+from tests.support.in_process.member_thread import MemberThread, member_thread
 
 
 @pytest.fixture(scope="module")

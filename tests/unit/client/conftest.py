@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from tests.support.bridge import BridgedClient
-from tests.support.clock import Clock, clock
+from tests.support.client.bridge import BridgedClient
+from tests.support.client.clock import Clock, clock
 
 __all__ = ("clock",)
 

@@ -16,8 +16,8 @@ from kvstore.client import Client, ClientClosedError, KvError, UnavailableError
 from kvstore.client.blocking.lease import LeaseRenewer
 from kvstore.client.limits import KEEP_ALIVE_RETRY_S, SHUTDOWN_TIMEOUT_S
 from kvstore.client.threads import Stream, close_channels
-from tests.support.clock import Clock
-from tests.support.fake_registry import FakeRegistry
+from tests.support.client.clock import Clock
+from tests.support.client.fake_registry import FakeRegistry
 from tests.support.ports import free_ports
 from tests.support.sizes import sized
 from tests.support.time_limits import until

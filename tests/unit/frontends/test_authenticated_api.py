@@ -12,7 +12,7 @@ from kvstore.frontends.http.authentication import needs_login
 from kvstore.frontends.http.messages import new_application
 from kvstore.server.http import serving_api
 from tests.support.event_loops import in_real_time, on_loop
-from tests.support.frontends import http_frontends
+from tests.support.in_process.frontends import http_frontends
 from tests.unit.extensions.eureka.test_logins import QUICK, basic, two_users
 from tests.unit.frontends.test_cross_origin import PAGE
 

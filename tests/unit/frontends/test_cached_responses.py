@@ -37,8 +37,8 @@ from kvstore.registry.metrics import CatalogCollector
 from kvstore.registry.response_cache import CacheSection
 from kvstore.registry.service import RegistryService
 from tests.support.event_loops import on_loop
-from tests.support.frontend_users import Users
-from tests.support.frontends import Frontends, http_frontends
+from tests.support.in_process.frontend_users import Users
+from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.support.internals import runtime_of
 
 SERVICES = ("web", "db")

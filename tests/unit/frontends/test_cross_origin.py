@@ -10,7 +10,7 @@ import pytest
 from kvstore.extensions.consul.app import make_app as consul
 from kvstore.extensions.eureka.app import make_app as eureka
 from tests.support.event_loops import on_loop
-from tests.support.frontends import http_frontends
+from tests.support.in_process.frontends import http_frontends
 from tests.unit.extensions.eureka.eureka import record
 
 PAGE = {"Origin": "http://somewhere.example", "Sec-Fetch-Site": "cross-site"}

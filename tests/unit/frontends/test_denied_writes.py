@@ -7,8 +7,8 @@ import pytest
 from kvstore.extensions.consul import app as consul
 from kvstore.extensions.eureka import app as eureka
 from tests.support.event_loops import on_loop
-from tests.support.frontend_users import Users
-from tests.support.frontends import http_frontends
+from tests.support.in_process.frontend_users import Users
+from tests.support.in_process.frontends import http_frontends
 from tests.unit.frontends.test_stalled_renewals import DATA_CENTER, Client
 
 CHECKS = [{"CheckID": each, "TTL": "1h", "Status": "passing"} for each in ("one", "two")]

@@ -28,8 +28,8 @@ from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
 from kvstore.pb import kv_pb2, rpc_pb2
 from tests.support import token_kinds
-from tests.support.apis import build_api
 from tests.support.event_loops import run_simulated
+from tests.support.in_process.apis import build_api
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.local_node import LocalNode
 

@@ -38,7 +38,7 @@ from kvstore.pb import rpc_pb2 as etcd
 from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
 from tests.support.event_loops import on_loop
-from tests.support.frontends import Frontends, http_frontends
+from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import ConsulClient
 from tests.unit.extensions.eureka.eureka import Eureka, record
 

@@ -29,7 +29,7 @@ from kvstore.server.http import _EarlyConnection
 from kvstore.store.node.users import MEMBER
 from tests.fuzz.sockets import FakeSocket, settle
 from tests.support.event_loops import on_loop
-from tests.support.fast_path import Site, get, put, responses_in, serving_site
+from tests.support.in_process.fast_path import Site, get, put, responses_in, serving_site
 from tests.support.time_limits import until_async
 
 VALUE = get("/value")

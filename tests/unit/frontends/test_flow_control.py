@@ -20,7 +20,7 @@ from kvstore.frontends.http.flow_control import RESPONSE_BUDGET, FlowControl
 from kvstore.frontends.http.messages import new_application, start_stream
 from kvstore.frontends.http.server import HttpServer
 from tests.support.event_loops import on_loop
-from tests.support.fast_path import get
+from tests.support.in_process.fast_path import get
 from tests.support.time_limits import until_async
 
 BODY = os.urandom(2 * 2**20)

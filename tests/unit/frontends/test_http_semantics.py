@@ -16,8 +16,8 @@ from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.eureka.formats import JSON, XML, negotiate_format
 from kvstore.frontends.http.headers import accepts_gzip
 from tests.support.event_loops import on_loop
-from tests.support.fast_path import get, put, responses_in, serving_site
-from tests.support.frontends import http_frontends
+from tests.support.in_process.fast_path import get, put, responses_in, serving_site
+from tests.support.in_process.frontends import http_frontends
 
 VALUE = get("/value")
 BLOCKING = get("/value?index=1")

@@ -17,9 +17,9 @@ from kvstore.pb import diagnostics_pb2, rpc_pb2
 from kvstore.security.secret_encryption import SecretCipher
 from kvstore.security.settings import LoginConfig
 from kvstore.store.node.users import AuthChange, AuthMethod, Principal
-from tests.support.apis import build_api
 from tests.support.event_loops import on_loop
-from tests.support.frontends import http_frontends
+from tests.support.in_process.apis import build_api
+from tests.support.in_process.frontends import http_frontends
 from tests.support.internals import runtime_of
 from tests.unit.extensions.mesh.services.test_identity import write_keys
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving

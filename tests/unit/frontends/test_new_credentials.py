@@ -26,12 +26,12 @@ from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import new_secret
 from kvstore.store.node.users import MEMBER, AuthChange
-from tests.support import zookeeper_frames as zk
 from tests.support.event_loops import on_loop
-from tests.support.frontend_users import Users
-from tests.support.frontends import Frontends, http_frontends
+from tests.support.in_process.frontend_users import Users
+from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
+from tests.support.zookeeper import frames as zk
 from tests.unit.extensions.eureka.eureka import record
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.frontends.grpc.test_users_on_members import change

@@ -20,15 +20,15 @@ from kvstore.frontends.http.messages import new_application
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
-from tests.support import zookeeper_frames as zk
 from tests.support.event_loops import on_loop
-from tests.support.frontend_users import Users
-from tests.support.frontends import http_frontends
+from tests.support.in_process.frontend_users import Users
+from tests.support.in_process.frontends import http_frontends
 from tests.support.internals import runtime_of
 from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
+from tests.support.zookeeper import frames as zk
+from tests.unit.extensions.consul.acl.test_acl import saved, secured
 from tests.unit.extensions.consul.api import json_of
-from tests.unit.extensions.consul.test_acl import saved, secured
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.registry.cluster import Observer, lagging
 

@@ -17,7 +17,7 @@ from kvstore.client import AsyncClient, Client
 from kvstore.integrations.aiohttp import ServiceMiddleware
 from kvstore.integrations.httpx import AsyncServiceTransport, ServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
 
 __all__ = ("Aiohttp", "AsyncHttpx", "Httpx", "Reply", "Requests")
 

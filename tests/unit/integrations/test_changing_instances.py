@@ -31,8 +31,8 @@ from kvstore.integrations.aiohttp import ServiceMiddleware
 from kvstore.integrations.httpx import AsyncServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
 from kvstore.integrations.services import Service
-from tests.support.clock import Clock, clock
-from tests.support.fake_registry import FakeRegistry
+from tests.support.client.clock import Clock, clock
+from tests.support.client.fake_registry import FakeRegistry
 from tests.support.sizes import sized
 from tests.support.time_limits import until
 from tests.unit.integrations.http_backends import Backend

@@ -39,9 +39,9 @@ from kvstore.integrations.httpx import ServiceTransport
 from kvstore.integrations.requests import ServiceAdapter
 from kvstore.integrations.services import Router, Service
 from tests.support.certificates import CertificateAuthority
-from tests.support.clock import Clock, clock
-from tests.support.fake_registry import FakeRegistry
-from tests.support.member_thread import member_thread
+from tests.support.client.clock import Clock, clock
+from tests.support.client.fake_registry import FakeRegistry
+from tests.support.in_process.member_thread import member_thread
 from tests.support.time_limits import until
 from tests.unit.integrations.http_backends import Backend
 from tests.unit.integrations.http_callers import Aiohttp, AsyncHttpx, Httpx, Requests

@@ -30,10 +30,10 @@ from kvstore.store.node.membership.changes import Membership
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.errors import DiskError
-from tests.support import preloaded
 from tests.support.builds import environment
 from tests.support.internals import runtime_of
 from tests.support.ports import free_ports
+from tests.support.preloading import preloaded
 from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.grpc.serving import has_uvloop
 from tests.unit.server.in_process import Log, run

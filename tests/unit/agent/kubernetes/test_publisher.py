@@ -24,8 +24,8 @@ from kvstore.client.values import KeyValue
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
 from tests.support.event_loops import on_loop
-from tests.support.fake_kubernetes import FakeKubernetes
-from tests.support.kubernetes import routes
+from tests.support.kubernetes.fake import FakeKubernetes
+from tests.support.kubernetes.real import routes
 from tests.support.time_limits import until_async
 
 

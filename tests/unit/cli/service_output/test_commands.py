@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from kvstore.cli.main import cli
 from kvstore.pb import registry_pb2 as pb
 from tests.support.builds import ROOT
-from tests.support.fake_registry import FakeRegistry
+from tests.support.client.fake_registry import FakeRegistry
 
 
 class Registry(FakeRegistry):

@@ -15,7 +15,7 @@ from kvstore.client import (
     LockTimeoutError,
     PreconditionError,
 )
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
 from tests.support.sizes import sized
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
-from tests.support.clock import Clock
-from tests.support.examples import run_examples
+from tests.support.client.clock import Clock
+from tests.support.documentation.examples import run_examples
 from tests.unit.frontends.grpc.conftest import Local
 
 pytestmark = pytest.mark.integration

@@ -26,8 +26,8 @@ from kvstore.client import (
     Put,
     values,
 )
-from tests.support.bridge import BridgedClient
-from tests.support.clock import Clock
+from tests.support.client.bridge import BridgedClient
+from tests.support.client.clock import Clock
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn, each_kind

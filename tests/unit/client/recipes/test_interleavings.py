@@ -25,7 +25,7 @@ from kvstore.client.recipes import (
     WriteLockRecipe,
 )
 from kvstore.client.recipes.steps import RecipeGenerator
-from tests.support.recipe_actors import Actor, Store
+from tests.support.client.recipe_actors import Actor, Store
 from tests.support.sizes import for_examples
 
 CLIENTS = 6

@@ -17,7 +17,7 @@ from kvstore.client import (
     Put,
 )
 from kvstore.client.recipes import divide
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
 from tests.support.sizes import for_examples, sized
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn

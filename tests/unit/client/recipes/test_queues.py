@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import LeaseLostError, PreconditionError
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
 from tests.support.sizes import sized
 from tests.support.time_limits import until
 from tests.unit.client.recipes.conftest import MakeClient, Spawn, each_kind

@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import Client, KvError, Put, TreeChange, TreeEvent
 from kvstore.client.recipes import Tree
 from kvstore.client.values import Event, EventType, KeyValue
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
 from tests.unit.client.recipes.conftest import MakeClient, Spawn
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client
-from tests.support.clock import Clock
-from tests.support.fake_registry import FakeRegistry
+from tests.support.client.clock import Clock
+from tests.support.client.fake_registry import FakeRegistry
 
 
 @pytest.fixture

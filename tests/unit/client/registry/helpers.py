@@ -6,7 +6,7 @@ from typing import Any
 
 from kvstore.client.registry import Instance, convert
 from kvstore.pb import registry_pb2 as pb
-from tests.support.fake_registry import FakeRegistry
+from tests.support.client.fake_registry import FakeRegistry
 
 __all__ = ("put",)
 

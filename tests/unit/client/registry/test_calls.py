@@ -16,9 +16,9 @@ from kvstore.client import (
     NotSupportedError,
 )
 from kvstore.client.registry import Instance, Status
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
+from tests.support.client.fake_registry import FakeRegistry
 from tests.support.event_loops import in_real_time
-from tests.support.fake_registry import FakeRegistry
 from tests.support.time_limits import until
 from tests.unit.client.registry.helpers import put
 

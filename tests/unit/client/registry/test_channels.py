@@ -18,7 +18,7 @@ from kvstore.client.registry import (
     Update,
 )
 from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.ports import free_ports
 from tests.support.time_limits import within_s

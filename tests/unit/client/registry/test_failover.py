@@ -24,7 +24,7 @@ from kvstore.client.registry.failures import status_of
 from kvstore.client.registry.limits import PROBE_INTERVAL_MAX_S
 from kvstore.client.registry.resolving import ResolverBase, ResolverOptions
 from kvstore.pb import mesh_pb2
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
 from tests.support.sizes import sized
 from tests.unit.client.registry.test_channels import instance, set_instances
 from tests.unit.client.registry.test_resilience import ResponseError, Rpc

@@ -26,7 +26,7 @@ from kvstore.client.registry.outliers import OutlierPolicy, Outliers
 from kvstore.extensions.mesh.policy import workloads
 from kvstore.model import instances as model
 from kvstore.pb import mesh_pb2 as pb
-from tests.support.fake_registry import FakeRegistry
+from tests.support.client.fake_registry import FakeRegistry
 from tests.unit.client.registry.helpers import put
 
 RANDOM = random.Random(5).random

@@ -20,8 +20,8 @@ from kvstore.client.registry.limits import CONCURRENT_REGISTRATIONS
 from kvstore.client.registry.registration import RegistrationBase, Schedule, desired_instance
 from kvstore.client.transport.endpoints import Endpoint
 from tests.support.builds import environment
-from tests.support.clock import Clock
-from tests.support.fake_registry import FakeRegistry
+from tests.support.client.clock import Clock
+from tests.support.client.fake_registry import FakeRegistry
 from tests.support.time_limits import until
 
 ROOT = Path(__file__).parents[4]

@@ -31,7 +31,7 @@ from kvstore.client.registry import (
     judge,
     timeout_s,
 )
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
 from tests.support.event_loops import run_simulated
 from tests.support.sizes import for_examples
 

@@ -35,9 +35,9 @@ from kvstore.client.registry import (
 from kvstore.client.registry.limits import BEHIND_ROUNDS
 from kvstore.client.threads import join_threads
 from kvstore.pb import registry_pb2 as pb
-from tests.support.clock import Clock
+from tests.support.client.clock import Clock
+from tests.support.client.fake_registry import FakeRegistry
 from tests.support.event_loops import in_real_time
-from tests.support.fake_registry import FakeRegistry
 from tests.support.time_limits import until, until_async
 from tests.unit.client.registry.helpers import put
 

@@ -13,9 +13,9 @@ from kvstore.extensions.backups.destination import Destination, open_destination
 from kvstore.extensions.backups.manifest import new_name
 from kvstore.extensions.backups.objects import BackupError, CorruptBackupError, MissingObjectError
 from tests.support.command import kvstore
+from tests.support.external.s3 import AWS_ENVIRONMENT, S3Server, s3_server
+from tests.support.external.s3_proxy import Cut, s3_proxy
 from tests.support.ports import free_ports
-from tests.support.s3 import AWS_ENVIRONMENT, S3Server, s3_server
-from tests.support.s3_proxy import Cut, s3_proxy
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until
 from tests.unit.extensions.backups.kit import NOON, read_backup, write_keys, write_snapshot

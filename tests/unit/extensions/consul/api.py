@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 
 from kvstore.extensions.consul.app import make_app
-from tests.support.frontends import Frontends, HttpResponse, http_frontends
+from tests.support.in_process.frontends import Frontends, HttpResponse, http_frontends
 
 __all__ = ("ConsulClient", "json_of", "serving")
 

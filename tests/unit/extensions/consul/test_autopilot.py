@@ -1,4 +1,4 @@
-"""Tests autopilot health and member tags. `tests/compat/test_consul_cli.py` kills real members."""
+"""Tests autopilot health and member tags. `tests/compat/consul/test_cli.py` kills real members."""
 
 from __future__ import annotations
 

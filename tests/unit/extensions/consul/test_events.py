@@ -11,7 +11,7 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.model.keys import EVENTS
 from tests.support.event_loops import on_loop
-from tests.support.frontends import http_frontends
+from tests.support.in_process.frontends import http_frontends
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.store.node.nodes import put
 

@@ -1,4 +1,4 @@
-"""HCL 1 parsing. `tests/process/test_agent_consul_config.py` compares the results with Consul's."""
+"""HCL 1 parsing. `tests/process/agent/test_consul_config.py` compares the results with Consul's."""
 
 import time
 from contextlib import suppress

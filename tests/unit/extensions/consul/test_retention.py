@@ -14,12 +14,12 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
+from tests.unit.extensions.consul.acl.test_acl import node_of, secured
+from tests.unit.extensions.consul.acl.test_faults import record
 from tests.unit.extensions.consul.api import json_of, serving
-from tests.unit.extensions.consul.test_acl import node_of, secured
-from tests.unit.extensions.consul.test_acl_faults import record
 from tests.unit.extensions.mesh.services.test_retention import keys
+from tests.unit.store.node.maintenance.test_space import compact
 from tests.unit.store.node.nodes import put
-from tests.unit.store.node.test_space import compact
 
 
 @on_loop

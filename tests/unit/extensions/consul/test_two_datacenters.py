@@ -14,7 +14,7 @@ from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.event_loops import on_loop
-from tests.support.frontends import Frontends, http_frontends
+from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.dns.test_prepared_queries import serving_dns
 from tests.unit.frontends.dns.test_server import DnsClient

@@ -13,7 +13,7 @@ import pytest
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.kv.store import KeyStore
 from tests.support.event_loops import on_loop
-from tests.support.frontends import Frontends, http_frontends
+from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import json_of
 
 

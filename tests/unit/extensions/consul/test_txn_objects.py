@@ -13,7 +13,7 @@ from kvstore.model.names import (
 )
 from kvstore.registry.catalog import CatalogEntry
 from tests.support.event_loops import on_loop
-from tests.support.frontend_users import Users
+from tests.support.in_process.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 
 ADDRESS = "10.0.0.9"

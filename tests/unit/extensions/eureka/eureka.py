@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.extensions.eureka.app import make_app
-from tests.support.frontends import Frontends, HttpResponse, http_frontends
+from tests.support.in_process.frontends import Frontends, HttpResponse, http_frontends
 
 MY_OWN = {
     "@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo",

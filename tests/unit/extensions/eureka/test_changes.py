@@ -8,7 +8,7 @@ from pathlib import Path
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName, ServiceName
 from tests.support.event_loops import on_loop
-from tests.support.frontends import HttpResponse
+from tests.support.in_process.frontends import HttpResponse
 from tests.unit.extensions.eureka.eureka import JSON, MY_OWN, eureka, record
 
 XML_BODY = b"""<?xml version="1.0" encoding="UTF-8"?>

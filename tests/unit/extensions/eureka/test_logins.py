@@ -8,8 +8,8 @@ from pathlib import Path
 
 from kvstore.security.settings import LoginConfig
 from tests.support.event_loops import on_loop
-from tests.support.frontend_users import Users
-from tests.support.frontends import Frontends
+from tests.support.in_process.frontend_users import Users
+from tests.support.in_process.frontends import Frontends
 from tests.unit.extensions.eureka.eureka import ClientCache, eureka, record
 
 QUICK = LoginConfig(bcrypt_cost=4)

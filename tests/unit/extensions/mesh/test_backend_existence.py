@@ -13,8 +13,8 @@ from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Host, host_of_service
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.names import ServiceName
-from tests.support.endpoint_slices import service
-from tests.support.gateway_api import route, rule
+from tests.support.mesh.endpoint_slices import service
+from tests.support.mesh.gateway_api import route, rule
 from tests.unit.extensions.mesh.builders import document
 
 WEB = ServiceName("shop", "web")

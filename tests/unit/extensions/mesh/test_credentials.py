@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView, Workload
 from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.names import ServiceName
-from tests.support.gateway_api import document
+from tests.support.mesh.gateway_api import document
 
 
 def parsed(*resources: dict[str, Any]) -> list[AnyResource]:

@@ -21,7 +21,7 @@ from kvstore.extensions.mesh.policy.workloads import service_view
 from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.instances import Status
 from kvstore.model.names import ServiceName
-from tests.support.sample_mesh import SHOP, instance, services, sidecar
+from tests.support.mesh.samples import SHOP, instance, services, sidecar
 from tests.unit.extensions.mesh.builders import document
 
 HTTP_ROUTE = document("vs", "hosts: [store]\nhttp: [{route: [{destination: {host: store}}]}]")

@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.status.reporter import StatusReporter
 from kvstore.extensions.mesh.status.summary import sections, summarize, unmet
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
-from tests.support.gateway_api import document, gateway, listener, route, rule
+from tests.support.mesh.gateway_api import document, gateway, listener, route, rule
 
 GROUP = "gateway.networking.k8s.io"
 REPORT = GatewayReport({"shop/good": "", "shop/bad": "no key"}, {"shop/good": ""}, is_complete=True)

@@ -25,7 +25,7 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
-from tests.support.site import site
+from tests.support.ui.site import site
 from tests.unit.extensions.ui.test_services import fetch_json
 
 POLICY = b"""

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.builds import ROOT
+from tests.support.documentation.pages import Page
 from tests.support.event_loops import in_real_time
-from tests.support.pages import Page
-from tests.support.site import site
 from tests.support.tools import require
+from tests.support.ui.site import site
 
 pytestmark = pytest.mark.integration
 

@@ -13,8 +13,8 @@ import pytest
 
 from kvstore.extensions.ui import limits
 from tests.support.event_loops import on_loop
-from tests.support.frontends import Frontends
-from tests.support.site import site
+from tests.support.in_process.frontends import Frontends
+from tests.support.ui.site import site
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
 
 

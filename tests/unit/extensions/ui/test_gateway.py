@@ -8,7 +8,7 @@ from kvstore.extensions.ui.request import BASE
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import gateway_pb2 as pb
 from tests.support.event_loops import on_loop
-from tests.support.site import site
+from tests.support.ui.site import site
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
 
 SERVICE = "/kvstore.gateway.v1.Gateway/"

@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.base.network import request_budget
 from tests.support.event_loops import on_loop
-from tests.support.frontends import Frontends
-from tests.support.site import site
+from tests.support.in_process.frontends import Frontends
 from tests.support.time_limits import until_async
+from tests.support.ui.site import site
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
 
 KEYS = "/api/v1/keys"

@@ -9,8 +9,8 @@ from kvstore.extensions.mesh.proxies import GatewayAck
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from tests.support.event_loops import on_loop
-from tests.support.gateway_api import gateway
-from tests.support.site import site
+from tests.support.mesh.gateway_api import gateway
+from tests.support.ui.site import site
 from tests.unit.registry.cluster import payment, register
 from tests.unit.store.node.nodes import put
 

@@ -16,8 +16,8 @@ from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.write_access import WriteAccess
 from kvstore.security.settings import LoginConfig
 from tests.support.event_loops import on_loop
-from tests.support.frontend_users import Users
-from tests.support.site import site
+from tests.support.in_process.frontend_users import Users
+from tests.support.ui.site import site
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
 
 QUICK: Final = LoginConfig(bcrypt_cost=4)

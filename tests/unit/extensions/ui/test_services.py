@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.event_loops import on_loop
-from tests.support.frontends import Frontends, HttpResponse
-from tests.support.site import site
+from tests.support.in_process.frontends import Frontends, HttpResponse
+from tests.support.ui.site import site
 
 PAYMENT = "/api/v1/services/payment"
 

@@ -10,7 +10,7 @@ import pytest
 
 import kvstore
 from tests.support.event_loops import on_loop
-from tests.support.site import site
+from tests.support.ui.site import site
 
 STATIC = Path(kvstore.__file__).parent / "extensions" / "ui" / "static"
 SCRIPTS = sorted(STATIC.rglob("*.js"))

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from kvstore.extensions.zookeeper.jute import decode_connect
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
-from tests.support import zookeeper_frames as zk
 from tests.support.time_limits import until_async
-from tests.support.zookeeper_decoding import decode_request
+from tests.support.zookeeper import frames as zk
+from tests.support.zookeeper.decoding import decode_request
 from tests.unit.store.node.nodes import Nodes, running
 
 PREFIX = b"/zookeeper/"

@@ -1,4 +1,4 @@
-"""Imports from a ZooKeeper stand-in. tests/compat/test_zookeeper_import.py uses a real one."""
+"""Imports from a ZooKeeper stand-in. tests/compat/zookeeper/test_import.py uses a real one."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from kvstore.extensions.zookeeper.importer.tree import TreeCopier, TreeOptions
 from kvstore.extensions.zookeeper.importing import import_nodes
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.store.statemachine.znodes import Create, CreateMode, SetData, Stat
-from tests.support.apis import build_api
 from tests.support.event_loops import in_real_time, on_loop
+from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.extensions.zookeeper.model import curator_names, from_curator, from_node, to_curator
 from kvstore.model.instances import Instance, Status, ValidationError
-from tests.support.discovery_nodes import DUBBO_APPLICATION, SPRING, curator, dubbo_url
+from tests.support.zookeeper.discovery_nodes import DUBBO_APPLICATION, SPRING, curator, dubbo_url
 
 
 @pytest.mark.parametrize("data", [SPRING, DUBBO_APPLICATION, curator(payload="blue")])

@@ -27,12 +27,12 @@ from kvstore.store.statemachine.znodes.records import (
     counters_value,
     node_value,
 )
-from tests.support import zookeeper_frames as zk
-from tests.support.discovery_nodes import curator
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
+from tests.support.zookeeper import frames as zk
+from tests.support.zookeeper.discovery_nodes import curator
+from tests.unit.extensions.zookeeper.bridge.test_bridge import PREFIX, Member, members
 from tests.unit.extensions.zookeeper.sessions import FakeClient
-from tests.unit.extensions.zookeeper.test_bridge import PREFIX, Member, members
 from tests.unit.frontends.grpc.test_users_on_members import change
 
 REAL, FORGED = "10.0.0.2", "10.0.0.66"

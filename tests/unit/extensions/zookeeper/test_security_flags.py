@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.extensions.zookeeper.identities import jaas_users
-from tests.support.zookeeper_security import PASSWORDS, SERVER_JAAS
+from tests.support.zookeeper.security import PASSWORDS, SERVER_JAAS
 from tests.unit.server.test_config import config, error_message
 
 LISTEN = "--listen-zookeeper=127.0.0.1:2181"

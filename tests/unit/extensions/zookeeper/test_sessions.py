@@ -25,9 +25,9 @@ from kvstore.store.statemachine.znodes import (
     TreeView,
 )
 from kvstore.store.statemachine.znodes.payloads import encode_writes
-from tests.support import zookeeper_frames as zk
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
+from tests.support.zookeeper import frames as zk
 from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
 from tests.unit.store.node.nodes import forget_logs, running
 

@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from kvstore.frontends.grpc.services.method_table import GrpcApi
-from tests.support.apis import build_api
+from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.client import Client
 from tests.unit.frontends.grpc.local_node import LocalNode
 from tests.unit.frontends.grpc.serving import UNLIMITED, Served

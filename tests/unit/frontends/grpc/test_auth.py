@@ -23,7 +23,7 @@ from kvstore import client as clients
 from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
 from tests.support import token_kinds
-from tests.support.apis import build_api
+from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.client import (
     Client,
     create,

@@ -29,8 +29,8 @@ from kvstore.pb import (
 )
 from kvstore.security.secret_encryption import SecretCipher
 from tests.support import token_kinds
-from tests.support.apis import build_api
 from tests.support.event_loops import in_real_time
+from tests.support.in_process.apis import build_api
 from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster

@@ -11,8 +11,8 @@ import yaml
 from kvstore.client import Client, mesh
 from kvstore.client import users as accounts
 from kvstore.client.errors import KvError
-from tests.support.endpoint_slices import endpoint_slice
-from tests.support.member_thread import member_thread
+from tests.support.in_process.member_thread import member_thread
+from tests.support.mesh.endpoint_slices import endpoint_slice
 
 pytestmark = pytest.mark.integration
 

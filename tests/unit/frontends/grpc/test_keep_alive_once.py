@@ -25,8 +25,8 @@ from kvstore.store.node.limits import RENEWAL_BATCH
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
-from tests.support.apis import build_api
 from tests.support.event_loops import on_loop
+from tests.support.in_process.apis import build_api
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, change

@@ -14,8 +14,8 @@ from kvstore.pb import rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import SignedTokens
 from kvstore.store.node.users import ROOT, AuthChange
-from tests.support.apis import build_api
 from tests.support.event_loops import on_loop
+from tests.support.in_process.apis import build_api
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.local_node import LocalNode
 from tests.unit.frontends.grpc.serving import served

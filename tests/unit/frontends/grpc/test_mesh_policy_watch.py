@@ -16,8 +16,8 @@ from kvstore.client.registry import (
     RetryPolicy,
     timeout_s,
 )
-from tests.support.grpc_apps import METHOD, Shop
-from tests.support.member_thread import member_thread
+from tests.support.in_process.member_thread import member_thread
+from tests.support.mesh.grpc_apps import METHOD, Shop
 from tests.support.time_limits import until
 
 VERSIONS = {"a": "v1", "b": "v2"}

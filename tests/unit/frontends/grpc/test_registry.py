@@ -16,8 +16,8 @@ from kvstore.model.instances import to_json
 from kvstore.pb import pool, reflection_pb2, rpc_pb2
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.registry import Registry
-from tests.support.apis import build_api
 from tests.support.event_loops import in_real_time
+from tests.support.in_process.apis import build_api
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster

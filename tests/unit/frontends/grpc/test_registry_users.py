@@ -14,8 +14,8 @@ from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2, tokens_pb2
 from kvstore.store.node.users import MEMBER, AuthChange
 from tests.support import token_kinds
-from tests.support.apis import build_api
 from tests.support.event_loops import in_real_time
+from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 

@@ -31,8 +31,8 @@ from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthChange, Principal
 from kvstore.store.statemachine import CommandKind
-from tests.support.apis import build_api
 from tests.support.event_loops import in_real_time, on_loop
+from tests.support.in_process.apis import build_api
 from tests.support.internals import runtime_of
 from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import until_async, within_s

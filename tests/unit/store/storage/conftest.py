@@ -11,9 +11,9 @@ import pytest
 from kvstore.store.storage.disk import Disk, OsDisk, make_directory
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import Store
-from tests.sim.disk import DiskSession, VirtualDisk
 from tests.sim.prng import Prng
-from tests.sim.store import SimStoreEngine
+from tests.sim.storage.disk import DiskSession, VirtualDisk
+from tests.sim.storage.store import SimStoreEngine
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.storage.store_kit import TABLES, begin_file
 

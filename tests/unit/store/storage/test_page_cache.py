@@ -1,4 +1,4 @@
-"""Tests of page cache IDs. See tests/process/test_lost_cache.py for real disks."""
+"""Tests of page cache IDs. See tests/process/faults/test_lost_cache.py for real disks."""
 
 from __future__ import annotations
 

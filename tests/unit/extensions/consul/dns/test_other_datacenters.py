@@ -25,8 +25,8 @@ from kvstore.model.instances import Status
 from kvstore.model.names import InstanceName
 from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
+from tests.support.consul.fake import FakeConsul, fake_consul, unreachable_url
 from tests.support.event_loops import on_loop
-from tests.support.fake_consul import FakeConsul, fake_consul, unreachable_url
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance

@@ -20,9 +20,9 @@ from kvstore.frontends.grpc.services.method_table import Parts
 from kvstore.registry.registry import Registry
 from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
+from tests.support.consul.fake import fake_consul
 from tests.support.event_loops import on_loop
-from tests.support.fake_consul import fake_consul
-from tests.support.frontends import http_frontends
+from tests.support.in_process.frontends import http_frontends
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of
 from tests.unit.frontends.dns.test_authorization import users

@@ -14,7 +14,7 @@ from kvstore.extensions.consul.component import build_datacenters
 from kvstore.extensions.consul.federation.datacenters import NEAREST, DatacentersSettings
 from kvstore.server import daemon
 from kvstore.server.settings import read_settings
-from tests.support.fake_consul import fake_consul
+from tests.support.consul.fake import fake_consul
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async
 from tests.unit.server.in_process import Log, run

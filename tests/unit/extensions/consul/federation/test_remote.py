@@ -23,9 +23,9 @@ from kvstore.extensions.consul.federation.datacenters import (
 from kvstore.extensions.consul.federation.remote import DatacenterUnreachableError, RemoteDatacenter
 from kvstore.extensions.consul.limits import IDLE_S, PROBE_INTERVAL_S
 from tests.support.certificates import CertificateAuthority
+from tests.support.consul.fake import fake_consul
+from tests.support.consul.fake import unreachable_url as closed_port_url
 from tests.support.event_loops import on_loop
-from tests.support.fake_consul import fake_consul
-from tests.support.fake_consul import unreachable_url as closed_port_url
 from tests.support.time_limits import until_async
 
 

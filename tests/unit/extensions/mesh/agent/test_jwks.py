@@ -28,7 +28,7 @@ from kvstore.extensions.mesh.issuers import KeyRequest, configuration_url, parse
 from kvstore.extensions.mesh.key_sets import NO_KEYS
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import in_real_time, on_loop
-from tests.support.issuers import Issuer
+from tests.support.mesh.issuers import Issuer
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async, within_s
 

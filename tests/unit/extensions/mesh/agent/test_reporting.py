@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.traffic_stats import (
     RequestStats,
     read_report,
 )
-from tests.support.member_thread import member_thread
+from tests.support.in_process.member_thread import member_thread
 
 pytestmark = pytest.mark.integration
 

@@ -32,7 +32,7 @@ from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policy.policies import Policies
-from tests.support.sample_mesh import SHOP, sidecar
+from tests.support.mesh.samples import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
 
 DOCUMENTS = sorted((Path(__file__).parents[4] / "golden/mesh").glob("*.yaml"))

@@ -12,8 +12,8 @@ from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy.members import Members
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.security.settings import LoginConfig
-from tests.support.apis import build_api
 from tests.support.event_loops import in_real_time
+from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
 

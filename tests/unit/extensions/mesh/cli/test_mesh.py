@@ -14,7 +14,7 @@ from kvstore.cli.main import cli
 from kvstore.client import mesh
 from kvstore.extensions.mesh.cli.arguments import parse_names, read_files
 from kvstore.extensions.mesh.manifests import kinds
-from tests.support.member_thread import member_thread
+from tests.support.in_process.member_thread import member_thread
 
 
 def test_resource_name_formats() -> None:

@@ -1,4 +1,4 @@
-"""`mesh explain` with a concrete request. tests/compat/test_generated_policies.py checks the
+"""`mesh explain` with a concrete request. tests/compat/mesh/test_generated_policies.py checks the
 verdicts against Envoy; these tests cover the options and the cases that it does not generate."""
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.services import messages as mesh_messages
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
-from tests.support.member_thread import MemberThread, member_thread
-from tests.support.sample_mesh import services
+from tests.support.in_process.member_thread import MemberThread, member_thread
+from tests.support.mesh.samples import services
 from tests.unit.extensions.mesh.builders import document
 
 POLICIES = """

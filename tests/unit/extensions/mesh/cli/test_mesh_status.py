@@ -14,9 +14,9 @@ import yaml
 from kvstore.client import Client, mesh
 from kvstore.client import users as accounts
 from kvstore.extensions.mesh.resources.model import LATER_KINDS, Kind
-from tests.support.endpoint_slices import endpoint_slice
-from tests.support.gateway_api import gateway, route, rule
-from tests.support.member_thread import MemberThread, member_thread
+from tests.support.in_process.member_thread import MemberThread, member_thread
+from tests.support.mesh.endpoint_slices import endpoint_slice
+from tests.support.mesh.gateway_api import gateway, route, rule
 
 NAMESPACE = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}
 

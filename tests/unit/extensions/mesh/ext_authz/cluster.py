@@ -14,7 +14,7 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.pb import authorization_pb2, gateway_pb2
 from kvstore.security.settings import LoginConfig
-from tests.support.apis import build_api
+from tests.support.in_process.apis import build_api
 from tests.unit.registry.cluster import RegistryCluster, registry_cluster
 
 __all__ = (

@@ -23,9 +23,9 @@ from kvstore.security.certificates import make_request, new_key, private_pem
 from kvstore.security.secret_encryption import SecretCipher
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
-from tests.support.apis import build_api
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import on_loop
+from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.local_node import LocalNode
 
 HERE, THERE = "ipv4:127.0.0.1:5000", "ipv4:10.0.0.7:5000"

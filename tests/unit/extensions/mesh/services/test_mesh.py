@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.proxies import Proxy, RejectedResource
 from kvstore.extensions.mesh.services import changes as mesh_changes
 from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.pb import mesh_pb2 as pb
-from tests.support.member_thread import MemberThread, member_thread
+from tests.support.in_process.member_thread import MemberThread, member_thread
 
 KEY = "/kvstore/mesh/virtualservice/shop/payment"
 

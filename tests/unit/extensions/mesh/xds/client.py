@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.registry import Registry
 from tests.support import token_kinds
-from tests.support.apis import build_api
+from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.node.nodes import put

@@ -21,10 +21,10 @@ from kvstore.extensions.mesh.manifests.parser import encode, read
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.model.names import ServiceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
-from tests.support.endpoint_slices import endpoint_slice, service
 from tests.support.event_loops import in_real_time
-from tests.support.gateway_api import gateway, listener, path, route, rule
-from tests.support.gateways import gateway_metadata
+from tests.support.mesh.endpoint_slices import endpoint_slice, service
+from tests.support.mesh.gateway_api import gateway, listener, path, route, rule
+from tests.support.mesh.gateways import gateway_metadata
 from tests.unit.extensions.mesh.xds.client import Client, Served, register, served
 from tests.unit.store.node.nodes import put
 

@@ -18,8 +18,8 @@ from kvstore.extensions.mesh.xds.discovery import XdsServer
 from kvstore.extensions.mesh.xds.messages import ClientInfo
 from kvstore.model.instances import Instance, Status
 from tests.golden.test_mesh import FILES
-from tests.support.sample_mesh import SHOP, instance, proxyless_client, services, sidecar
-from tests.unit.extensions.mesh.test_transparent_listener import INTERCEPTION
+from tests.support.mesh.samples import SHOP, instance, proxyless_client, services, sidecar
+from tests.unit.extensions.mesh.envoy.test_transparent_listener import INTERCEPTION
 from tests.unit.extensions.mesh.xds.test_invalidation import (
     CALLERS,
     SLICED,

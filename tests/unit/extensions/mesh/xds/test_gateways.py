@@ -13,7 +13,7 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
 from tests.support.event_loops import in_real_time
-from tests.support.gateways import gateway_metadata
+from tests.support.mesh.gateways import gateway_metadata
 from tests.unit.extensions.mesh.xds.client import Client, Served, register, served
 from tests.unit.frontends.grpc.test_registry_users import two_services
 from tests.unit.store.node.nodes import put

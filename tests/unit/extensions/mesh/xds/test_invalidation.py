@@ -23,9 +23,9 @@ from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
 from kvstore.extensions.mesh.xds.invalidation import scope_of_change
 from tests.golden.test_mesh import CLIENTS, FILES, SEPARATOR
-from tests.support.gateways import gateway_metadata
-from tests.support.sample_mesh import SHOP, proxyless_client, sidecar
-from tests.unit.extensions.mesh.test_transparent_listener import INTERCEPTION
+from tests.support.mesh.gateways import gateway_metadata
+from tests.support.mesh.samples import SHOP, proxyless_client, sidecar
+from tests.unit.extensions.mesh.envoy.test_transparent_listener import INTERCEPTION
 
 CALLERS = {
     **CLIENTS,

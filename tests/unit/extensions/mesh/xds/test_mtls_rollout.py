@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
 from tests.support.event_loops import run_simulated
-from tests.support.sample_mesh import SHOP, sidecar
+from tests.support.mesh.samples import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
 
 INBOUND = {"8080": {"listen": "10.0.0.5:8080", "to": "127.0.0.1:8080", "name": "http"}}

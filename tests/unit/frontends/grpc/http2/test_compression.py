@@ -15,7 +15,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.compression import ENCODINGS, decompress
 from tests.support.event_loops import run_simulated
-from tests.support.http2_harness import Http2Harness
+from tests.support.in_process.http2_harness import Http2Harness
 from tests.unit.frontends.grpc.client import Client, create
 from tests.unit.frontends.grpc.conftest import Local
 from tests.unit.frontends.grpc.http2.raw import Raw, frame, message, request_headers

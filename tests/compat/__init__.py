@@ -1,0 +1,1 @@
+"""Tests with third-party clients and servers."""

@@ -1,0 +1,1 @@
+"""Tests with Consul, its CLI, Vault and Nomad."""

@@ -1,0 +1,1 @@
+"""Tests with Docker, Kubernetes, Helm, load balancers and Prometheus' alerts."""

@@ -1,0 +1,616 @@
+"""Tests the Helm chart with Helm and a real API server, and runs the members that it describes."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import shutil
+import socket
+import ssl
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import dns.message
+import dns.query
+import pytest
+import yaml
+
+from tests.support import commits
+from tests.support.builds import ROOT
+from tests.support.certificates import CertificateAuthority
+from tests.support.command import kvstore
+from tests.support.external.s3 import AWS_ENVIRONMENT, s3_server
+from tests.support.kubernetes.helm import CHART, Release, helm, render
+from tests.support.kubernetes.real import Api, api_server, write_kubeconfig
+from tests.support.servers import make_cluster
+from tests.support.time_limits import until
+from tests.support.tools import require
+
+pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.timeout(900)]
+
+OPENSHIFT = "security.openshift.io/v1"
+PODS = ("kvstore-0", "kvstore-1", "kvstore-2")
+EVERYTHING: dict[str, Any] = {
+    "image": {"repository": "kvstore", "tag": "1", "pullSecrets": ["pull"]},
+    "tls": {
+        "peer": {"secretName": "peer"},
+        "client": {"secretName": "client", "requireCertificates": True},
+    },
+    "persistence": {"storageClass": "fast"},
+    "antiAffinity": "preferred",
+    "nodeSelector": {"disk": "ssd"},
+    "tolerations": [{"key": "dedicated", "operator": "Exists"}],
+    "podAnnotations": {"note": "a: b\n{{ c }}"},
+    "extraArgs": ["--log-level=warn"],
+    "extraEnv": [{"name": "TZ", "value": "UTC"}],
+    "extraVolumes": [{"name": "audit", "emptyDir": {}}],
+    "extraVolumeMounts": [{"name": "audit", "mountPath": "/audit"}],
+    "backup": {"existingClaim": "b", "retainCount": 0, "retainAge": "9h", "encryptionSecret": "k"},
+    "restore": {"from": "latest", "id": "first"},
+    "commonLabels": {"team": "a"},
+    "commonAnnotations": {"note": "a: b"},
+    "podLabels": {"tier": "1"},
+    "auth": {"enabled": True, "rootPasswordSecret": "root", "certificateSecret": "job"},
+    "service": {"type": "NodePort", "nodePort": 32379, "labels": {"team": "b"}},
+    "dns": {
+        "enabled": True,
+        "service": {
+            "type": "LoadBalancer",
+            "annotations": {"internal": "true"},
+            "externalTrafficPolicy": "Local",
+            "loadBalancerSourceRanges": ["10.0.0.0/8"],
+        },
+    },
+    **{api: {"enabled": True, "tls": True} for api in ("consul", "eureka", "zookeeper")},
+    "agent": {
+        "enabled": True,
+        "register": ["*"],
+        "publish": ["default/a", "default/b"],
+        "tokenSecret": "token",
+        "certificateSecret": "agent",
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    require("helm")
+    directory = tmp_path_factory.mktemp("kubernetes")
+    with (
+        make_cluster(directory / "storage") as storage,
+        api_server(storage.endpoints.split(","), directory, {"authorization-mode": "RBAC"}) as port,
+    ):
+        yield port
+
+
+@pytest.mark.parametrize("values", [{}, {"replicas": 1}, EVERYTHING])
+def test_lint(values: dict[str, Any]) -> None:
+    assert "0 chart(s) failed" in helm("lint", "--strict", str(CHART), values=values)
+
+
+@pytest.mark.parametrize(
+    ("values", "error"),
+    [
+        ({"image": {"repository": ""}}, "image.repository is not set"),
+        ({"replica": 5}, "replica"),
+        ({"replicas": 0}, "replicas"),
+        ({"backup": {"s3": {"endpiont": "x"}}}, "endpiont"),
+        ({"backup": {"destination": "/backups"}}, "destination"),
+        ({"backup": {"retainCount": 0}}, "need a destination"),
+        ({"backup": {"destination": "s3://b", "existingClaim": "b"}}, "choose one"),
+        ({"backup": {"destination": "s3://b"}, "restore": {"from": "latest"}}, "needs restore.id"),
+        ({"tls": {"peer": {"secretName": "a"}, "client": {"secretName": "a"}}}, "separate CAs"),
+        ({"tls": {"client": {"requireCertificates": True}}}, "needs tls.client.secretName"),
+        ({"extraArgs": ["--force-new-cluster"]}, "extraArgs cannot contain"),
+        ({"extraEnv": [{"name": "ETCD_FORCE_NEW_CLUSTER"}]}, "extraEnv cannot contain"),
+        ({"extraEnv": [{"name": "KVSTORE_WAL_DIR"}]}, "extraEnv cannot contain"),
+        ({"agent": {"enabled": True}}, "nothing to synchronize"),
+        ({"agent": {"register": ["*"]}}, "agent.enabled"),
+        ({"enabled": False}, "condition: kvstore.enabled"),
+        ({"auth": {"enabled": True}}, "needs auth.rootPasswordSecret"),
+        ({"auth": {"rootPasswordSecret": "root"}}, "set auth.enabled"),
+        ({"service": {"nodePort": 30000}}, "set service.type"),
+        ({"service": {"port": 1}}, "port"),
+        ({"dns": {"tls": True}}, "tls"),
+        ({"dns": {"enabled": True}, "extraArgs": ["--listen-dns=:53"]}, "dns.enabled sets"),
+        ({"podLabels": {"app.kubernetes.io/name": "x"}}, "app.kubernetes.io/name"),
+        ({"tls": EVERYTHING["tls"], "consul": {"enabled": True}}, "without a certificate"),
+        ({"restore": {"from": "latest", "id": "a"}}, "need a destination"),
+        ({"restore": {"source": {"s3": {"endpoint": "http://a"}}}}, "restore.source.s3 has no"),
+    ],
+)
+def test_invalid_values_are_rejected(values: dict[str, Any], error: str) -> None:
+    assert error in helm("template", str(CHART), values=values, fails=True)
+
+
+def named(resources: list[Any]) -> dict[tuple[str, str], Any]:
+    by_name = {(each["kind"], each["metadata"]["name"]): each for each in resources}
+    assert len(by_name) == len(resources)
+    return by_name
+
+
+def parent_chart(directory: Path, *aliases: str) -> Path:
+    """Creates a chart that depends on this one under each alias."""
+    parent = directory / "parent"
+    shutil.copytree(CHART, parent / "charts/kvstore")
+    dependencies = [
+        {"name": "kvstore", "version": "*", "alias": each, "condition": f"{each}.enabled"}
+        for each in aliases
+    ]
+    chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
+    (parent / "Chart.yaml").write_text(json.dumps(chart))
+    return parent
+
+
+def test_aliases_with_different_names_are_separate_clusters(tmp_path: Path) -> None:
+    monitoring = {"podMonitor": True, "alertRules": True}
+    values = {
+        "global": {"imageRegistry": "mirror.example", "imagePullSecrets": ["a", {"name": "b"}]},
+        "locks": {
+            "enabled": True,
+            "nameOverride": "locks",
+            "image": {"repository": "team/kv"},
+            "monitoring": monitoring,
+        },
+        "Service_Registry": {"image": {"repository": "own.example/kv"}},
+        "unused": {"enabled": False},
+    }
+    parent = parent_chart(tmp_path, "locks", "Service_Registry", "unused")
+    text = helm("template", "shop", str(parent), values=values)
+    resources = named([each for each in yaml.safe_load_all(text) if each])
+    pods = {
+        name: each["spec"]["template"]
+        for (kind, name), each in resources.items()
+        if kind == "StatefulSet"
+    }
+    assert {
+        name: pod["spec"]["containers"][0]["image"].split(":")[0] for name, pod in pods.items()
+    } == {
+        "shop-locks": "mirror.example/team/kv",
+        "shop-kvstore": "own.example/kv",
+    }
+    for name, pod in pods.items():
+        assert pod["spec"]["imagePullSecrets"] == [{"name": "a"}, {"name": "b"}]
+        selector = resources["Service", name]["spec"]["selector"].items()
+        assert [
+            each for each in pods.values() if selector <= each["metadata"]["labels"].items()
+        ] == [pod]
+    (endpoint,) = resources["PodMonitor", "shop-locks"]["spec"]["podMetricsEndpoints"]
+    assert endpoint["relabelings"][-1]["replacement"] == "default/shop-locks-kvstore"
+    assert resources["PrometheusRule", "shop-locks"]["spec"]["groups"]
+
+
+def test_labels_annotations_and_services() -> None:
+    resources = named(render({**EVERYTHING, "restore": {}}))
+    for key, each in resources.items():
+        assert each["metadata"]["labels"]["team"] == "ab"[key == ("Service", "kvstore")], key
+        assert each["metadata"]["annotations"]["note"] == "a: b", key
+    dns = resources["Service", "kvstore-dns"]
+    assert dns["metadata"]["annotations"]["internal"] == "true"
+    assert (dns["spec"]["type"], dns["spec"]["externalTrafficPolicy"]) == ("LoadBalancer", "Local")
+    assert resources["Service", "kvstore"]["spec"]["ports"][0]["nodePort"] == 32379
+    members = resources["StatefulSet", "kvstore"]["spec"]
+    assert members["template"]["metadata"]["labels"]["tier"] == "1"
+    assert members["selector"]["matchLabels"].keys().isdisjoint({"tier", "team"})
+
+
+@pytest.mark.parametrize(
+    ("setting", "api", "has_ids"),
+    [("auto", "", True), ("auto", OPENSHIFT, False), (True, "", False), (False, OPENSHIFT, True)],
+)
+def test_openshift_assigns_the_ids(setting: object, api: str, has_ids: bool) -> None:
+    for restore in ({}, EVERYTHING["restore"]):
+        values = {**EVERYTHING, "openShift": setting, "restore": restore}
+        for each in render(values, f"--api-versions={api}"):
+            if each["kind"] in ("StatefulSet", "Deployment", "Job"):
+                context = each["spec"]["template"]["spec"]["securityContext"]
+                assert context["runAsNonRoot"]
+                ids = [context.get(name) for name in ("runAsUser", "runAsGroup", "fsGroup")]
+                assert ids == [10001 if has_ids else None] * 3
+
+
+def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> None:
+    commits.require("a012ac6f", tmp_path / "sources")
+    archive = subprocess.check_output([require("git"), "archive", "a012ac6f", "deploy"], cwd=ROOT)
+    subprocess.run([require("tar"), "x"], input=archive, cwd=tmp_path, check=True)
+    release = Release(port, "earlier", tmp_path)
+    image = {"repository": "kvstore", "tag": "same"}  # the default is each chart's own version
+    values = {"image": image, "backup": {"existingClaim": "b", "encryptionSecret": "k"}}
+    release.apply(values, chart=tmp_path / "deploy/helm/kvstore")
+    members = release.get("statefulsets", "kvstore", "apps")["spec"]
+    certificate = release.secret("kvstore-client-tls")
+
+    aliased = {"db": values}
+    parent = parent_chart(tmp_path, "db")
+    release.apply(aliased, chart=parent)
+    assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
+    release.apply({**values, "commonLabels": {"team": "a"}})
+    assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
+
+    consul = {"consul": {"enabled": True, "tls": True}}
+    assert "was not generated for the Consul" in release.apply(consul, fails=True)
+    release.apply({"consul": {"enabled": True}, "podLabels": {"a": "b"}, "openShift": True})
+    assert release.secret("kvstore-client-tls") == certificate
+
+
+def quota_percents(members: Any) -> list[str]:
+    (container,) = members["spec"]["template"]["spec"]["containers"]
+    return [each.partition("=")[2] for each in container["args"] if "quota-percent" in each]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, ["50"]),
+        ({"compactionQuotaPercent": None}, ["50"]),
+        ({"compactionQuotaPercent": 30}, ["30"]),
+        ({"compactionQuotaPercent": 0}, []),
+        ({"compactionRetention": "0", "compactionQuotaPercent": "50"}, []),
+        ({"compactionRetention": 0}, []),
+        ({"compactionRetention": "0h0m"}, []),
+        ({"extraArgs": ["--auto-compaction-quota-percent=20"]}, ["20"]),
+        ({"extraArgs": ["--quota-backend-bytes=-1"]}, []),
+        ({"extraEnv": [{"name": "KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT", "value": "0"}]}, []),
+    ],
+)
+def test_a_new_cluster_compacts_by_size(values: dict[str, Any], expected: list[str]) -> None:
+    (members,) = (each for each in render(values) if each["kind"] == "StatefulSet")
+    assert quota_percents(members) == expected
+
+
+def test_an_upgrade_never_starts_to_discard_history(port: int, tmp_path: Path) -> None:
+    release = Release(port, "history", tmp_path)
+
+    def apply(**values: Any) -> list[str]:
+        release.apply(values)
+        return quota_percents(release.get("statefulsets", "kvstore", "apps"))
+
+    assert apply() == apply() == ["50"]
+    assert apply(compactionQuotaPercent=0) == apply() == []
+    release.uninstall()
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"metadata": {"name": "data-kvstore-0"}, "spec": spec}
+    release.api.create("/api/v1/namespaces/history/persistentvolumeclaims", claim)
+    assert apply() == []
+
+
+def test_alert_rules_are_the_shipped_ones() -> None:
+    monitoring = {"alertRules": True, "podMonitor": True, "labels": {"release": "p"}}
+    kinds = {each["kind"]: each for each in render({"monitoring": monitoring})}
+    shipped = yaml.safe_load((ROOT / "deploy/monitoring/alerts.yml").read_text())
+    assert kinds["PrometheusRule"]["spec"] == shipped
+    for kind in ("PrometheusRule", "PodMonitor"):
+        assert kinds[kind]["metadata"]["labels"]["release"] == "p"
+
+
+def test_every_pod_is_admitted_at_the_restricted_level(port: int, tmp_path: Path) -> None:
+    release = Release(port, "everything", tmp_path)
+    release.apply(EVERYTHING)
+    members = release.get("statefulsets", "kvstore", "apps")
+    assert members["spec"]["replicas"] == 0
+    member = members["spec"]["template"]["spec"]
+    assert "--backup-retain-count=0" in member["containers"][0]["args"]
+    member["volumes"].append({"name": "data", "persistentVolumeClaim": {"claimName": "data"}})
+    agent = release.get("deployments", "kvstore-agent", "apps")["spec"]["template"]["spec"]
+    job = release.get("jobs", "kvstore-restore-2", "batch")["spec"]["template"]["spec"]
+    path = "/api/v1/namespaces/everything/pods?dryRun=All"
+    hook = named(render({**EVERYTHING, "restore": {}}))["Job", "kvstore-auth"]
+    for spec in (member, agent, job, hook["spec"]["template"]["spec"]):
+        status, body = release.api.request("POST", path, {"metadata": {"name": "p"}, "spec": spec})
+        assert status == 201, body
+    root = {"metadata": {"name": "p"}, "spec": {**job, "securityContext": {}}}
+    assert release.api.request("POST", path, root)[0] == 403
+
+
+def test_members_do_not_start_before_every_volume_is_restored(port: int, tmp_path: Path) -> None:
+    release = Release(port, "unfinished", tmp_path)
+    values = {"backup": {"existingClaim": "backups"}}
+    release.apply({**values, "restore": {"from": "latest", "id": "first"}})
+    for number in range(3):
+        job = f"kvstore-restore-{number}"
+        assert f"{job} has not succeeded" in release.apply(values, fails=True)
+        release.mark_succeeded(job)
+    release.apply(values)
+
+
+def test_a_rolling_update_cannot_switch_to_an_untrusted_peer_ca(port: int, tmp_path: Path) -> None:
+    release = Release(port, "authority", tmp_path)
+    release.apply({})
+    old, new = release.secret("kvstore-peer-tls"), release.secret("kvstore-client-tls")
+    release.create_secret("untrusted", new)
+    for name in ("untrusted", "missing"):
+        values = {"tls": {"peer": {"secretName": name}}}
+        assert "cannot switch the peer Secret" in release.apply(values, fails=True)
+    bundle = old["ca.crt"] + new["ca.crt"]
+    release.create_secret("both", {**new, "ca.crt": new["ca.crt"] + old["ca.crt"]})
+    values = {"tls": {"peer": {"secretName": "both"}}}
+    assert "cannot switch the peer Secret" in release.apply(values, fails=True)
+    path = "/api/v1/namespaces/authority/secrets/kvstore-peer-tls"
+    secret = release.get("secrets", "kvstore-peer-tls") | {"stringData": {"ca.crt": bundle}}
+    assert release.api.request("PUT", path, secret)[0] == 200
+    release.apply(values)
+
+
+class Members(ExitStack):
+    """Stands in for the StatefulSet controller."""
+
+    def __init__(self, release: Release) -> None:
+        super().__init__()
+        self._release = release
+        self.processes: dict[str, Any] = {}
+        self.login: tuple[str, ...] = ()
+
+    def start(self, *pods: str, ready: bool = True) -> None:
+        workload = self._release.get("statefulsets", "kvstore", "apps")
+        for pod in pods:
+            self.processes[pod] = self.enter_context(self._release.run(workload, pod))
+        (container,) = workload["spec"]["template"]["spec"]["containers"]
+        for pod in pods if ready else ():
+            for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+                self.wait_for(pod, container[probe]["httpGet"]["path"])
+
+    def wait_for(self, pod: str, path: str) -> None:
+        def passes() -> bool:
+            assert self.processes[pod].poll() is None, self.log(pod)
+            return self._release.responds(pod, path)
+
+        until(passes, f"{pod} passes {path}", timeout_s=90)
+
+    def lose_volume(self, pod: str) -> None:
+        self.processes[pod].kill()
+        self.processes[pod].wait()
+        shutil.rmtree(self._release.directory / f"data-{pod}")
+
+    def log(self, pod: str) -> str:
+        return (self._release.directory / f"{pod}.log").read_text()
+
+    def cli(self, *arguments: str, pod: str = "kvstore-0") -> str:
+        endpoint = f"--endpoints=https://localhost:{self._release.ports[pod, 2379]}"
+        authority = f"--cacert={self._release.directory}/kvstore-0-client-tls/ca.crt"
+        return kvstore(endpoint, authority, "--command-timeout=30s", *self.login, *arguments)
+
+    def apply_with_hook(self, values: dict[str, Any], *pods: str) -> None:
+        """Applies the values, starts the pods, and runs the Job for which Helm waits."""
+        release = self._release
+        with ThreadPoolExecutor() as pool:
+            applied = pool.submit(release.apply, values)
+            until(lambda: applied.done() or release.exists("jobs", "kvstore-auth", "batch"), "", 90)
+            assert not applied.done(), applied.result()
+            try:
+                with release.run(release.get("jobs", "kvstore-auth", "batch"), "auth") as job:
+                    self.start(*pods)
+                    assert job.wait(90) == 0, self.log("auth")
+            finally:
+                release.complete("kvstore-auth")
+            applied.result()
+
+    def reconfigure(self, *arguments: str) -> None:
+        """Retries, because members must have been connected for five seconds."""
+
+        def accepted() -> bool:
+            try:
+                self.cli("member", *arguments)
+            except AssertionError as error:
+                if not any(each in str(error) for each in ("unhealthy cluster", "in sync")):
+                    raise
+                return False
+            return True
+
+        until(accepted, f"member {arguments[0]} succeeds", timeout_s=60)
+
+    def member_id(self, pod: str) -> str:
+        members = json.loads(self.cli("member", "list", "-w", "json"))["members"]
+        return next(f"{int(each['ID']):x}" for each in members if each.get("name") == pod)
+
+
+def test_replacing_and_scaling_members(port: int, tmp_path: Path) -> None:
+    release = Release(port, "scaling", tmp_path)
+    release.apply({})
+    peer, client = release.secret("kvstore-peer-tls"), release.secret("kvstore-client-tls")
+    assert peer["ca.crt"] != client["ca.crt"]
+    template = release.get("statefulsets", "kvstore", "apps")["spec"]["template"]
+    existing = {"initialClusterState": "existing"}
+    with Members(release) as members:
+        members.start(*PODS)
+        members.cli("put", "k", "v")
+        release.apply(existing)
+
+        old_id = members.member_id("kvstore-1")
+        members.lose_volume("kvstore-1")
+        members.start("kvstore-1", ready=False)
+        assert members.processes["kvstore-1"].wait(90) != 0
+        assert f"member replace {old_id}" in members.log("kvstore-1")
+        members.reconfigure("replace", old_id)
+        members.start("kvstore-1")
+        assert members.cli("get", "k", pod="kvstore-1") == "k\nv\n"
+
+        for values in (
+            {"replicas": 4, **existing},
+            {"replicas": 4, "confirmMembers": 4},
+            {"replicas": 1, "confirmMembers": 1, **existing},
+        ):
+            assert "cannot change replicas from 3" in release.apply(values, fails=True)
+        url = release.peer_url("kvstore-3")
+        members.reconfigure("add", "kvstore-3", f"--peer-urls={url}", "--learner")
+        release.apply({"replicas": 4, "confirmMembers": 4, **existing})
+        members.start("kvstore-3", ready=False)
+        members.wait_for("kvstore-3", "/readyz?exclude=non_learner")
+        members.reconfigure("promote", members.member_id("kvstore-3"))
+        assert members.cli("get", "k", pod="kvstore-3") == "k\nv\n"
+
+        members.reconfigure("remove", members.member_id("kvstore-3"))
+        release.apply({"confirmMembers": 3, **existing})
+        members.cli("put", "k", "w")
+    # No upgrade restarted a member or replaced a certificate.
+    assert release.get("statefulsets", "kvstore", "apps")["spec"]["template"] == template
+    assert release.secret("kvstore-peer-tls") == peer
+
+
+def test_every_api_and_operation_with_authentication(port: int, tmp_path: Path) -> None:
+    release = Release(port, "secured", tmp_path)
+    password = 'two words: "$(POD)"'
+    release.create_secret("root", {"password": password + "\n"})
+    values = {
+        "replicas": 1,
+        "auth": {"enabled": True, "rootPasswordSecret": "root"},
+        "backup": {"existingClaim": "backups", "interval": "2s"},
+        "consul": {"enabled": True, "tls": True},
+        **{api: {"enabled": True} for api in ("dns", "eureka", "zookeeper")},
+    }
+
+    def target(api: str, protocol: str = "TCP") -> int:
+        """Stands in for kube-proxy."""
+        pod = release.get("statefulsets", "kvstore", "apps")["spec"]["template"]["spec"]
+        (number,) = (
+            each["containerPort"]
+            for exposed in release.get("services", f"kvstore-{api}")["spec"]["ports"]
+            for each in pod["containers"][0]["ports"]
+            if each["name"] == exposed["targetPort"]
+            and each["protocol"] == exposed["protocol"] == protocol
+        )
+        return release.ports["kvstore-0", number]
+
+    with Members(release) as members:
+        members.apply_with_hook(values, "kvstore-0")
+        with pytest.raises(AssertionError, match="user name is empty"):
+            members.cli("get", "k")
+        members.login = (f"--user=root:{password}",)
+        members.cli("service", "register", "web", "--address=10.1.2.3", "--port=80")
+        for path in ("/livez", "/readyz", "/metrics"):
+            members.wait_for("kvstore-0", path)
+
+        query = dns.message.make_query("web.service.consul", "A")
+        for send, protocol in ((dns.query.udp, "UDP"), (dns.query.tcp, "TCP")):
+            assert "10.1.2.3" in str(send(query, "127.0.0.1", 30, target("dns", protocol)))
+        context = ssl.create_default_context(cadata=release.secret("kvstore-client-tls")["ca.crt"])
+        with (
+            socket.create_connection(("127.0.0.1", target("consul")), 30) as raw,
+            context.wrap_socket(raw, server_hostname="kvstore-consul.secured.svc") as consul,
+        ):
+            consul.sendall(b"GET /v1/kv/k HTTP/1.0\r\n\r\n")
+            assert b" 403 " in consul.recv(100)
+        for api, request, response in (
+            ("eureka", b"GET /eureka/apps HTTP/1.0\r\n\r\n", b" 401 "),
+            ("zookeeper", b"ruok", b"imok"),
+        ):
+            with socket.create_connection(("127.0.0.1", target(api)), 30) as connection:
+                connection.sendall(request)
+                assert response in connection.recv(100)
+
+        before = set((tmp_path / "backups").glob("*.json"))
+        until(lambda: set((tmp_path / "backups").glob("*.json")) - before, "a backup", 90)
+        url = release.peer_url("kvstore-1")
+        members.reconfigure("add", "kvstore-1", f"--peer-urls={url}", "--learner")
+        larger = {**values, "replicas": 2, "confirmMembers": 2, "initialClusterState": "existing"}
+        members.apply_with_hook(larger)
+        members.start("kvstore-1", ready=False)
+        members.wait_for("kvstore-1", "/readyz?exclude=non_learner")
+        members.reconfigure("promote", members.member_id("kvstore-1"))
+        assert "10.1.2.3" in members.cli("service", "get", "web", pod="kvstore-1")
+
+        path = "/api/v1/namespaces/secured/secrets/root"
+        assert release.api.request("PATCH", path, {"stringData": {"password": "new"}})[0] == 200
+        with pytest.raises(AssertionError, match="enabled with another password"):
+            members.apply_with_hook(larger)
+        members.cli("auth", "disable")
+        members.apply_with_hook(larger)
+        members.login = ("--user=root:new",)
+        assert "Status: true" in members.cli("auth", "status")
+
+
+def test_enabling_authentication_with_client_certificates(port: int, tmp_path: Path) -> None:
+    release = Release(port, "certificates", tmp_path)
+    authority = CertificateAuthority(tmp_path / "ca")
+    for name in ("server", "job"):
+        issued = authority.issue(name, ("localhost", "kvstore.certificates.svc"))
+        files = {"ca.crt": authority.file, "tls.crt": issued.cert, "tls.key": issued.key}
+        release.create_secret(name, {key: path.read_text() for key, path in files.items()})
+    release.create_secret("root", {"password": "pw"})
+    values = {
+        "replicas": 1,
+        "tls": {"client": {"secretName": "server", "requireCertificates": True}},
+        "auth": {"enabled": True, "rootPasswordSecret": "root", "certificateSecret": "job"},
+    }
+    with Members(release) as members:
+        members.apply_with_hook(values, "kvstore-0")
+        members.apply_with_hook(values)
+        members.login = (f"--cert={issued.cert}", f"--key={issued.key}")
+        with pytest.raises(AssertionError, match="permission denied"):
+            members.cli("put", "k", "v")
+        members.cli("--user=root:pw", "put", "k", "v")
+
+
+@pytest.mark.parametrize("storage", ["s3", "claim", "source"])
+def test_restoring_after_losing_every_volume(port: int, tmp_path: Path, storage: str) -> None:
+    release = Release(port, storage, tmp_path)
+    release.create_secret("key", {"key": base64.b64encode(os.urandom(32)).decode()})
+    backup: dict[str, Any] = {"interval": "2s", "retainCount": 1000, "encryptionSecret": "key"}
+    with ExitStack() as stack:
+        if storage == "s3":
+            server = stack.enter_context(s3_server(tmp_path / "s3", "rclone"))
+            release.create_secret("aws", AWS_ENVIRONMENT)
+            backup["destination"] = f"s3://{server.bucket}/production"
+            backup["s3"] = {"endpoint": server.endpoint, "credentialsSecret": "aws"}
+            directory = tmp_path / "s3" / "data" / server.bucket / "production"
+        else:
+            backup["existingClaim"] = "backups"
+            directory = tmp_path / "backups"
+
+        def backups() -> list[str]:
+            return sorted(path.name for path in directory.glob("*.enc"))
+
+        release.apply({"backup": backup})
+        authority = release.secret("kvstore-client-tls")["ca.crt"]
+        with Members(release) as members:
+            members.start(*PODS)
+            members.cli("put", "k", "v")
+            before = len(backups())
+            until(lambda: len(backups()) >= before + 3, "later backups exist", timeout_s=90)
+            for pod in PODS:
+                members.lose_volume(pod)
+
+        source = "latest" if storage == "s3" else backups()[-2]
+        settings: dict[str, Any] = {"from": source, "id": "drill"}
+        if storage == "source":
+            settings["source"] = {"existingClaim": "backups", "encryptionSecret": "key"}
+            backup = {"existingClaim": "rehearsal", "interval": "2s"}
+        restore = {"backup": backup, "restore": settings}
+        stored = backups()
+        assert "cannot restore while 3 members exist" in release.apply(restore, fails=True)
+        release.uninstall()
+        release.apply(restore)
+        for number, pod in enumerate(PODS):
+            with release.run(release.get("jobs", f"kvstore-restore-{number}", "batch"), pod) as job:
+                assert job.wait(90) == 0, members.log(pod)
+            release.mark_succeeded(f"kvstore-restore-{number}")
+        release.apply({"backup": backup, "initialClusterState": "existing"})
+        assert release.secret("kvstore-client-tls")["ca.crt"] == authority
+        with Members(release) as members:
+            members.start(*PODS)
+            for pod in PODS:
+                release.get("persistentvolumeclaims", f"data-{pod}")
+                assert members.cli("get", "k", pod=pod) == "k\nv\n"
+            if storage == "source":
+                until(lambda: any((tmp_path / "rehearsal").glob("*.json")), "a new backup", 90)
+                assert backups() == stored
+
+
+def test_the_agent_publishes_with_the_permissions_of_the_chart(port: int, tmp_path: Path) -> None:
+    release = Release(port, "kvstore", tmp_path)
+    config = write_kubeconfig(tmp_path / "agent", f"https://127.0.0.1:{port}", "agent")
+    endpoint = f"https://localhost:{release.ports['kvstore-0', 2379]}"
+    flags = [f"--kubeconfig={config}", f"--endpoints={endpoint}"]
+    agent = {"enabled": True, "register": ["*"], "publish": ["default"], "extraArgs": flags}
+    release.apply({"replicas": 1, "agent": agent})
+    with Members(release) as members:
+        members.start("kvstore-0")
+        members.cli("service", "register", "orders", "--address=10.1.2.3", "--port=80")
+        with release.run(release.get("deployments", "kvstore-agent", "apps"), "agent"):
+            path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
+            api = Api(port)
+            until(lambda: "10.1.2.3" in str(api.request("GET", path)), "it is published", 60)

@@ -1,0 +1,1 @@
+"""Tests with etcd, etcdctl, etcd's clients and the applications that use them."""

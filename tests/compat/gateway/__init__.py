@@ -1,0 +1,1 @@
+"""Tests of the API gateway with a real Envoy."""

@@ -1,0 +1,142 @@
+"""Tests that the security filters of a real gateway apply to a request's final route."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
+import pytest
+
+pytest.importorskip("envoy.config", reason="xds-protos is not installed")
+
+from envoy.extensions.filters.network.http_connection_manager.v3 import (
+    http_connection_manager_pb2 as http,
+)
+
+from kvstore.extensions.mesh.envoy.resources import ResourceType
+from tests.support.mesh.checking_gateway import (
+    PROVIDERS,
+    STAFF,
+    Edited,
+    Site,
+    custom,
+    resource,
+    route,
+    status,
+)
+
+pytestmark = [pytest.mark.integration, pytest.mark.compat]
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with ExitStack() as stack:
+        yield Site(tmp_path_factory.mktemp("gateway"), stack)
+
+
+@pytest.fixture
+def site(shared: Site) -> Site:
+    for each in shared.programs.values():
+        each.reset()
+    return shared
+
+
+def test_a_claim_route_calls_the_authorizer(site: Site) -> None:
+    site.apply(site.tokens, route("staff", STAFF), custom("a"))
+    assert (site.status(site.staff), site.called()) == (200, ["payment", "a"])
+    assert site.status() == 404
+    site.programs["a"].status = 403
+    site.called()
+    assert (site.status(site.staff), site.called()) == (403, ["a"])
+
+
+@pytest.mark.parametrize("kind", ["request", "body", "websocket"])
+def test_each_provider_can_deny(site: Site, kind: str) -> None:
+    options = {"includeRequestBodyInCheck": {"maxRequestBytes": 99}} if kind == "body" else {}
+    headers = {"connection": "upgrade", "upgrade": "websocket"} if kind == "websocket" else {}
+    body = b"text" if kind == "body" else None
+    site.apply(route("all", {"uri": {"prefix": "/"}}), *map(custom, PROVIDERS), **options)
+    for at, name in enumerate(PROVIDERS):
+        site.programs[name].status = 418
+        assert (site.status(headers, body=body), site.called()) == (418, [*PROVIDERS[: at + 1]])
+        site.programs[name].status = 200
+    site.status(headers, body=body)
+    assert site.called() == ["payment", *PROVIDERS]
+
+
+def test_a_header_from_one_provider_does_not_skip_the_next(site: Site) -> None:
+    """Between the provider's response and the token check, the request matches neither route."""
+    guests = route("guests", {"withoutHeaders": {"x-role": {}}})
+    policies = (custom("a"), custom("b"))
+    site.apply(site.tokens, guests, route("staff", STAFF), *policies, clearRouteCache=True)
+    site.programs["a"].headers = {"x-role": "admin"}
+    site.programs["b"].status = 418
+    assert (site.status(site.staff), site.called()) == (418, ["a", "b"])
+
+
+@pytest.mark.parametrize("cause", ["claim", "authorizer"])
+def test_final_route_determines_keys_and_limits(site: Site, cause: str) -> None:
+    match = STAFF if cause == "claim" else {"headers": {"x-role": {"exact": "admin"}}}
+    reroutes = site.tokens if cause == "claim" else custom("a")
+    site.programs["a"].headers = {"x-role": "admin"}
+    others = route("others", {"uri": {"prefix": "/"}})
+
+    def apply(**annotations: str) -> None:
+        site.apply(reroutes, route("final", match, **annotations), others, clearRouteCache=True)
+
+    apply(open="false")
+    assert site.status(site.staff) == 401
+    assert site.status({**site.staff, "x-api-key": "good"}) == 200
+    site.programs["a"].headers = {}
+    assert site.status() == 200
+    site.programs["a"].headers = {"x-role": "admin"}
+    apply(max_body="10")
+    assert [site.status(site.staff, body=iter([b"x" * size])) for size in (11, 10)] == [413, 200]
+    apply(limit="2/hour")
+    assert [site.status(site.staff) for _ in range(3)] == [200, 200, 429]
+
+
+def test_token_rules_apply_to_open_connections(site: Site) -> None:
+    everything = route("all", {"uri": {"prefix": "/"}})
+    staff = [{"when": [{"key": "request.auth.claims[group]", "values": ["staff"]}]}]
+    site.apply(everything)
+    with closing(site.connect()) as connection:
+        deny = resource("AuthorizationPolicy", "staff", {"action": "DENY", "rules": staff})
+        site.apply(everything, site.tokens, deny)
+        assert status(connection, site.staff) == 403
+    allow = resource("AuthorizationPolicy", "staff", {"rules": staff})
+    site.apply(everything, site.tokens, allow)
+    assert site.status(site.staff) == 200
+    with closing(site.connect()) as connection:
+        site.apply(everything, allow)
+        assert status(connection, site.staff) == 403
+
+
+def test_tokens_are_verified_with_the_table_of_an_older_member(site: Site) -> None:
+    def without_tokens(table: Any) -> None:
+        del table.typed_per_filter_config["tokens"]
+
+    translation = site.translation(site.tokens, route("staff", STAFF))
+    site.publish(Edited(translation, ResourceType.ROUTES, without_tokens))
+    assert site.status(site.staff) == 200
+    assert site.status({"authorization": site.staff["authorization"][:-4] + "AAAA"}) == 401
+
+
+def test_a_listener_without_a_filter_for_a_provider_denies(site: Site) -> None:
+    """The listeners of commit 96ce8cac have one such filter, and open connections keep them."""
+
+    def with_one_slot(listener: Any) -> None:
+        config = listener.default_filter_chain.filters[0].typed_config
+        manager = http.HttpConnectionManager.FromString(config.value)
+        remaining = [
+            each for each in manager.http_filters if not each.name.startswith("authorizers.")
+        ]
+        del manager.http_filters[:]
+        manager.http_filters.extend(remaining)
+        config.value = manager.SerializeToString(deterministic=True)
+
+    second = custom("b", {"to": [{"operation": {"paths": ["/both"]}}]})
+    translation = site.translation(route("all", {"uri": {"prefix": "/"}}), custom("a"), second)
+    site.publish(Edited(translation, ResourceType.LISTENER, with_one_slot))
+    assert (site.status(path="/one"), site.status(path="/both")) == (200, 403)

@@ -1,0 +1,1 @@
+"""Tests of the service mesh with real Envoys and proxyless gRPC clients."""

@@ -1,0 +1,1 @@
+"""Tests with ZooKeeper and its clients."""

@@ -1,0 +1,1 @@
+"""Fuzz targets for the core's ports, files and configuration."""

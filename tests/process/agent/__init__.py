@@ -1,0 +1,1 @@
+"""Tests of the agents and importers with real processes."""

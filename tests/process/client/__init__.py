@@ -1,0 +1,1 @@
+"""Tests of the Python client and its integrations against real servers."""

@@ -1,0 +1,1 @@
+"""Tests of bootstrap, membership, failover, leases and watches on real clusters."""

@@ -1,0 +1,1 @@
+"""Tests of Consul's API and the local agent with real processes."""

@@ -1,0 +1,1 @@
+"""Runs the examples, and the commands in the documentation."""

@@ -1,0 +1,1 @@
+"""Tests of real members with crashes, failing disks, corrupt files and bad links."""

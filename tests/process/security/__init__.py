@@ -1,0 +1,1 @@
+"""Tests of TLS, logins, tokens and secrets on real members."""

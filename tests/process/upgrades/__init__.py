@@ -1,0 +1,1 @@
+"""Tests with the members and the data of earlier versions."""

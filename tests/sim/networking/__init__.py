@@ -1,0 +1,1 @@
+"""The virtual networks between members, and between clients and members."""

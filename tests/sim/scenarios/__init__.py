@@ -1,0 +1,1 @@
+"""Scripted scenarios on a simulated cluster."""

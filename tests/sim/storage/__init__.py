@@ -1,0 +1,1 @@
+"""The virtual disk and store, their faults, and the crash sweep."""

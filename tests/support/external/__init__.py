@@ -1,0 +1,1 @@
+"""Real and fake third-party servers: Docker, HAProxy, Prometheus, S3 and trace collectors."""

@@ -1,0 +1,1 @@
+"""Injects faults into real clusters, and records the load that runs meanwhile."""

@@ -1,0 +1,1 @@
+"""Members and front ends that run in the test's own process."""

@@ -1,0 +1,1 @@
+"""Real and fake Kubernetes API servers, and Helm."""

@@ -1,0 +1,1 @@
+"""Fork servers that start commands without the time for their imports."""

@@ -1,0 +1,1 @@
+"""The parallel test runner and its pytest plugins."""

@@ -1,0 +1,1 @@
+"""A browser and sample data for the web UI."""

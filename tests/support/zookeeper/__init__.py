@@ -1,0 +1,1 @@
+"""Real ZooKeeper servers and applications, and raw clients of ZooKeeper's protocol."""
