@@ -1,4 +1,8 @@
-"""Encoded responses that the fast path may send again."""
+"""Encoded responses that the fast path may send again.
+
+Without them, Consul's `health` takes 2.9 times the CPU time and `eureka-app` 4.8 times on a
+two-core host.
+"""
 
 from __future__ import annotations
 

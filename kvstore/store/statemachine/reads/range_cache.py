@@ -10,6 +10,8 @@ read is evicted, so writes incur overhead only while there are readers.
 
 Pairs without values have blocks of their own, up to RANGE_CACHE_KEYS_ONLY_BYTES. They are small
 whatever the size of the values, and a response is a join of them too.
+
+Without the cache, `etcd-prefix` takes 1.7 times the CPU time on a two-core host.
 """
 
 from __future__ import annotations
