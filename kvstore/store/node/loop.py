@@ -116,7 +116,7 @@ class MemberLoop:
         self._wrote_entries = 0
         """The number of entries in the last WAL write. 1 means that writes arrive one at a time."""
         self._late_notices: list[CommitNotice] = []
-        """This turn's commit notices, which are sent after its client responses."""
+        """This turn's commit notices, which are sent after its apply."""
         self._stored = False
         """Whether a WAL write has completed since the last turn."""
         self._apply_due = False

@@ -38,8 +38,6 @@ class CommitNotifier:
         self._send = send
         self.forwarded_index = forwarded_index
         self._waiting: dict[int, CommitNotice] = {}
-        self._due: dict[int, CommitNotice] = {}
-        """The notices that are sent as soon as the client responses have been flushed."""
         self._appended: dict[int, tuple[float, float]] = {}
         """The times of the last two appends sent to each follower."""
         self._read_at: dict[int, float] = {}
@@ -56,7 +54,7 @@ class CommitNotifier:
                 self._read_at[peer_id] = self._loop.time()
                 notice = self._waiting.get(peer_id)
                 if notice is not None:
-                    self._send_one(notice)
+                    self.send(peer_id, [notice])
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends messages immediately, and records the commit index that they carry."""
@@ -72,7 +70,6 @@ class CommitNotifier:
         """Records outgoing messages. An append among them supersedes the peer's pending notice."""
         if Append in map(type, messages):
             self._waiting.pop(peer_id, None)
-            self._due.pop(peer_id, None)
             last, _ = self._appended.get(peer_id, (-1.0, 0.0))
             self._appended[peer_id] = self._loop.time(), last
 
@@ -92,14 +89,10 @@ class CommitNotifier:
         return is_reading or self.awaits_commit(peer_id)
 
     def add(self, notice: CommitNotice) -> None:
-        """Schedules a notice, to be sent after this iteration's client responses at the
-        earliest."""
+        """Sends a notice, or delays it in favor of the next append."""
         peer_id = notice.to
         if self.has_clients(peer_id) or not self.has_write_burst(peer_id):
-            # Client responses are flushed at the end of the next loop iteration. Waking two
-            # followers takes as long as processing a put, so it must happen after that.
-            self._due[peer_id] = notice
-            self._loop.call_soon(self._loop.call_soon, self._send_due, peer_id)
+            self.send(peer_id, [notice])
             return
         self._waiting[peer_id] = notice
         if self._timer is None:
@@ -107,21 +100,13 @@ class CommitNotifier:
                 NOTICE_DELAY_S, self._send_overdue, dict(self._waiting)
             )
 
-    def _send_due(self, peer_id: int) -> None:
-        notice = self._due.pop(peer_id, None)
-        if notice is not None:
-            self._send_one(notice)
-
-    def _send_one(self, notice: CommitNotice) -> None:
-        self.send(notice.to, [notice])
-
     def _send_overdue(self, overdue: dict[int, CommitNotice]) -> None:
         """Sends the notices that were pending when the timer was set, and rearms it for newer
         ones."""
         self._timer = None
         for peer_id, notice in overdue.items():
             if self._waiting.get(peer_id) is notice:
-                self._send_one(notice)
+                self.send(peer_id, [notice])
         if self._waiting:
             self._timer = self._loop.call_later(
                 NOTICE_DELAY_S, self._send_overdue, dict(self._waiting)
@@ -130,6 +115,5 @@ class CommitNotifier:
     def close(self) -> None:
         """Discards all pending notices."""
         self._waiting.clear()
-        self._due.clear()
         if self._timer is not None:
             self._timer.cancel()

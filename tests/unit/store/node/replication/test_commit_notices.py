@@ -45,26 +45,6 @@ def test_isolated_write_is_notified_immediately() -> None:
     assert len(harness.notified) == 3
 
 
-def test_client_responses_are_sent_before_notices() -> None:
-    harness = _Harness()
-    harness.notices.add(CommitNotice(LEADER, FOLLOWER, 1, 1))
-    # Like the gRPC server, which schedules a flush in the turn that commits.
-    harness.loop.call_soon(lambda: harness.notified.append((0, 0)))
-    harness.loop.run(0.0001)
-    assert harness.notified == [(0, 0), (FOLLOWER, 1)]
-
-
-def test_an_append_supersedes_a_notice_that_is_about_to_be_sent() -> None:
-    harness = _Harness()
-    for peer in (FOLLOWER, OTHER):
-        harness.notices.add(CommitNotice(LEADER, peer, 1, 1))
-    # Like a batch of writes that waited for the previous entry.
-    append = Append(LEADER, FOLLOWER, 1, 1, 1, 1, [])
-    harness.loop.call_soon(harness.notices.on_send, FOLLOWER, [append])
-    harness.loop.run(1)
-    assert harness.notified == [(OTHER, 1)]
-
-
 def test_only_the_last_write_of_a_burst_gets_a_notice() -> None:
     harness = _Harness()
     for index in range(1, 101):
