@@ -51,8 +51,7 @@ class WatchManager:
             self._recent.extend(deltas)
             while len(self._recent) > limits.RECENT_DELTAS:
                 self._recent_after = self._recent.popleft().revision
-        if self._feeds:
-            self._node.kv.watches.has_notified = True
+        self._node.kv.watches.has_notified |= bool(self._feeds)
         newer, self._newer = self._newer, asyncio.Event()
         newer.set()
 

@@ -274,26 +274,29 @@ class MemberLoop:
             if core.applier.idle and (self.background_awaited or not core.machine.swept):
                 busy |= self._delegate.background()
         if core.hub.has_notified:
-            busy |= self._announce_watchers()
+            self._announce_watchers()
         if core.raft.has_lagging_learners and "learners" not in self._timers:
             # Wait a millisecond, so that this turn's client responses are sent first.
             self._timers["learners"] = self._loop.call_later(0.001, self._replicate_to_learners)
         return busy or core.has_work
 
-    def _announce_watchers(self) -> bool:
+    def _announce_watchers(self) -> None:
         """Keeps the leader from delaying messages to a follower whose watchers receive changes.
 
         A leader of any version delays nothing for `FOLLOWER_ACTIVE_S` after a forwarded read, so
         the follower forwards one twice in that period. Learners do not, because there can be
-        hundreds. Returns whether a read was queued.
+        hundreds.
         """
         core, now = self.core, self._loop.time()
         core.hub.has_notified = False
-        if now < self._announce_at or core.is_leader or core.member_id not in core.raft.conf.voters:
-            return False
-        self._announce_at = now + FOLLOWER_ACTIVE_S / 2
-        core.confirm(lambda _error: None, applied=False)
-        return True
+        if (
+            now >= self._announce_at
+            and not core.is_leader
+            and core.member_id in core.raft.conf.voters
+        ):
+            self._announce_at = now + FOLLOWER_ACTIVE_S / 2
+            core.confirm(lambda _error: None, applied=False)
+            self._schedule()
 
     def _replicate_to_learners(self) -> None:
         """Replicates to one group of learners, and reschedules itself until all are up to date."""

@@ -6,7 +6,8 @@ stream of writes, notices are therefore delayed briefly in favor of the next app
 are sent without delay:
 
 - notices after an isolated write,
-- notices to a follower that has recently forwarded a read, because its next read needs them, and
+- notices to a follower that has recently forwarded a read, because its next read needs them (a
+  follower whose watchers receive changes forwards reads for that purpose), and
 - notices to a follower whose client is waiting for a forwarded write. They even precede the
   leader's own apply.
 """
