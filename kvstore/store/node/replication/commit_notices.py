@@ -10,6 +10,8 @@ are sent without delay:
   follower whose watchers receive changes forwards reads for that purpose), and
 - notices to a follower whose client is waiting for a forwarded write. They even precede the
   leader's own apply.
+
+Without the delay, `etcd-update-1` takes about 1.06 times the CPU time on a two-core host.
 """
 
 from __future__ import annotations

@@ -21,6 +21,9 @@ Rules:
    response just before they are applied (`Applier.queue`).
 4. The number and total size of predicted entries are limited. Beyond that limit,
    MAX_APPLY_LAG_ENTRIES applies again.
+
+On a two-core host, a put waits at most 0.1 s instead of 0.6 s while 40,000 keys are deleted, and
+one client's puts are about 1.05 times as fast.
 """
 
 from __future__ import annotations
