@@ -261,7 +261,11 @@ class MemberLoop:
         self.on_turn()
         busy = False
         if core.applier.busy and self._applies_now(stored):
-            busy = self._apply_due = core.apply_slice()
+            waiting = len(core.proposals)
+            busy = core.apply_slice()
+            self._apply_due = busy
+            if waiting == 1 and not core.proposals and core.applier.flush_responses is not None:
+                core.applier.flush_responses()  # There is no other response to batch it with.
         if core.recorder is not None:
             core.recorder.applied(core.applier.applied_index)
         if self._late_notices:
