@@ -10,7 +10,7 @@ from heapq import merge
 from http import HTTPStatus
 from itertools import starmap
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.errors import EtcdError
@@ -45,8 +45,6 @@ from kvstore.model.interface import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.interface import PRINCIPAL, CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
-
-T = TypeVar("T")
 
 _PART_BYTES: Final = 2048
 _FAILED: Final = "Failed to parse body"
@@ -152,7 +150,7 @@ async def _body(
     return b"".join([*parts, tail])
 
 
-def _drained(items: list[T]) -> Iterator[T]:
+def _drained(items: list[Any]) -> Iterator[Any]:
     """Yields a list's items and removes them, so that they are freed one at a time."""
     items.reverse()
     while items:
