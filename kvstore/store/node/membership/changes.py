@@ -26,7 +26,7 @@ from kvstore.store.node.membership.checks import (
     member_id_of,
 )
 from kvstore.store.node.membership.propagation import MembershipPropagation
-from kvstore.store.node.peer_rpc import PROMOTE, integer_of
+from kvstore.store.node.peer_rpc import PROMOTE, Handler, integer_of
 from kvstore.store.node.users import Users
 from kvstore.store.statemachine import MEMBER, ApplyResult, Member, Principal
 from kvstore.store.statemachine.command import CommandKind
@@ -52,7 +52,7 @@ class Membership:
         self._node, self._users = node, users
         self._runtime, self._core = runtime, runtime.core
         self.id, self.timing = runtime.cluster_id, runtime.timing
-        self.register_rpc = runtime.register_rpc
+        self.register_rpc: Callable[[str, Handler], None] = runtime.register_rpc
         self.reject_leaderless_writes = runtime.core.reject_leaderless_writes
         self.propagation = MembershipPropagation(node, runtime)
         self.register_rpc(PROMOTE, lambda request: self.promote_on_leader(integer_of(request)))
