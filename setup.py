@@ -37,7 +37,8 @@ COMPILED = {
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
     "kvstore/store/statemachine/znodes": "commands paths payloads reads records transaction",
     "kvstore/store/watch": "events hub index",
-    "kvstore/store/node": "results applier loop member peer_rpc callbacks stages threads",
+    "kvstore/store/node": "results applier loop member peer_rpc callbacks stages threads "
+    "log_memory",
     "kvstore/store/node/reads": "read_index queue",
     "kvstore/store/node/replication": "commit_notices deferred",
     "kvstore/store/node/writes": "busy_polling early_responses proposals",
@@ -56,7 +57,7 @@ COMPILED = {
     "kvstore/extensions/consul/http": "body_fields filtering request response row_filter",
     "kvstore/extensions/consul/kv": "index watches endpoints operations store",
     "kvstore/extensions/consul/sessions": "endpoints",
-    "kvstore/extensions/consul/acl": "__init__",
+    "kvstore/extensions/consul/acl": "access",
     "kvstore/frontends/http": "authentication connection fast_path messages replays",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "instance_data keys services",

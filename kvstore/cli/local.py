@@ -130,7 +130,7 @@ def _check_frontend_ports(nodes: int) -> frozenset[str]:
 
 def _make_certificates(directory: Path) -> None:
     """Creates the certificates on the first start, and renews expiring ones on later starts."""
-    from kvstore.security.certificates import LOOPBACK
+    from kvstore.security.hosts import LOOPBACK
     from kvstore.security.pem_files import BadFileError
 
     try:

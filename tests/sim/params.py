@@ -363,9 +363,11 @@ def _members(params: Params, rng: Prng) -> None:
         # Otherwise followers catch up from the log on disk and rarely need a snapshot.
         params.choices["log.forgotten"] = 10_000
     if log.chance(1, 4):
-        params.bounds["kvstore.store.node.applier.MAX_RAFT_LOG_BYTES"] = log.pick((1_000, 50_000))
+        params.bounds["kvstore.store.node.log_memory.MAX_RAFT_LOG_BYTES"] = log.pick(
+            (1_000, 50_000)
+        )
     if log.chance(1, 2):
-        params.bounds["kvstore.store.node.applier.REPLICATED_LOG_BYTES"] = 2_000
+        params.bounds["kvstore.store.node.log_memory.REPLICATED_LOG_BYTES"] = 2_000
     sweep = rng.fork("sweep")
     if sweep.chance(1, 2):
         # Otherwise simulated stores are too small to use the key-order sweep.

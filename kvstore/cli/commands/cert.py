@@ -161,7 +161,8 @@ def _file_errors() -> Iterator[None]:
 
 def _hosts(pki: PkiDirectory, requested: Sequence[str], *, interactive: bool) -> tuple[str, ...]:
     """Returns the hosts to put in server certificates, always including the loopback names."""
-    from kvstore.security.certificates import LOOPBACK, local_hosts, normalize_host
+    from kvstore.security.certificates import normalize_host
+    from kvstore.security.hosts import LOOPBACK, local_hosts
 
     existing = pki.hosts()
     if not requested and existing:

@@ -12,7 +12,7 @@ from kvstore.client import lazy
 if TYPE_CHECKING:
     from kvstore.client.recipes.barrier import BarrierRecipe, DoubleBarrierRecipe
     from kvstore.client.recipes.counter import CounterRecipe, Number
-    from kvstore.client.recipes.holder import HolderRecipe, PartyRecipe
+    from kvstore.client.recipes.holder import HolderRecipe
     from kvstore.client.recipes.lock import (
         ExclusiveRecipe,
         LeadershipRecipe,
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         PartitionState,
         divide,
     )
+    from kvstore.client.recipes.party import PartyRecipe
     from kvstore.client.recipes.queue import PRIORITY_DEFAULT, LockingQueueRecipe, QueueRecipe
     from kvstore.client.recipes.steps import (
         UNLIMITED,
@@ -127,6 +128,7 @@ _MODULES = (
     "steps",
     "wait_queue",
     "holder",
+    "party",
     "lock",
     "maintenance",
     "tree",

@@ -52,7 +52,7 @@ from kvstore.client.retry import backoff_s
 from kvstore.client.transport.forks import reset_in_child
 from kvstore.client.txn import Compare, CreateRevision
 
-__all__ = ("Clock", "HolderBase", "HolderRecipe", "PartyRecipe")
+__all__ = ("Clock", "HolderBase", "HolderRecipe")
 
 logger = logging.getLogger("kvstore.client")
 
@@ -386,33 +386,3 @@ class HolderBase(Generic[H_co]):
     def cancel(self) -> None:
         """Interrupts a wait in another thread or task, which then raises `LockCanceledError`."""
         self._recipe.cancel()
-
-
-# ---- party --------------------------------------------------------------------------------------
-# Party recipe: a group in which each membership lasts as long as its lease.
-
-
-class PartyRecipe(HolderRecipe):
-    """One member of a party. Its key is NAME/LEASE, with the identifier as the value."""
-
-    kind = "membership of"
-
-    def join(self, timeout: float | None = None) -> RecipeGenerator[None]:
-        """Joins the party, or rejoins after a lost lease. Does nothing if already a member.
-
-        Args:
-            timeout: Maximum wait in seconds, or None for no limit beyond the client's timeout.
-
-        Raises:
-            LockTimeoutError: The timeout expired.
-        """
-        if not self.held:
-            yield from self.enter(self.take_own_key, timeout)
-
-    def part(self) -> RecipeGenerator[None]:
-        """Leaves the party. Does nothing if not a member."""
-        return self.leave()
-
-    def members(self) -> RecipeGenerator[tuple[Contender, ...]]:
-        """Returns the current members, in order of joining."""
-        return self.contenders()

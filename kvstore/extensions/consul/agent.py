@@ -17,7 +17,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from kvstore.base.parsing.go_values import BadValueError, parse_bool
-from kvstore.extensions.consul.acl import (
+from kvstore.extensions.consul.acl.access import (
     Authorizer,
     is_service_visible,
     is_visible,

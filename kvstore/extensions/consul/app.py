@@ -23,6 +23,7 @@ from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
+from kvstore.extensions.consul.autopilot import AutopilotEndpoints
 from kvstore.extensions.consul.catalog.endpoints import CatalogEndpoints
 from kvstore.extensions.consul.catalog.health import HealthEndpoints
 from kvstore.extensions.consul.catalog.lookups import ServiceReader
@@ -30,7 +31,7 @@ from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, NameReservedE
 from kvstore.extensions.consul.catalog.registration import Registrar
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.checks.expiry import CheckReaper
-from kvstore.extensions.consul.cluster import AutopilotEndpoints, ClusterEndpoints
+from kvstore.extensions.consul.cluster import ClusterEndpoints
 from kvstore.extensions.consul.events import EventEndpoints
 from kvstore.extensions.consul.http.forwarding import DatacenterForwarder, WrongDatacenterError
 from kvstore.extensions.consul.http.request import ConsulRequest

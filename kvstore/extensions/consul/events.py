@@ -18,10 +18,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
-    Authorizer,
-    is_record_visible,
-)
+from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import serialize
 from kvstore.extensions.consul.http.filtering import Pattern, PatternError
 from kvstore.extensions.consul.http.request import ConsulRequest

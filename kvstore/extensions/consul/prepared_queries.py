@@ -17,9 +17,7 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
-    Authorizer,
-)
+from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.lookups import ServiceReader
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter

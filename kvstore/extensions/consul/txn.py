@@ -15,9 +15,7 @@ from typing import Any, Final
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
-    Authorizer,
-)
+from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog import operations as catalog_operations
 from kvstore.extensions.consul.catalog.operations import (
     ObjectOperation,

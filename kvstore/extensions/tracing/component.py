@@ -4,27 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, Final
 
 from kvstore.base.async_interface import load
-from kvstore.errors import Code, EtcdError
 from kvstore.extensions.tracing.flags import TracingConfig
-from kvstore.extensions.tracing.requests import RequestTrace, Sampler
-from kvstore.frontends.grpc.interface import (
-    AwaitableCall,
-    Call,
-    Method,
-    MethodTable,
-    StreamHandler,
-    StreamMethod,
-    UnaryHandler,
-    UnaryMethod,
-    UnaryResult,
-)
+from kvstore.extensions.tracing.grpc_calls import trace_methods
+from kvstore.extensions.tracing.requests import Sampler
 from kvstore.server.interface import ComponentContext
-from kvstore.store.node.interface import TraceScope
 
 _LOG = logging.getLogger(__name__)
 
@@ -57,108 +44,3 @@ async def tracing(config: TracingConfig, context: ComponentContext) -> AsyncIter
         yield
     finally:
         await asyncio.to_thread(exporter.close)
-
-
-# ---- grpc calls ---------------------------------------------------------------------------------
-# Traces unary and server-streaming gRPC calls by wrapping the handlers in the method table.
-
-
-_SERVER_ERRORS: Final = frozenset(
-    (
-        Code.UNKNOWN,
-        Code.DEADLINE_EXCEEDED,
-        Code.UNIMPLEMENTED,
-        Code.INTERNAL,
-        Code.UNAVAILABLE,
-        Code.DATA_LOSS,
-    )
-)
-"""The status codes that mark a server span as failed in OpenTelemetry's conventions."""
-
-
-def trace_methods(table: MethodTable, sampler: Sampler) -> None:
-    """Wraps the table's handlers. In-process calls belong to the span of their HTTP request."""
-    for method in table:
-        if isinstance(method, UnaryMethod):
-            method.handler = _unary(method, sampler)
-        elif isinstance(method, StreamMethod):
-            method.handler = _stream(method, sampler)
-
-
-class _Span:
-    """The span of one call."""
-
-    def __init__(self, trace: RequestTrace, method: Method, call: Call) -> None:
-        self.trace = trace
-        self._method = method
-        self._call = call
-
-    def finish(self, error: BaseException | None) -> None:
-        """Records the status code. Error messages are omitted, because they can quote requests."""
-        if self._call.cancelled or isinstance(error, asyncio.CancelledError | GeneratorExit):
-            code = Code.CANCELLED
-        elif error is None:
-            code = Code.OK
-        else:
-            code = error.code if isinstance(error, EtcdError) else Code.INTERNAL
-        method = self._method
-        attributes: dict[str, int | str] = {
-            "rpc.system": "grpc",
-            "rpc.service": method.service,
-            "rpc.method": method.name,
-            "rpc.grpc.status_code": int(code),
-        }
-        self.trace.finish(method.path[1:], attributes, failed=code in _SERVER_ERRORS)
-
-
-def _unary(method: UnaryMethod, sampler: Sampler) -> UnaryHandler:
-    handler, sample = method.handler, sampler.sample
-
-    def traced(call: Call) -> UnaryResult:
-        trace = None if isinstance(call, AwaitableCall) else sample(call.metadata)
-        if trace is None:
-            return handler(call)
-        span, outer = _Span(trace, method, call), call.observer
-
-        def observe(source: Call, body: bytes, error: EtcdError | None) -> None:
-            span.finish(error)
-            if outer is not None:
-                outer(source, body, error)
-
-        # The transport ends every unary call with `reply`, `fail` or `cancel`.
-        call.observer = observe
-        with TraceScope((trace,)):
-            result = handler(call)
-        return result if result is None or isinstance(result, bytes) else _await(result, trace)
-
-    return traced
-
-
-async def _await(response: Coroutine[Any, Any, bytes], trace: RequestTrace) -> bytes:
-    with TraceScope((trace,)):
-        return await response
-
-
-def _stream(method: StreamMethod, sampler: Sampler) -> StreamHandler:
-    handler = method.handler
-
-    async def relay(call: Call, span: _Span) -> AsyncIterator[bytes]:
-        try:
-            with TraceScope((span.trace,)):
-                messages = handler(call)
-                try:
-                    async for message in messages:
-                        yield message
-                finally:
-                    if isinstance(messages, AsyncGenerator):
-                        await messages.aclose()
-        except BaseException as error:
-            span.finish(error)
-            raise
-        span.finish(None)
-
-    def traced(call: Call) -> AsyncIterator[bytes]:
-        trace = None if isinstance(call, AwaitableCall) else sampler.sample(call.metadata)
-        return handler(call) if trace is None else relay(call, _Span(trace, method, call))
-
-    return traced

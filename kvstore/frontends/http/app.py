@@ -5,17 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import math
 import resource
 import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from http import HTTPStatus
-from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
-from prometheus_client import Metric
-from prometheus_client.samples import Sample
 
 from kvstore.base.extension import installed
 from kvstore.base.metric_aliases import with_aliases
@@ -24,7 +20,7 @@ from kvstore.base.versions import build_id
 from kvstore.frontends.http.api_base import plain_text
 from kvstore.frontends.http.collectors import NodeCollector, OsCollector
 from kvstore.frontends.http.cross_origin import host_check
-from kvstore.frontends.http.headers import header_list, quality_of
+from kvstore.frontends.http.exposition import Exposition
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.frontends.http.messages import add_header_lines, new_application
 from kvstore.store.node.node import Node
@@ -250,77 +246,3 @@ def _metrics_handler(node: Node) -> Handler:
         return exposition.respond(request, families)
 
     return metrics
-
-
-# ---- exposition ---------------------------------------------------------------------------------
-# Renders metrics in the Prometheus text format or OpenMetrics, as the scraper requests.
-#
-# The client library takes 40 µs per line, and a scrape has over a thousand lines, one per method
-# and status code. The renderer caches each line's name and labels, which never change.
-
-
-TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
-OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
-
-_TEXT_TYPES: Final = {"unknown": "untyped", "info": "gauge", "stateset": "gauge"}
-
-
-def negotiate_type(accept: str) -> str:
-    """Returns the content type for an Accept header: OpenMetrics if the scraper prefers it,
-    otherwise text."""
-    quality = quality_of(accept, "application/openmetrics-text")
-    is_named = quality > 0 and "application/openmetrics-text" in accept.lower()
-    return OPENMETRICS if is_named and quality >= quality_of(accept, "text/plain") else TEXT
-
-
-class Exposition:
-    """Renders the metrics of one registry."""
-
-    def __init__(self) -> None:
-        self._prefixes: dict[tuple[str, ...], str] = {}
-
-    def respond(self, request: web.Request, families: Iterable[Metric]) -> web.Response:
-        """Returns the metric families in the format that the scraper prefers."""
-        content_type = negotiate_type(header_list(request.headers, "Accept"))
-        headers = {"Content-Type": content_type, "Vary": "Accept"}
-        return web.Response(body=self.write(families, content_type), headers=headers)
-
-    def write(self, families: Iterable[Metric], content_type: str) -> bytes:
-        """Renders all metric families in the format of `content_type`."""
-        openmetrics = content_type == OPENMETRICS
-        lines: list[str] = []
-        for family in families:
-            name, kind = family.name, family.type
-            text = family.documentation.replace("\\", r"\\").replace("\n", r"\n")
-            if openmetrics:
-                text = text.replace('"', r"\"")
-            else:
-                name += {"counter": "_total", "info": "_info"}.get(kind, "")
-                kind = _TEXT_TYPES.get(kind, kind)
-            lines += (f"# HELP {name} {text}", f"# TYPE {name} {kind}")
-            lines += [self._line_prefix(each) + _number(each.value) for each in family.samples]
-        lines.append("# EOF\n" if openmetrics else "")
-        return "\n".join(lines).encode()
-
-    def _line_prefix(self, sample: Sample) -> str:
-        key = (sample.name, *sample.labels.values())
-        prefix = self._prefixes.get(key)
-        if prefix is None:
-            labels = sorted(sample.labels.items())
-            pairs = ",".join(f'{name}="{_escaped(text)}"' for name, text in labels)
-            prefix = self._prefixes[key] = (
-                f"{sample.name}{{{pairs}}} " if pairs else f"{sample.name} "
-            )
-        return prefix
-
-
-def _escaped(text: str) -> str:
-    return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
-
-
-def _number(value: float) -> str:
-    if value == 0:
-        return "0"
-    if math.isfinite(value):
-        return str(int(value)) if value == int(value) else repr(float(value))
-    return "NaN" if math.isnan(value) else "+Inf" if value > 0 else "-Inf"

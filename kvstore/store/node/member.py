@@ -45,12 +45,13 @@ from kvstore.errors import (
     TOO_MANY_REQUESTS,
     EtcdError,
 )
-from kvstore.store.node.applier import Applier, LogMemory
+from kvstore.store.node.applier import Applier
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.leases.checkpoints import LeaseCheckpointer
 from kvstore.store.node.leases.deadlines import Lessor
 from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
+from kvstore.store.node.log_memory import LogMemory
 from kvstore.store.node.reads.queue import Read, ReadJobs
 from kvstore.store.node.reads.read_index import ReadRounds
 from kvstore.store.node.stages import StageRecorder

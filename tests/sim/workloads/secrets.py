@@ -48,5 +48,5 @@ def replacements(rng: Prng) -> Sequence[tuple[str, Any]]:
         ("kvstore.extensions.zookeeper.session.secrets", passwords),
         ("kvstore.security.passwords._load_bcrypt", library),
         ("kvstore.frontends.grpc.services.auth.new_letters", new_letters),
-        ("kvstore.frontends.grpc.services.auth.new_secret", lambda: f"kvstore-{new_letters()}"),
+        ("kvstore.frontends.grpc.services.tokens.new_secret", lambda: f"kvstore-{new_letters()}"),
     )

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
 from prometheus_client.parser import text_string_to_metric_families as plain
 
-from kvstore.frontends.http.app import OPENMETRICS, TEXT, Exposition, negotiate_type
+from kvstore.frontends.http.exposition import OPENMETRICS, TEXT, Exposition, negotiate_type
 
 PROMETHEUS = (
     "application/openmetrics-text;version=1.0.0;q=0.5,application/openmetrics-text;version=0.0.1;"

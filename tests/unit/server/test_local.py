@@ -18,7 +18,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.cli.local import local
-from kvstore.security.certificates import LOOPBACK
+from kvstore.security.hosts import LOOPBACK
 from kvstore.security.secret_encryption import SecretCipher
 from kvstore.server.config import build_config
 from kvstore.server.local import (

@@ -10,7 +10,7 @@ from uuid import NAMESPACE_URL, uuid5
 
 from kvstore.base.audit_notes import note, note_kind
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import ANONYMOUS_ID, Authorizer
+from kvstore.extensions.consul.acl.access import ANONYMOUS_ID, Authorizer
 from kvstore.extensions.consul.acl.rules import NAMED, UNNAMED
 from kvstore.extensions.consul.acl.store import (
     ID_FIELDS,

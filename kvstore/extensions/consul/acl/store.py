@@ -23,7 +23,7 @@ import msgpack
 
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import ANONYMOUS_ID
+from kvstore.extensions.consul.acl.access import ANONYMOUS_ID
 from kvstore.extensions.consul.acl.rules import (
     node_identity,
     parse_rules,

@@ -8,10 +8,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from kvstore.base.audit_notes import note_kind
-from kvstore.extensions.consul.acl import (
-    is_visible,
-    rules_of,
-)
+from kvstore.extensions.consul.acl.access import is_visible, rules_of
 from kvstore.extensions.consul.catalog.lookups import (
     EVERYTHING,
     ServiceReader,

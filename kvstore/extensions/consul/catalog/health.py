@@ -6,7 +6,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
-from kvstore.extensions.consul.acl import is_service_visible, rules_of
+from kvstore.extensions.consul.acl.access import is_service_visible, rules_of
 from kvstore.extensions.consul.catalog.lookups import (
     EVERYTHING,
     ServiceReader,

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 from kvstore.base.parsing import fast_json
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
+from kvstore.extensions.consul.acl.access import (
     is_instance_visible,
     is_service_visible,
     is_visible,

@@ -19,9 +19,7 @@ from typing import TypeAlias, TypeVar
 
 from kvstore.base.audit_notes import note
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.extensions.consul.acl import (
-    Authorizer,
-)
+from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.catalog.node_keys import NodeUpdate as ChangeNode
 from kvstore.extensions.consul.catalog.nodes import ALIVE, ALIVE_AGENT, MAINTENANCE, ConsulNode

@@ -12,9 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
-    is_instance_visible,
-)
+from kvstore.extensions.consul.acl.access import is_instance_visible
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.catalog.rows import health_row, service_row
 from kvstore.extensions.consul.catalog.view import ConsulView

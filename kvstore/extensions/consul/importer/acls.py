@@ -25,7 +25,7 @@ from kvstore.cli.service_output.interface import print_notes
 from kvstore.client.aio import AsyncClient
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.errors import Code, EtcdError
-from kvstore.extensions.consul.acl import ANONYMOUS_ID
+from kvstore.extensions.consul.acl.access import ANONYMOUS_ID
 from kvstore.extensions.consul.acl.rules import parse_rules
 from kvstore.extensions.consul.acl.store import HIDDEN, ID_FIELDS, LINK_FIELDS, RESERVED, Fields
 from kvstore.extensions.consul.http.body_fields import ACL_RECORDS, read

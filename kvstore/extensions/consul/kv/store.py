@@ -26,10 +26,7 @@ from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
-    Authorizer,
-    is_record_visible,
-)
+from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import joined
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, bytes_of, to_api_error
 from kvstore.extensions.consul.kv.index import KeyIndex

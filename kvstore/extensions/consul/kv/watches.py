@@ -20,9 +20,7 @@ from typing import Any, Final
 
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
-    rules_of,
-)
+from kvstore.extensions.consul.acl.access import rules_of
 from kvstore.extensions.consul.http.long_poll import BatchWaker, Waiters, completed_wait
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult

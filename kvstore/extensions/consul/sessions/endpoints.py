@@ -12,10 +12,7 @@ from kvstore.base.audit_notes import note_kind
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
-    Authorizer,
-    is_record_visible,
-)
+from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import serialize
 from kvstore.extensions.consul.catalog.nodes import ALIVE
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of

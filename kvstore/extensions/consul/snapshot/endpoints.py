@@ -12,9 +12,7 @@ from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import (
-    Authorizer,
-)
+from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, to_api_error

@@ -1,4 +1,4 @@
-"""The Auth and Tokens services: login, users and roles as in etcd, and long-lived tokens."""
+"""The Auth service: login, users and roles, as in etcd."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import logging
 from functools import partial
 from typing import Final
 
-import msgpack
 from google.protobuf.message import Message
 
 from kvstore.errors import (
@@ -24,12 +23,11 @@ from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.member_barrier import MemberBarrier
 from kvstore.frontends.grpc.service import GrpcService, rpc
-from kvstore.model.names import ValidationError
-from kvstore.pb import auth_pb2, tokens_pb2
+from kvstore.pb import auth_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.security.passwords import Passwords
 from kvstore.security.settings import LoginConfig
-from kvstore.security.tokens import digest_of, new_letters, new_secret
+from kvstore.security.tokens import digest_of, new_letters
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import ROOT, AuthChange, Permission, normalize_hash
 
@@ -170,49 +168,6 @@ class AuthService(GrpcService):
         await self._node.linearize()
         await self._interceptors.require_admin(call.principal)
         return pb.AuthRoleListResponse(roles=sorted(self._node.users.state.roles))
-
-
-# ---- tokens -------------------------------------------------------------------------------------
-# The Tokens service: long-lived tokens for applications that cannot log in repeatedly.
-
-
-class TokenService(GrpcService):
-    """Implements kvstore.auth.v1.Tokens."""
-
-    path = "/kvstore.auth.v1.Tokens/"
-
-    @rpc("Create")
-    async def create(
-        self, request: tokens_pb2.CreateTokenRequest, call: Call
-    ) -> tokens_pb2.CreateTokenResponse:
-        """Creates a token. The secret is returned only once, because the cluster stores only its
-        hash."""
-        if not request.name:
-            raise ValidationError("the token name is required")
-        await self._interceptors.require_valid_user(call.principal)
-        secret = new_secret()
-        payload = msgpack.packb([request.name, request.user or request.name, digest_of(secret)])
-        await self._node.users.change(AuthChange.TOKEN_CREATE, payload, call.principal)
-        return tokens_pb2.CreateTokenResponse(secret=secret)
-
-    @rpc("Revoke")
-    async def revoke(self, request: tokens_pb2.RevokeTokenRequest, call: Call) -> bytes:
-        """Revokes a token."""
-        await self._interceptors.require_valid_user(call.principal)
-        await self._node.users.change(
-            AuthChange.TOKEN_REVOKE, msgpack.packb(request.name), call.principal
-        )
-        return b""
-
-    @rpc("List")
-    async def list(
-        self, _request: tokens_pb2.ListTokensRequest, _call: Call
-    ) -> tokens_pb2.ListTokensResponse:
-        """Lists the names and users of all tokens, without their secrets."""
-        tokens = sorted(self._node.users.state.tokens.values())
-        return tokens_pb2.ListTokensResponse(
-            tokens=[tokens_pb2.Token(name=it.name, user=it.user) for it in tokens]
-        )
 
 
 # ---- logins -------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.member_barrier import MemberBarrier
 from kvstore.frontends.grpc.metrics import GrpcCollector
 from kvstore.frontends.grpc.raft_position import serve_position
-from kvstore.frontends.grpc.services.auth import AuthService, PasswordLogin, TokenService
+from kvstore.frontends.grpc.services.auth import AuthService, PasswordLogin
 from kvstore.frontends.grpc.services.cluster import ClusterService
 from kvstore.frontends.grpc.services.election import ElectionService
 from kvstore.frontends.grpc.services.health import HealthService
@@ -23,6 +23,7 @@ from kvstore.frontends.grpc.services.maintenance import MaintenanceService
 from kvstore.frontends.grpc.services.reflection import ReflectionService
 from kvstore.frontends.grpc.services.registry import RegistryApi
 from kvstore.frontends.grpc.services.secrets import SecretService
+from kvstore.frontends.grpc.services.tokens import TokenService
 from kvstore.frontends.grpc.services.watch import WatchService
 from kvstore.registry.service import RegistryService
 from kvstore.security.settings import LoginConfig

@@ -13,7 +13,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from kvstore.errors import TIMEOUT, Code, EtcdError
 from kvstore.extensions.tracing import config, requests
-from kvstore.extensions.tracing.component import trace_methods
+from kvstore.extensions.tracing.grpc_calls import trace_methods
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler, sampled_flag
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.server.settings import UsageError, read_settings

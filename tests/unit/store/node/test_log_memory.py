@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.store.node.applier import LogMemory
 from kvstore.store.node.limits import MAX_RAFT_LOG_BYTES, REPLICATED_LOG_BYTES
+from kvstore.store.node.log_memory import LogMemory
 from raft.config import Config
 from raft.node import RaftNode
 from raft.types import ConfState, Entry, HardState

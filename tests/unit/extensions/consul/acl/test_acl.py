@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, EtcdError
-from kvstore.extensions.consul.acl import ANONYMOUS_ID
+from kvstore.extensions.consul.acl.access import ANONYMOUS_ID
 from kvstore.extensions.consul.acl.rules import parse_rules
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.authentication import HttpAuthenticator

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.extensions.audit.http_requests import audit_middleware
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.acl import ANONYMOUS_ID
+from kvstore.extensions.consul.acl.access import ANONYMOUS_ID
 from kvstore.extensions.consul.acl.rules import service_identity
 from kvstore.extensions.consul.acl.store import AclStore
 from kvstore.extensions.consul.app import make_app
