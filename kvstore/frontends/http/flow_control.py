@@ -186,6 +186,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
             self._lower.close()
 
     def abort(self) -> None:
+        self._uncork()
         self._release()
         self._closing = True
         self._lower.abort()

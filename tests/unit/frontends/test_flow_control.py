@@ -227,3 +227,15 @@ async def test_corked_writes_are_joined_and_stay_in_order() -> None:
     transport.write(b"HTTP")
     transport.close()
     assert written == [b"ab", b"ab", large, b"ab", b"H", b"TTP"]
+
+
+@on_loop
+async def test_abort_sends_corked_writes_first() -> None:
+    """A client whose relayed response is truncated still gets the status line."""
+    lower = Mock(is_closing=lambda: False)
+    transport = FlowControl(asyncio.Protocol())
+    transport.connection_made(lower)
+    transport.cork()
+    transport.write(b"HTTP")
+    transport.abort()
+    assert lower.method_calls[-2:] == [("write", (b"HTTP",), {}), ("abort", (), {})]
