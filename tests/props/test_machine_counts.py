@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from kvstore.store.statemachine import StateMachine, StateView, run
+from kvstore.store.statemachine import Job, StateMachine, StateView, run
 from kvstore.store.statemachine.reads.key_counts import LiveCounts
 from kvstore.store.statemachine.tables import range_bounds
 from tests.props.example_counts import examples
@@ -26,6 +26,7 @@ _KEYS += [b"\0", b"0\0", b"07\0", b"07\0\xff", b"3" * 30, b"3" * 30 + b"4", b"\x
 _ENDS = [b"\0", b"", b"\xff\xff", *_KEYS]
 _BOUNDS = {
     "COUNT_SEGMENTS": 12,
+    "COUNT_EXACT_SEGMENTS": 8,
     "COUNT_CHANGES": 4,
     "COUNT_BOUNDARY_BYTES": 20,
     "COUNT_RANGE_KEYS": 3,
@@ -108,3 +109,22 @@ def test_cached_counts_match_full_scan(seed: int, length: int) -> None:
             assert len(live._deltas) == len(live._revisions) < 8
         for count in counts:
             count.finish()
+
+
+@pytest.mark.parametrize("is_paging", [False, True])
+def test_short_counts_do_not_fragment_an_enclosing_range(is_paging: bool) -> None:
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    keys = [b"%03d" % number for number in range(200)]
+    bench.apply_all(PutRequest(key=key) for key in keys)
+    live = LiveCounts(bench.machine.revision)
+    limits = {"COUNT_EXACT_SEGMENTS": 8, "COUNT_RANGE_KEYS": 1}
+    with bench.machine.view() as view, patch.multiple(LiveCounts.__module__, **limits):
+
+        def count(key: bytes, end: bytes) -> Job[int]:
+            return live.count(view._reader.txn, *range_bounds(key, end), view.revision)
+
+        assert run(count(b"0", b"2")) == len(keys)
+        for at, key in enumerate(keys):
+            assert run(count(key, b"2" if is_paging else b"")) == (200 - at if is_paging else 1)
+        slices = list(count(b"0", b"2"))
+        assert len(slices) <= 4

@@ -61,6 +61,9 @@ larger stores."""
 COUNT_RANGE_KEYS = 32
 """The minimum number of keys in a range that gets its own segment, counted as for
 RANGE_CACHE_KEYS."""
+COUNT_EXACT_SEGMENTS = 1_024
+"""With this many segments, short ranges get none, and counted ones are not split. Each split leaves
+a gap that the next count of an enclosing range must scan separately."""
 COUNT_BOUNDARY_BYTES = 512
 """The maximum key length for a segment boundary. With these limits, the counts take about 5 MB, or
 30 MB with long keys."""

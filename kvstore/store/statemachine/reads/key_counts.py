@@ -2,8 +2,8 @@
 
 The `keys` table is divided into segments of a few hundred keys. A segment's count is cached once it
 is known, and updated by every commit that creates or deletes a key in it. The count of a large
-range is then a sum. The first count scans the segments at its two ends and splits them there, so
-the next one scans nothing.
+range is then a sum. The first count scans the segments at its two ends. While there are few
+segments, it also splits them there, so the next one scans nothing.
 
 Recent creations and deletions are also tracked individually. This gives correct counts for a view
 that is older than the last commit, and for a count that spans many slices while writes continue.
@@ -20,6 +20,7 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     COUNT_BOUNDARY_BYTES,
     COUNT_CHANGES,
+    COUNT_EXACT_SEGMENTS,
     COUNT_RANGE_KEYS,
     COUNT_SEGMENT_KEYS,
     COUNT_SEGMENTS,
@@ -175,7 +176,12 @@ class LiveCounts:
         reached = edge if resume is None else resume
         # A short range is not worth its own segment.
         is_part = reached != stop or self._boundaries[after - 1] == start
-        if keep and (is_part or has_versions(found, COUNT_RANGE_KEYS)):
+        if len(self._boundaries) < COUNT_EXACT_SEGMENTS:
+            keep = keep and (is_part or has_versions(found, COUNT_RANGE_KEYS))
+        else:
+            is_long = is_part or len(found) >= self._segment_keys // 4
+            keep = keep and is_long and self._counts[after - 1] == _UNKNOWN
+        if keep:
             self._cache_count((start, reached), len(found), revision)
         return len(found), None if reached == stop else reached
 
