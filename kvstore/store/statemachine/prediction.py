@@ -31,7 +31,7 @@ from kvstore.store.statemachine.auth.permissions import ANONYMOUS
 from kvstore.store.statemachine.auth.principal import split
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.command import CommandKind, batch_length, decode
-from kvstore.store.statemachine.limits import ZNODE_KEYS_MAX
+from kvstore.store.statemachine.znodes.payloads import payload_weight
 from raft.types import Entry, EntryKind
 
 _SMALL_TXN_MAX: Final = 32
@@ -107,8 +107,7 @@ def keys_named(
     transaction may read a range if `is_cheap` accepts the request ID, key and range end. While
     the member `is_indexing` deleted keys, deleting a znode may have to pass its former children.
 
-    A ZooKeeper operation counts as one key. The others that it may change, its index entry and
-    counters, mostly share their pages with those of the neighboring operations.
+    For ZooKeeper operations, see `payload_weight`.
     """
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
     if command is None:
@@ -121,7 +120,7 @@ def keys_named(
     if kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH):
         return batch_length(payload)
     if kind == CommandKind.ZNODES:
-        return payload[0] // ZNODE_KEYS_MAX if payload and not is_indexing else 0
+        return payload_weight(payload) if payload and not is_indexing else 0
     try:
         if kind == CommandKind.DELETE_RANGE:
             return 0 if DeleteRangeRequest.FromString(payload).range_end else 1

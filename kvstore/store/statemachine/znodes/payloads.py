@@ -98,6 +98,18 @@ _SLICE_BYTES: Final = 64 * 1024
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
 }
+_SET_ACL_START: Final = bytes((0x90 + 1 + len(SetAcl._fields), _TAGS[SetAcl]))
+"""The array header and tag of an encoded SetAcl. Other fields can contain the same bytes."""
+
+
+def payload_weight(payload: bytes) -> int:
+    """Returns the number of keys that a payload counts as in a held batch, without decoding it.
+
+    An operation counts as one. The others that it may change, its index entry and counters, mostly
+    share their pages with those of the neighboring operations. All count if there may be a SetAcl,
+    because it rewrites up to a megabyte of data that is not in the payload.
+    """
+    return payload[0] if _SET_ACL_START in payload else payload[0] // ZNODE_KEYS_MAX
 
 
 def write_payload(

@@ -227,6 +227,13 @@ def test_invalid_names_are_not_listed() -> None:
         assert run(tree.children("/")) == ["zookeeper", "zz", "é"]
 
 
+def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
+    bench = TreeBench(store)
+    for last, weight in ((znodes.Check("/a"), 2), (znodes.SetAcl("/a", znodes.OPEN_ACL), 8)):
+        payload = znodes.writes_payload(PREFIX, 0, 1, (), [[znodes.SetData("/a", b"")], [last]])
+        assert keys_named(bench.entry(payload, kind=CommandKind.ZNODES)) == weight
+
+
 def test_long_entries_are_sliced_and_predict_only_their_final_revision(store: Store) -> None:
     bench = TreeBench(store)
     bench.open(1)
