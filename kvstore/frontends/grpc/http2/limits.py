@@ -119,7 +119,8 @@ ITERATION_BYTES = 1024 * 1024
 """Output bytes per connection and event loop iteration."""
 
 MESSAGE_COST_BYTES = 1024
-"""What each message of a session counts toward `ITERATION_BYTES`, in addition to its size."""
+"""What each message of a session counts toward `ITERATION_BYTES` and `DRAIN_BYTES`, in addition to
+its size."""
 
 ITERATION_STREAMS = 1024
 """Streams served per connection and event loop iteration: about 5 ms of work."""

@@ -239,12 +239,13 @@ class BidiCall(SendingStream):
             size = sender.send(messages)
             self._method.sent += len(messages)
             self._context.table.sent_bytes += size
-            self._connection.iteration_budget -= limits.MESSAGE_COST_BYTES * len(messages)
+            cost = limits.MESSAGE_COST_BYTES * len(messages)
+            self._connection.iteration_budget -= cost
             if sender.queued:
                 return sender.send_state()
             if self._unread:
                 self._deliver()
-            budget -= size
+            budget -= size + cost
         return SendState.MORE
 
     def _take(self, max_bytes: int) -> list[bytes]:

@@ -243,6 +243,27 @@ def test_stop_sends_goaway_and_waits_for_calls(uvloop: bool) -> None:
         stopped.result(5)
 
 
+def test_backlog_of_small_messages_does_not_starve_other_sessions() -> None:
+    window = 2**30
+    with running() as server, Raw(server.target, [(4, window)]) as raw:
+        raw.window_update(0, window)
+        raw.begin(1, "Reflect")
+        raw.begin(3, "Reflect")
+        assert raw.is_alive()
+        small = bytes(50)
+
+        def produce() -> None:
+            for session, count in zip(server.methods.sessions, (10_000, 1), strict=True):
+                session.held += [small] * count
+                session.writer.wake()
+
+        server.thread.call(produce)
+        ahead = 0
+        while (frame := raw.next(frames.HEADERS))[2] == 1:
+            ahead += len(frame[3]) // len(message(small))
+        assert ahead < 2_000
+
+
 def test_stop_fails_calls_after_grace_period() -> None:
     with running() as server, Raw(server.target, [(4, 0)]) as raw:
         raw.call(1, name="Keep")
