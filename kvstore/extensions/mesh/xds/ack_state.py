@@ -81,7 +81,7 @@ class AckState:
 
     def drop(self, name: str) -> None:
         """Records that the client no longer has a resource."""
-        for table in (self.sent, self.acked, self.nacks, self.due):
+        for table in (self.sent, self.acked, self.nacks, self.due, self.unresolved):
             table.pop(name, None)
 
     def mark_sent(self, nonce: str, versions: Mapping[str, str]) -> None:

@@ -82,3 +82,20 @@ def test_many_subscriptions_are_served_in_steps(kind: ResourceType, sotw: bool) 
             absent += push.removed
             request([*versions], push.nonce)
     assert present == existing and sorted(absent) == sorted(versions.keys() - existing)
+
+
+@pytest.mark.parametrize("sotw", [False, True])
+def test_canceled_subscriptions_are_not_retained(sotw: bool) -> None:
+    """A client that reads no responses keeps `next` from being called."""
+    kind = ResourceType.ENDPOINTS
+    session = (SotwSession if sotw else DeltaSession)(
+        lambda _: FakeResource("1"), lambda: (), lambda _: None
+    )
+    for at in range(2 * STEP_SUBSCRIPTIONS):
+        if sotw:
+            session.handle_request(SotwRequest(kind, [str(at)]))
+        else:
+            session.handle_request(DeltaRequest(kind, [str(at)], [str(at - 1)]))
+    assert list(session.states[kind].unresolved) == [str(at)]
+    push = session.next()
+    assert push and push.names == [str(at)]
