@@ -38,15 +38,17 @@ class Dependencies:
         }
         """The names of all needed resources, by type, and whether each is known not to exist."""
         self._leads_to: dict[Reference, tuple[Reference, ...]] = {}
-        self._missing: set[Reference] = set()
-        """Resources that have not been built yet, so their dependencies are unknown."""
+        self.unbuilt: Final[Mapping[ResourceType, set[str]]] = {
+            kind: set() for kind in ResourceType
+        }
+        """The names of resources that are not built yet, so their dependencies are unknown."""
         self.may_have_unused = False
         """Whether the set may contain resources that are no longer needed."""
 
     @property
     def is_complete(self) -> bool:
         """Whether all needed resources have been built."""
-        return not self._missing
+        return not any(self.unbuilt.values())
 
     def add(self, references: Iterable[Reference]) -> list[Reference]:
         """Adds resources and their transitive dependencies. Returns those that are new."""
@@ -60,7 +62,7 @@ class Dependencies:
             resource = self._lookup(each)
             self.names[each.type][each.name] = resource is not None and not resource.version
             if resource is None:
-                self._missing.add(each)
+                self.unbuilt[each.type].add(each.name)
             elif resource.refers_to:
                 self._leads_to[each] = resource.refers_to
                 pending += resource.refers_to
@@ -72,7 +74,7 @@ class Dependencies:
         resource = self._lookup(reference)
         if resource is None or reference.name not in self.names[reference.type]:
             return []
-        self._missing.discard(reference)
+        self.unbuilt[reference.type].discard(reference.name)
         self.names[reference.type][reference.name] = not resource.version
         before = self._leads_to.get(reference, ())
         if before == resource.refers_to:
@@ -100,5 +102,5 @@ class Dependencies:
         for each in dropped:
             del self.names[each.type][each.name]
             self._leads_to.pop(each, None)
-            self._missing.discard(each)
+            self.unbuilt[each.type].discard(each.name)
         return dropped

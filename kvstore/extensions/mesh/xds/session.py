@@ -234,7 +234,9 @@ class XdsSession(ABC):
         true, only resources that do not exist may be left for a later response."""
         versions: dict[str, str] = {}
         removed: list[str] = []
-        if (complete or len(state.due) > STEP_RESOURCES) and not self.dependencies.is_complete:
+        if (complete and not self.dependencies.is_complete) or (
+            len(state.due) > STEP_RESOURCES and self.dependencies.unbuilt[state.kind]
+        ):
             # Comparing again for each resource that is built would take quadratic time.
             return ResourceDiff(versions, removed, True)
         blocked = False

@@ -99,3 +99,16 @@ def test_canceled_subscriptions_are_not_retained(sotw: bool) -> None:
     assert list(session.states[kind].unresolved) == [str(at)]
     push = session.next()
     assert push and push.names == [str(at)]
+
+
+def test_many_endpoints_do_not_wait_for_other_types_to_be_built() -> None:
+    """After a member fails, a gateway requests everything again from an empty cache."""
+    session = DeltaSession(
+        lambda of: None if of == TABLE else FakeResource("1"), lambda: (), lambda _: None
+    )
+    names = [f"n{at}" for at in range(STEP_RESOURCES + 1)]
+    session.handle_request(DeltaRequest(ResourceType.ROUTES, (TABLE.name,)))
+    session.handle_request(DeltaRequest(ResourceType.ENDPOINTS, names))
+    while not (push := session.next()):
+        assert session.is_resolving
+    assert push.names == names[:-1]
