@@ -33,6 +33,9 @@ _ROOT: Final = b""
 _MARK: Final = b"\0"
 _CHAIN_LEVELS: Final = 128
 """The most levels of the trie that are read and compared together."""
+_LOOKUP_LEVELS: Final = 16
+"""A lookup tries to skip levels only at multiples of this depth, because a try costs as much as
+several single steps."""
 _node_id: Final = itemgetter(slice(ID_BYTES))
 _pointer_segment: Final = itemgetter(slice(ID_BYTES, -1))
 
@@ -122,7 +125,9 @@ class LongKeys:
             child = self._engine.get(at > 0, node + heads[-1] + _MARK)
             if child is None:
                 break
-            node = self._descend_chain(child, heads, _Bound(key, at + KEY_BYTES_MAX), None)[0]
+            node = child
+            if not len(heads) % _LOOKUP_LEVELS:
+                node = self._descend_chain(node, heads, _Bound(key, at + KEY_BYTES_MAX), None)[0]
         return node, at
 
     def delete(self, key: bytes) -> bool:
@@ -242,7 +247,8 @@ class LongKeys:
         Appends the segments to `heads`. Returns the node that it reaches, and the bounds there.
         """
         bounds = [each.key for each in (lower, upper) if each]
-        step = _CHAIN_LEVELS
+        # The first step is short, because a path may branch at every level.
+        step, growth = 2, 8
         while True:
             at = len(heads) * KEY_BYTES_MAX
             # Without a bound, the depth so far is the best estimate of what remains.
@@ -258,9 +264,9 @@ class LongKeys:
                 and all(each.startswith(path, at) for each in bounds)
             ):
                 heads += segments
-                node = values[levels - 1]
+                node, step = values[levels - 1], min(step * growth, _CHAIN_LEVELS)
             else:
-                step = levels // 2
+                step, growth = levels // 4, 1
 
     def _unused_id(self) -> int:
         last = self._engine.wrap(True, None)

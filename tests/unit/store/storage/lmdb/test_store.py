@@ -25,8 +25,9 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
     StoreFullError,
 )
-from kvstore.store.storage.limits import PREALLOCATE_BYTES_MAX
+from kvstore.store.storage.limits import KEY_BYTES_MAX, PREALLOCATE_BYTES_MAX
 from kvstore.store.storage.lmdb import store as lmdb_store
+from kvstore.store.storage.lmdb import txn as lmdb_txn
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import TableSpec
 
@@ -451,6 +452,7 @@ def test_file_and_copy_always_cover_last_page(path: Path) -> None:
 KILLED = """
 import sys
 from pathlib import Path
+from kvstore.store.storage.lmdb import txn as lmdb_txn
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import TableSpec
 store = LmdbStore(Path(sys.argv[1]), (TableSpec("plain"), TableSpec("long", long_keys=True)))
@@ -485,3 +487,22 @@ def test_killed_process_leaves_only_complete_transactions(path: Path) -> None:
     assert len(list(view.scan("plain"))) == view.count("plain")
     view.close()
     store.close()
+
+
+def test_long_key_that_branches_at_every_level_is_read_in_linear_time(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    levels = 60
+    keys = [b"a" * (KEY_BYTES_MAX * level) + b"b" for level in range(levels, 0, -1)]
+    counts: list[int] = []
+    records = lmdb_txn._Databases.records
+    with contextlib.closing(open_store(path)) as store, contextlib.closing(store.write()) as txn:
+        txn.put_many("long", ((key, b"v") for key in keys))
+        monkeypatch.setattr(
+            lmdb_txn._Databases,
+            "records",
+            lambda self, start, count: counts.append(count) or records(self, start, count),
+        )
+        assert txn.get("long", keys[0]) == b"v"
+        assert txn.seek("long", keys[0]) == (keys[0], b"v")
+    assert 0 < sum(counts) < 4 * levels
