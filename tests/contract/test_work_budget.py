@@ -836,6 +836,15 @@ def test_audit_log_counts_the_operations_that_it_omits(client: Client) -> None:
     assert (len(line["nodes"]), line["nodes_omitted"]) == (256, 44)
 
 
+def test_audit_log_describes_a_request_that_its_error_quotes(client: Client) -> None:
+    address = "request is too large"
+    assert not register(client, address=address)
+    until(
+        lambda: any(each.get("address") == address for each in client.member.audit_lines()),
+        "the registration is recorded with its fields",
+    )
+
+
 def test_pretty_transaction_results(client: Client) -> None:
     node = {"Node": {"Verb": "get", "Node": {"Node": "a"}}}
     assert client.consul("txn?pretty", [node, {"KV": {"Verb": "get-or-empty", "Key": "k"}}, node])

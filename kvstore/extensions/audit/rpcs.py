@@ -128,7 +128,8 @@ class _MethodAuditor:
         result = OK if error is None else result_of(error)
         if kind is None and result != DENIED:
             return
-        if error is not None and "request is too large" in error.message:
+        # Other messages may quote the request, so only the start counts.
+        if error and error.message.partition(": ")[2].startswith("request is too large"):
             payload = _UNPARSABLE  # parsing would take the time that the rejection saves
         request: Any = None
         fields: Fields = {}
