@@ -117,13 +117,14 @@ class TxnEndpoint:
                 for at, reason in sorted(failed, key=itemgetter(0))
             ]
             return ConsulResult({"Results": None, "Errors": errors}, status=HTTPStatus.CONFLICT)
+        entries = _drained(outcome.results)
         # Compiled, a generator expression would build all of them at once.
         pairs = starmap(
             lambda at, entry, value: (
                 keys[at][0],
                 {"KV": entry.to_json(with_value=value, revision=revision)},
             ),
-            _drained(outcome.results),
+            entries,
         )
         fields: dict[str, Any] = {"Results": [], "Errors": None}
         if all(each.verb in READING for each in operations):
