@@ -82,3 +82,33 @@ def test_many_subscriptions_are_served_in_steps(kind: ResourceType, sotw: bool) 
             absent += push.removed
             request([*versions], push.nonce)
     assert present == existing and sorted(absent) == sorted(versions.keys() - existing)
+
+
+@pytest.mark.parametrize("sotw", [False, True])
+def test_canceled_subscriptions_are_not_retained(sotw: bool) -> None:
+    """A client that reads no responses keeps `next` from being called."""
+    kind = ResourceType.ENDPOINTS
+    session = (SotwSession if sotw else DeltaSession)(
+        lambda _: FakeResource("1"), lambda: (), lambda _: None
+    )
+    for at in range(2 * STEP_SUBSCRIPTIONS):
+        if sotw:
+            session.handle_request(SotwRequest(kind, [str(at)]))
+        else:
+            session.handle_request(DeltaRequest(kind, [str(at)], [str(at - 1)]))
+    assert list(session.states[kind].unresolved) == [str(at)]
+    push = session.next()
+    assert push and push.names == [str(at)]
+
+
+def test_many_endpoints_do_not_wait_for_other_types_to_be_built() -> None:
+    """After a member fails, a gateway requests everything again from an empty cache."""
+    session = DeltaSession(
+        lambda of: None if of == TABLE else FakeResource("1"), lambda: (), lambda _: None
+    )
+    names = [f"n{at}" for at in range(STEP_RESOURCES + 1)]
+    session.handle_request(DeltaRequest(ResourceType.ROUTES, (TABLE.name,)))
+    session.handle_request(DeltaRequest(ResourceType.ENDPOINTS, names))
+    while not (push := session.next()):
+        assert session.is_resolving
+    assert push.names == names[:-1]
