@@ -28,7 +28,7 @@ def test_a_gevent_worker_resolves_and_locks(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = [sys.executable, "-m", "gunicorn", "--worker-class=gevent", *flags]
-        command += [f"--bind=fd://{listener.fileno()}", f"--pythonpath={ROOT}/tests/process"]
+        command += [f"--bind=fd://{listener.fileno()}", f"--pythonpath={ROOT}/tests/process/client"]
         server = subprocess.Popen(
             [*command, "--no-control-socket", "gevent_app:application"],
             cwd=tmp_path,

@@ -86,6 +86,7 @@ def write_to_store(p: StubProcess, table: str, key: bytes, record: bytes | None)
         txn.put(table, key, record)
     txn.commit()
     txn.close()
+    p.machine._cache.committed(None, p.machine.revision)  # so that reads see the change
 
 
 def replace_pair(p: StubProcess, key: bytes, revision: int, value: bytes) -> None:
