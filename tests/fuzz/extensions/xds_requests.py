@@ -47,6 +47,8 @@ def _feed(sotw: bool) -> Feed:
         if stream.client is None:
             raise RejectedError("no response")
         stream.close()
+        while not cache.is_idle:
+            cache.work()
         assert len(cache) == 0
 
     return feed

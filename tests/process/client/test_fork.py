@@ -559,7 +559,7 @@ watch, lines, target = client.watch(NAME), {}, None
 
 def trace(frame, event, _):
     code = frame.f_code
-    if "client/fork" not in code.co_filename or code.co_name in ("_before", "_around_fork"):
+    if "transport/fork" not in code.co_filename or code.co_name in ("_before", "_around_fork"):
         return None
     if event == "line" and os.getpid() == parent:
         lines[code, frame.f_lineno] = None
