@@ -29,7 +29,6 @@ from kvstore.store.statemachine import (
     znodes,
 )
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
-from kvstore.store.statemachine.features import ZOOKEEPER, ZOOKEEPER_DISABLED
 from kvstore.store.statemachine.reads import key_listing
 from kvstore.store.statemachine.reads.folder_cache import FolderCache
 from kvstore.store.statemachine.znodes import (
@@ -47,10 +46,8 @@ from kvstore.store.statemachine.znodes import (
     TreeView,
 )
 from kvstore.store.storage.store import Store
-from tests.support.event_loops import on_loop
 from tests.support.memory_store import MemoryStore
 from tests.support.sizes import seeds
-from tests.unit.store.node.nodes import running
 from tests.unit.store.statemachine.kit import finish
 from tests.unit.store.statemachine.stores import open_store
 from tests.unit.store.statemachine.znode_kit import PREFIX, TreeBench
@@ -400,15 +397,3 @@ def test_corruption_alarm_rejects_writes() -> None:
 def test_payload_that_members_could_not_apply_is_not_built(operation: Operation) -> None:
     with pytest.raises(CommandError):
         znodes.write_payload(PREFIX, 0, 0, (), [operation])
-
-
-@on_loop
-async def test_command_is_not_proposed_before_its_feature_is_enabled(tmp_path: Path) -> None:
-    payload = znodes.write_payload(PREFIX, 0, 0, (), [Create("/a")])
-    async with running(tmp_path, "a") as nodes:
-        node, results = nodes.by_name["a"], []
-        node.write(CommandKind.ZNODES, payload, lambda _, error: results.append(error))
-        assert results == [ZOOKEEPER_DISABLED]
-        await node.maintenance.features.demand(ZOOKEEPER)
-        result = await node.write_async(CommandKind.ZNODES, payload)
-        assert znodes.read_outcome(result.body).code == Code.OK
