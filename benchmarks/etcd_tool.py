@@ -68,7 +68,7 @@ ROWS = (
     Row("txn", "Transactions", _TXN, 128, 16),
     Row("txn-mixed", "Short ranges and puts", _MIXED, 128, 16, all_members=True),
     Row("txn-64", "Transactions of 64 puts", _LARGE_TXN, 32, 8, requests_min=200),
-    Row("put-512k", "Puts of 512 KB", _LARGE_PUT, 8, 4, requests_min=50),
+    Row("put-512k", "Puts of 512 KB", _LARGE_PUT, 8, 4, requests_min=120),
     Row("keepalive", "Keep-alives", _KEEP_ALIVE, 64, 8),
     Row("secure-put-1", "Puts", _PUT, 1, 1, secure=True, requests_min=200),
     Row("secure-put", "Puts", _PUT, 128, 16, secure=True),
