@@ -15,7 +15,7 @@ from kvstore.base.extension import declared
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.model.checks.addresses import BadAddressError
 from kvstore.model.checks.addresses import split_address as split_host_and_ports
-from kvstore.model.checks.limits import CHECKS_MAX, DEFAULT_TIMEOUT_S
+from kvstore.model.checks.limits import DEFAULT_TIMEOUT_S
 from kvstore.model.checks.spec import (
     BadCheckError,
     Check,
@@ -28,7 +28,7 @@ from kvstore.model.checks.spec import (
     distinct,
     validate,
 )
-from kvstore.model.limits import DURATION_MAX_S, INSTANCE_ID_CHARS_MAX
+from kvstore.model.limits import CHECKS_MAX, DURATION_MAX_S, INSTANCE_ID_CHARS_MAX
 
 
 class ConfigError(ValueError):

@@ -20,7 +20,6 @@ from kvstore.base.parsing import fast_json
 from kvstore.model import fields, limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.checks.addresses import is_host
-from kvstore.model.checks.limits import CHECKS_MAX
 from kvstore.model.checks.spec import BadCheckError, Check, check_from_json, distinct, validate
 from kvstore.model.checks.spec import to_json as check_to_json
 from kvstore.model.checks.stored import (
@@ -31,6 +30,7 @@ from kvstore.model.checks.stored import (
     with_timeouts,
 )
 from kvstore.model.fields import ROUTABLE, Status
+from kvstore.model.limits import CHECKS_MAX
 from kvstore.model.names import InstanceName, ValidationError, check_label
 from kvstore.model.times import milliseconds, rfc3339
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.model.checks.limits import CHECKS_MAX
-
 __all__ = (
     "ADDRESS_CHARS_MAX",
     "CHECKS_MAX",
@@ -36,6 +34,8 @@ ADDRESS_CHARS_MAX: Final = 253
 TEXT_CHARS_MAX: Final = 128
 """Maximum length of a zone, region or version."""
 TAG_CHARS_MAX: Final = 128
+CHECKS_MAX: Final = 16
+"""Maximum number of checks per instance."""
 TAGS_MAX: Final = 64
 PORTS_MAX: Final = 32
 METADATA_BYTES_MAX: Final = 16 * 1024

@@ -2,7 +2,7 @@
 
 from kvstore.model.checks import limits
 from kvstore.model.checks.addresses import BadAddressError, is_ip, split_address
-from kvstore.model.checks.limits import CHECKS_MAX, NAME_CHARS_MAX, OUTPUT_BYTES_MAX
+from kvstore.model.checks.limits import NAME_CHARS_MAX, OUTPUT_BYTES_MAX
 from kvstore.model.checks.spec import (
     RESERVED_HEADERS,
     BadCheckError,
@@ -21,6 +21,7 @@ from kvstore.model.checks.thresholds import (
     ThresholdState,
     truncate_output,
 )
+from kvstore.model.limits import CHECKS_MAX
 
 __all__ = (
     "BadAddressError",

@@ -29,8 +29,6 @@ OUTPUT_BYTES_MAX: Final = 4 * 1024
 """Maximum amount of probe output to retain."""
 SUMMARY_CHARS_MAX: Final = 200
 """Maximum length of a result's summary, which becomes part of a status change's reason."""
-CHECKS_MAX: Final = 16
-"""Maximum number of checks per instance."""
 NAME_CHARS_MAX: Final = 63
 TEXT_CHARS_MAX: Final = 2048
 """Maximum length of a URL, target, path, service name or command argument."""

@@ -76,7 +76,7 @@ def test_commands_import_nothing_slow(member: MemberThread, command: str) -> Non
     assert "kvstore.cli.direct.client" in modules
     assert not modules & slow
     ours = sorted(each for each in modules if each.startswith("kvstore"))
-    assert len(ours) <= 62, ours
+    assert len(ours) <= 60, ours
 
 
 def test_lazily_imported_types_resolve_in_annotations() -> None:
