@@ -83,6 +83,7 @@ class StatusReports:
 def status_of(node: ReadingMember, runtime: MemberRuntime) -> NodeStatus:
     """Returns the status that `etcdctl endpoint status` shows, including any errors."""
     core = runtime.core
+    node.machine.settle()  # The sizes omit held writes.
     sizes = runtime.opened.files.store_sizes()
     problems = [] if core.leader_id else [errors.NO_LEADER.message]
     if (disk_error := runtime.disk_monitor.problem) is not None:

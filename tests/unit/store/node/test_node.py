@@ -617,7 +617,6 @@ async def test_compaction_sweeps_in_the_background_and_defragmentation_frees_spa
         node = nodes.by_name["a"]
         for _ in range(50):
             await put(node, b"same", bytes(100_000))
-        node.machine.settle()  # commits the held writes to the store
         before = node.status.endpoint()
         request = rpc_pb2.CompactionRequest(revision=node.revision)
         await node.write_async(CommandKind.COMPACT, request.SerializeToString())
