@@ -88,7 +88,7 @@ class PlanIndexSync:
             ]
             for count, key in enumerate(relevant, 1):
                 self._put(fresh, key)
-                if count % LOAD_BATCH_SIZE == 0:
+                if count % LOAD_BATCH_SIZE == 0 or key.startswith(PLANS_PREFIX):  # may be large
                     await asyncio.sleep(0)
             self._update(fresh, self._missed)
         all_keys = {*self._index.keys(), *fresh.keys()}

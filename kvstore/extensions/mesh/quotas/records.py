@@ -118,7 +118,7 @@ def make_plan(
             raise ValidationError(
                 f"too many services in the plan: {len(names)} (maximum {PLAN_SERVICES_MAX})"
             )
-    allowed = tuple(sorted({read_service(each) for each in services}))
+    allowed = {read_service(each) for each in services}
     own: dict[str, tuple[Limit, ...]] = {}
     for typed, counts in quotas.items():
         service = read_service(typed)
@@ -131,7 +131,7 @@ def make_plan(
         own[service] = _limits(counts)
         if not own[service]:
             raise ValidationError(f"the quota for {service} has no limit")
-    return Plan(name, _limits(calls), allowed, tuple(sorted(own.items())))
+    return Plan(name, _limits(calls), tuple(sorted(allowed)), tuple(sorted(own.items())))
 
 
 def _limits(calls: Mapping[str, int]) -> tuple[Limit, ...]:
