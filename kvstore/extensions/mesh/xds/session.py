@@ -6,7 +6,7 @@ state, from which `next` derives the responses.
 1. At most one response per type is unacknowledged, unless the client restarts its subscription.
    Changes in the meantime are coalesced, so intermediate versions are never sent.
 2. Types are sent in the order clusters, endpoints, listeners, routes. Endpoints wait only for the
-   ACK of their own previous response.
+   ACK of their own previous response and, if over STEP_RESOURCES are due, until all are built.
 3. *Make before break.* A listener or route table is sent only after everything that it refers to. A
    cluster is removed only after nothing in use refers to it.
 4. An updated cluster stays in warming until it receives endpoints, even if the client already has
@@ -35,7 +35,7 @@ RESPONSE_BYTES_MAX: Final = 3 * 1024 * 1024
 clients.
 
 Further resources go in the next response. Initial responses, and state-of-the-world cluster and
-listener responses, are never split.
+listener responses, contain all resources that exist.
 """
 STEP_RESOURCES: Final = 1000
 """Maximum resources in a response that may be split, which limits the time to encode it."""
