@@ -93,8 +93,10 @@ _OPERATIONS: Final = (
 )
 _SLICE_ITEMS: Final = 1024
 """The operations, ACL entries or results that are converted per slice."""
-_SLICE_BYTES: Final = 64 * 1024
-"""Unpacking a larger payload takes a slice of its own."""
+_SLICE_BYTES: Final = 16 * 1024
+"""Larger results are unpacked one by one."""
+_HELD_OPERATIONS_MAX: Final = 16
+"""A held batch cannot yield, and each operation may read a node of a megabyte."""
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
 }
@@ -106,10 +108,13 @@ def payload_weight(payload: bytes) -> int:
     """Returns the number of keys that a payload counts as in a held batch, without decoding it.
 
     An operation counts as one. The others that it may change, its index entry and counters, mostly
-    share their pages with those of the neighboring operations. All count if there may be a SetAcl,
-    because it rewrites up to a megabyte of data that is not in the payload.
+    share their pages with those of the neighboring operations. If there may be a SetAcl, each
+    counts as 64, because it rewrites up to a megabyte that is not in the payload. The result is 0
+    if there are too many operations to hold.
     """
-    return payload[0] if _SET_ACL_START in payload else payload[0] // ZNODE_KEYS_MAX
+    operations = payload[0] // ZNODE_KEYS_MAX
+    weight = 64 if _SET_ACL_START in payload else 1
+    return weight * operations if operations <= _HELD_OPERATIONS_MAX else 0
 
 
 def write_payload(
@@ -204,26 +209,32 @@ def _encode(
     except (ValueError, OverflowError) as error:
         raise CommandError(f"cannot encode a ZooKeeper command: {error}") from error
     payload: bytes = bytes((keys if keys < 256 else 0,)) + packer.bytes()
-    if len(payload) > _SLICE_BYTES:
-        yield
     yield from decode_payload(payload)
     return payload
 
 
 def decode_payload(payload: bytes) -> Job[Request]:
     """Decodes a payload. Raises CommandError if it is invalid."""
+    unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(payload) + 16)
+    unpacker.feed(payload[1:])
+    unpack, unpack_header = unpacker.unpack, unpacker.read_array_header
+    items = 0
     try:
-        request = _tagged(_REQUESTS, msgpack.unpackb(payload[1:], use_list=False))
-        items = _SLICE_ITEMS * (len(payload) // _SLICE_BYTES)
-        writes: Sequence[Any] = request.writes if isinstance(request, Writes) else ()
-        for operations in writes:
-            for at, each in enumerate(operations):
+        count = unpack_header()
+        has_writes = count == 1 + len(Writes._fields)
+        head = [unpack() for _ in range(count - has_writes)]
+        request = _tagged(_REQUESTS, (*head, []) if has_writes else tuple(head))
+        for _ in range(unpack_header() if has_writes else 0):
+            request.writes.append(operations := [])
+            for _ in range(unpack_header()):
                 if items >= _SLICE_ITEMS:
                     items = 0
                     yield
-                operations[at] = _tagged(_OPERATIONS, each)
-                items += _item_count(operations[at])
-    except (ValueError, TypeError) as error:
+                operations.append(_tagged(_OPERATIONS, unpack()))
+                items += _item_count(operations[-1])
+        if unpacker.tell() != len(payload) - 1:
+            raise ValueError("unexpected data after the command")
+    except (ValueError, TypeError, msgpack.OutOfData) as error:
         raise CommandError(f"invalid ZooKeeper command: {error}") from error
     return cast("Request", request)
 
@@ -251,13 +262,15 @@ def _fields(kind: Any, letters: str, values: tuple[Any, ...]) -> Any:
 
 def _field(letter: str, value: Any) -> object:
     """Checks a field: s (str), b (bytes), d (bytes or None), i (32 bits), q (64 bits), or an array
-    of A (ACL entries), I (identities) or O (arrays of operations, which the caller decodes)."""
+    of A (ACL entries), I (identities) or O (arrays of operations, which the caller appends)."""
     actual = type(value)
     if actual is str:
         is_valid = letter == "s"
     elif actual is int:
         number: int = value  # msgpack has none below -2**63.
         is_valid = -(2**31) <= number < 2**31 if letter == "i" else letter == "q" and number < 2**63
+    elif actual is list:
+        is_valid = letter == "O"
     elif actual is not tuple:
         is_valid = letter in ("b", "d") if actual is bytes else letter == "d" and value is None
     elif letter == "A":
@@ -266,8 +279,6 @@ def _field(letter: str, value: Any) -> object:
         return tuple([_fields(Acl, "iss", _array(entry)) for entry in value])
     elif letter == "I":
         return [_fields(Identity, "ss", _array(entry)) for entry in value]
-    elif letter == "O":
-        return [list(_array(write)) for write in value]
     else:
         is_valid = False
     if not is_valid:
@@ -302,7 +313,7 @@ def encode_outcomes(outcomes: Sequence[Outcome]) -> Job[bytes]:
 def decode_outcomes(body: bytes) -> Job[list[Outcome]]:
     """Decodes the result of a command: one outcome per executed write, or one for a session
     command."""
-    if len(body) <= _SLICE_BYTES // 4:
+    if len(body) <= _SLICE_BYTES:
         return [
             new_tuple(Outcome, (each[0], [_result(fields) for fields in each[1]], each[2]))
             for each in msgpack.unpackb(body)

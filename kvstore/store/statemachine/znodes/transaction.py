@@ -186,11 +186,12 @@ class TreeTransaction:
         self._require(parent.acl, Perm.CREATE)
         if flags in _SEQUENTIAL_MODES:
             path += str(self._counters_of(parent_path).sequence).zfill(10)
-        _validate(path)
         if (old := self._node(path)) is not None:
             if old.acl != PUBLISHED_ACL or old.version < PUBLISHED_VERSION or not self._session_id:
                 raise ZnodeError(Code.NODE_EXISTS)
             self._delete(Delete(path))
+        elif path not in self._nodes:  # It is invalid.
+            raise ZnodeError(Code.BAD_ARGUMENTS)
         node = NodeRecord(data, acl, self._zxid, self._time_ms)
         if not self._session_id and acl == PUBLISHED_ACL:
             node.version = PUBLISHED_VERSION

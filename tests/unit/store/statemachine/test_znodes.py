@@ -226,7 +226,7 @@ def test_invalid_names_are_not_listed() -> None:
 
 def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
     bench = TreeBench(store)
-    for last, weight in ((znodes.Check("/a"), 2), (znodes.SetAcl("/a", znodes.OPEN_ACL), 8)):
+    for last, weight in ((znodes.Check("/a"), 2), (znodes.SetAcl("/a", znodes.OPEN_ACL), 128)):
         payload = znodes.writes_payload(PREFIX, 0, 1, (), [[znodes.SetData("/a", b"")], [last]])
         assert keys_named(bench.entry(payload, kind=CommandKind.ZNODES)) == weight
 
