@@ -15,6 +15,7 @@ __all__ = (
     "CATALOGUE",
     "Code",
     "EtcdError",
+    "UnparsedRequestError",
     "detach",
     "lookup",
 )
@@ -67,6 +68,10 @@ class EtcdError(Exception):
         """Whether the same request may succeed later or on another member."""
         is_overloaded = self in (TOO_MANY_REQUESTS, REGISTRY_OVERLOADED)
         return is_overloaded or self.code in (Code.UNAVAILABLE, Code.ABORTED)
+
+
+class UnparsedRequestError(EtcdError):
+    """A request was rejected for its size, because parsing it would take too long."""
 
 
 def detach(error: EtcdError) -> None:

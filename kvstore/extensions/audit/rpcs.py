@@ -7,6 +7,7 @@ is disabled.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -29,7 +30,7 @@ from kvstore.base.audit_events import (
     result_of,
 )
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import EtcdError, UnparsedRequestError, detach
 from kvstore.extensions.audit.log import AuditLog, encode_keys
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES, DEFAULT_RULE
 from kvstore.frontends.grpc.interface import (
@@ -55,6 +56,7 @@ from kvstore.store.statemachine import Principal
 
 _PUT: Final = "/etcdserverpb.KV/Put"
 _UNPARSABLE: Final = b"\0"
+_PARSED_BYTES_MAX: Final = 4 * 1024**2
 _IGNORING: Final = (b"\x28\x01", b"\x30\x01")
 """The end of a put with `ignore_value` or `ignore_lease`, which a batch would not record."""
 
@@ -82,6 +84,13 @@ def install_auditing(table: MethodTable, authenticator: Authenticator, log: Audi
             raise
 
     table.authenticate = authenticate_large_request
+
+
+def _without_pairs(response: bytes) -> bytes:
+    """Returns the header of a deletion's or transaction's response, and the number after it."""
+    end = 2 + response[1]
+    number = re.match(rb"\x10[\x80-\xff]*[\x00-\x7f]", response[end : end + 11])
+    return response[: end + (number.end() if number else 0)]
 
 
 class _MethodAuditor:
@@ -128,8 +137,9 @@ class _MethodAuditor:
         result = OK if error is None else result_of(error)
         if kind is None and result != DENIED:
             return
-        # Other messages may quote the request, so only the start counts.
-        if error and error.message.partition(": ")[2].startswith("request is too large"):
+        if len(body) > _PARSED_BYTES_MAX and self._operation.startswith("KV/"):
+            body = _without_pairs(body)
+        if isinstance(error, UnparsedRequestError):
             payload = _UNPARSABLE  # parsing would take the time that the rejection saves
         request: Any = None
         fields: Fields = {}

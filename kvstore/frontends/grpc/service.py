@@ -15,7 +15,7 @@ from typing import Any, ClassVar, TypeVar
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import Code, EtcdError, UnparsedRequestError
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
@@ -89,7 +89,7 @@ class GrpcService:
 
     async def _run_unary(self, kind: type[Message], handler: RpcHandler, call: Call) -> bytes:
         if len(call.payload) > SMALL_REQUEST_BYTES and kind.__name__ in self.small_requests:
-            raise EtcdError(
+            raise UnparsedRequestError(
                 Code.INVALID_ARGUMENT,
                 f"{self.error_prefix}: request is too large: {len(call.payload)} bytes (limit "
                 f"{SMALL_REQUEST_BYTES})",
