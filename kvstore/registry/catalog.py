@@ -11,7 +11,7 @@ Invariants:
 5. The tables that extensions declare (see `catalog_tables`) are at the same revision as the
    instances whenever a subscriber is notified.
 
-If there are too many changes to list, or a snapshot replaces the state, the catalog is reloaded in
+If a commit changes too much of it, or a snapshot replaces the state, the catalog is reloaded in
 time slices. Meanwhile the old content is served and newly applied changes are buffered.
 """
 
@@ -49,6 +49,7 @@ from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
 from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, ResponseCache
 from kvstore.registry.vacant_services import VacantServices
 from kvstore.store.statemachine import DELETE, Change, Job, StateView
+from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -290,14 +291,14 @@ class Catalog:
 
     def changed(self, changes: Sequence[Change] | None) -> None:
         """Processes applied changes (see `interfaces.Overlay`)."""
-        if changes is None:
+        ours = [change for change in changes or () if change.key.startswith(self._prefixes)]
+        if changes is None or len(ours) > OBSERVED_CHANGES_MAX:
             self.load()
             return
         if changes and not self._loading:
             # Track the revision, so that it stays correct if this content is served during a
             # reload.
             self._content.revision = max(self._content.revision, changes[-1].revision)
-        ours = [change for change in changes if change.key.startswith(self._prefixes)]
         if self._loading:
             self._buffer += ours
         elif ours:

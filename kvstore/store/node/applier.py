@@ -32,14 +32,17 @@ from kvstore.base.metrics import FastHistogram, exponential
 from kvstore.store.node.leases.deadlines import Lessor
 from kvstore.store.node.limits import (
     APPLY_BATCH_BYTES,
+    APPLY_BATCH_CHANGES,
     APPLY_BATCH_ENTRIES,
     APPLY_SLICE_OPERATIONS,
     COMMIT_TIMEOUT_S,
     EARLY_RESPONSE_ENTRIES,
     HELD_BATCH_BYTES,
     HELD_BATCH_ENTRIES,
+    HELD_BATCH_S,
     HELD_ENTRIES,
     HELD_ENTRY_BYTES,
+    HELD_STEP_OPERATIONS,
     HELD_TICK_ENTRIES,
     HELD_TICKS,
     LONG_BATCH_SLICES,
@@ -60,6 +63,7 @@ from kvstore.store.statemachine import (
 )
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import LEASE_CHECKPOINTS
+from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
@@ -285,14 +289,16 @@ class Applier:
             self._delivered = 0
             hold = self._may_be_held()
             self._batch = self.machine.begin(self._entries, self._proposals.waiting, hold=hold)
-            if hold:
-                # A held batch is applied without yielding, because reads cannot run meanwhile.
-                while not self._batch.apply(APPLY_SLICE_OPERATIONS):
-                    pass
+            # A held batch is applied without yielding, because reads cannot run meanwhile.
+            while hold and not self._batch.apply(HELD_STEP_OPERATIONS):
+                if self._clock() - self._began > HELD_BATCH_S:
+                    self._shorten(self._batch)
         # Apply one slice. If the batch turns out to be long, respond early to the clients behind
         # it.
         complete = self._batch.apply(APPLY_SLICE_OPERATIONS)
         self._slices += 1
+        if len(self._batch.changes) >= APPLY_BATCH_CHANGES:
+            self._shorten(self._batch)
         if self._slices > PREDICT_AFTER_SLICES:
             if not complete:
                 self._respond_to_finished(self._batch)
@@ -305,6 +311,12 @@ class Applier:
             waiting = self._proposals.waiting
             self._batch = self.machine.begin(self._entries, waiting, long=True)
         return self.busy
+
+    def _shorten(self, batch: ApplyBatch) -> None:
+        """Ends the batch after its current entry, and returns the later ones to the queue."""
+        while len(self._entries) > len(batch.results) + 1:
+            self._queue.appendleft(self._entries.pop())
+            self._batch_bytes -= len(self._queue[0].data)
 
     def _may_be_held(self) -> bool:
         """Returns whether the batch is small and has no large ranges, so that it applies quickly.
@@ -490,10 +502,11 @@ class Applier:
     def _notify_changes(self, changes: Sequence[Change] | None) -> None:
         self.on_changes(changes)
         for observer, prefixes in self.observers:
-            if changes is None or not prefixes:
-                observer(changes)
-            elif matching := [change for change in changes if change.key.startswith(prefixes)]:
-                observer(matching)
+            own = changes
+            if changes and prefixes:
+                own = [change for change in changes if change.key.startswith(prefixes)]
+            if own is None or own:
+                observer(own if own and len(own) <= OBSERVED_CHANGES_MAX else None)
 
     def _notify_auth(self, logins: Sequence[Login]) -> None:
         self._auth = self.machine.auth

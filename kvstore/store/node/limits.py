@@ -83,6 +83,9 @@ rest."""
 APPLY_BATCH_ENTRIES = 1_024
 APPLY_BATCH_BYTES = 8 * 1024**2
 """Limits on the entries applied in one store transaction."""
+APPLY_BATCH_CHANGES = 1_024
+"""A batch ends after a slice with this many changes. With that slice and one more entry, it stays
+within OBSERVED_CHANGES_MAX, so that many small requests make no subscriber reload."""
 
 APPLY_SLICE_OPERATIONS = 512
 """The number of key operations per apply slice (about 5 ms)."""
@@ -90,6 +93,10 @@ APPLY_SLICE_OPERATIONS = 512
 HELD_BATCH_ENTRIES = APPLY_SLICE_OPERATIONS // 2
 HELD_BATCH_BYTES = 256 * 1024
 """Limits on a held batch. A larger one is worth its own store commit."""
+HELD_BATCH_S = 0.02
+HELD_STEP_OPERATIONS = 8
+"""A held batch ends after this time, which is checked after this many entries and changes. A small
+entry can read or rewrite a large value."""
 HELD_ENTRIES = 2_048
 HELD_ENTRY_BYTES = 4_096
 """The maximum number of held entries, and the size that counts as one entry. Each dirties at

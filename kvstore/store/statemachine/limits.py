@@ -9,7 +9,7 @@ SLICE_VALUES = 1_000
 """The number of key-value pairs fetched, hashed or checked per slice (2 to 5 µs each)."""
 
 SLICE_BYTES = 4 * 1024**2
-"""The number of bytes hashed per slice (about 1 ms per MiB)."""
+"""The number of bytes read, copied or hashed per slice (about 1 ms per MiB)."""
 
 HASH_CHUNK_RECORDS = 500
 HASH_CHUNK_BYTES = 256 * 1024
@@ -19,9 +19,10 @@ SLICE_DELETES = 512
 """The number of keys deleted per slice (4 to 8 µs each)."""
 
 CHANGES_MAX = 16_384
-REVISION_CHANGES_MAX = 8_192
-"""The maximum number of changes that a batch, and one revision in it, lists for watchers and
-caches. They process the list without yielding. Beyond either, they read the store in slices."""
+"""The maximum number of changes that a batch lists for watchers and caches."""
+OBSERVED_CHANGES_MAX = 2_560
+"""The maximum number of listed changes that one cache or subscriber processes, which it does
+without yielding (3 to 12 µs each). If more concern it, it reads the store in slices."""
 
 SLICE_OPERATIONS = 512
 """The number of transaction operations evaluated or executed per slice (10 µs per put)."""
@@ -117,8 +118,6 @@ RANGE_CACHE_BYTES = 32 * 1024**2
 """The capacity of the range cache: about 100,000 pairs of 100 bytes."""
 RANGE_CACHE_KEYS_ONLY_BYTES = 16 * 1024**2
 """Its further capacity for pairs without values: about 100,000 keys of 25 bytes."""
-RANGE_CACHE_CHANGES_MAX = 3072
-"""A commit with more changes clears the cache, because applying them would hold the event loop."""
 RANGE_CACHE_BLOCKS = 4096
 """The maximum number of cached blocks. Every change locates its block by binary search."""
 RANGE_CACHE_KEYS = 4

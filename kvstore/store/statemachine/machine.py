@@ -35,6 +35,7 @@ from kvstore.store.statemachine.config import StateMachineConfig
 from kvstore.store.statemachine.hashing import HistoryHash, next_hash
 from kvstore.store.statemachine.leases import load_leases
 from kvstore.store.statemachine.limits import (
+    OBSERVED_CHANGES_MAX,
     SLICE_BYTES,
     SLICE_RECORDS,
     SWEEP_HASHED_BYTES,
@@ -379,7 +380,8 @@ class StateMachine:
         self.keys_change += pending.keys_change
         if self.marks is not None:
             self.marks.append((after.revision, self.keys_change))
-        changes = None if pending.overflowed else pending.changes
+        are_many = pending.overflowed or len(pending.changes) > OBSERVED_CHANGES_MAX
+        changes = None if are_many else pending.changes
         self._cache.committed(changes, after.revision)
         self._counts.live.committed(changes, after.revision)
         for number, lease in pending.lease_overlay.items():

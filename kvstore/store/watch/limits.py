@@ -49,9 +49,14 @@ ROUND_CHANGES_MAX: Final = 20_000
 SLICE_STEPS: Final = 500
 """Units of work (a change read, a range matched, an event encoded) per slice; about 5 ms."""
 
+STEP_BYTES: Final = 8 * 1024
+"""Reading this many bytes counts as another step."""
+
 CHUNK_EVENTS: Final = 500
 CHUNK_BYTES: Final = 64 * 1024
 """The chunk size, in events and in bytes, for buffering a huge revision."""
 
-LIVE_CHANGES_MAX: Final = 8192
+LIVE_CHANGES_MAX: Final = 2_560
 """The number of changes matched per `publish`. The rest of a larger burst is replayed."""
+LIVE_PREVIOUS_BYTES_MAX: Final = SLICE_STEPS * STEP_BYTES
+"""The size of the previous values per `publish`. Watchers that need more replay the rest."""

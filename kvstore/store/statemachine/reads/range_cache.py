@@ -24,7 +24,6 @@ from kvstore.base.protobuf_wire import varint
 from kvstore.store.statemachine.limits import (
     RANGE_CACHE_BLOCKS,
     RANGE_CACHE_BYTES,
-    RANGE_CACHE_CHANGES_MAX,
     RANGE_CACHE_ENTRY_BYTES,
     RANGE_CACHE_KEYS_ONLY_BYTES,
     RANGE_CACHE_PAIR_MAX,
@@ -114,8 +113,6 @@ class RangeCache:
 
     def committed(self, changes: Sequence[Change] | None, revision: int) -> None:
         """Updates the cache after a commit. `changes` is None if there were too many to list."""
-        if changes is not None and len(changes) > RANGE_CACHE_CHANGES_MAX:
-            changes = None
         self.pairs.committed(changes, revision)
         self.keys_only.committed(changes, revision)
         self.folders.committed(changes, revision)

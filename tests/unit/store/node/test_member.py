@@ -84,6 +84,44 @@ def test_steady_writes_share_a_commit_across_ticks(size: int, ticks: int) -> Non
     assert behind == [*range(1, ticks), 0] * 2
 
 
+def _published(peer: Peer, *prefixes: bytes) -> list[int | None]:
+    """Collects the number of changes in each call of a subscriber."""
+    sizes: list[int | None] = []
+    observer = lambda changes: sizes.append(changes and len(changes))  # noqa: E731
+    peer.core.applier.observers.append((observer, prefixes))
+    return sizes
+
+
+def test_slow_held_batch_ends_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(1)
+    leader = cluster.elect()
+    sizes = _published(leader)
+    for timeout_s in (1, -1):
+        monkeypatch.setattr("kvstore.store.node.applier.HELD_BATCH_S", timeout_s)
+        before = leader.core.applier.machine.revision
+        outcomes = [cluster.put(leader, b"k%d" % at) for at in range(30)]
+        cluster.settle()
+        assert [each.value.revision for each in outcomes] == [*range(before + 1, before + 31)]
+    assert sizes == [30, *[5] * 6]  # A step has four puts, and the next entry is applied too.
+
+
+def test_only_subscribers_with_too_many_changes_reload() -> None:
+    cluster = Cluster(1)
+    leader = cluster.elect()
+    many, few = _published(leader, b"a"), _published(leader, b"b")
+    cluster.put(leader, b"b")
+    for first in range(0, 3200, 100):  # They are committed together.
+        puts = [{"request_put": {"key": b"a%d" % at}} for at in range(first, first + 100)]
+        cluster.command(leader, CommandKind.TXN, rpc_pb2.TxnRequest(success=puts))
+    cluster.settle()
+    assert None not in many
+    assert sum(many) == 3200
+    everything = rpc_pb2.DeleteRangeRequest(key=b"a", range_end=b"c")
+    cluster.command(leader, CommandKind.DELETE_RANGE, everything)
+    cluster.settle()
+    assert (many[-1], few) == (None, [1, 1])
+
+
 def _stored_index(peer: Peer) -> int:
     """Returns the applied index that a restarted process would find in the store."""
     return StateMachine(peer.disk.store).applied_index
