@@ -802,6 +802,102 @@ def test_longest_key_and_its_neighbors(client: Client, counts: bool) -> None:
         assert client.rpc(KV + "Txn", success=reads)
 
 
+LARGE_VALUES = pytest.mark.parametrize(("keys", "counts"), [(4, True), nightly(64, False)])
+
+
+def unlimited_channel(c: Client) -> grpc.Channel:
+    options = [("grpc.max_receive_message_length", -1)]
+    return grpc.insecure_channel(f"127.0.0.1:{c.member.ports[GRPC]}", options)
+
+
+def large_values(c: Client, keys: int) -> tuple[dict[bytes, bytes], dict[str, bytes]]:
+    """Stores values of almost the largest size. Returns them and their range."""
+    prefix = new_name().encode()
+    stored = {prefix + b"/%02d" % at: bytes([keys - at]) * 1_500_000 for at in range(keys)}
+    for key, value in stored.items():
+        assert c.rpc(KV + "Put", key=key, value=value)
+    return stored, {"key": prefix, "range_end": prefix + b"0"}
+
+
+@LARGE_VALUES
+def test_small_requests_for_large_values(client: Client, keys: int, counts: bool) -> None:
+    stored, span = large_values(client, keys)
+    pairs, first = list(stored.items()), next(iter(stored))
+    write = {"request_put": {"key": b"a"}}
+    gets = [{"request_range": {"key": key}} for key in stored]
+    differs = {"key": first, "target": "VALUE", "result": "NOT_EQUAL", "value": b"x"}
+
+    def call(method: str, **fields: Any) -> Any:
+        with unlimited_channel(client) as channel, client.within_budget(counts=counts):
+            body = channel.unary_unary(KV + method)(
+                message(KV + method, **fields).SerializeToString()
+            )
+        return message_types(KV + method)[1].FromString(body)
+
+    def of(kvs: Any) -> list[tuple[bytes, bytes]]:
+        return [(each.key, each.value) for each in kvs]
+
+    assert of(call("Range", **span).kvs) == pairs
+    page = call("Range", **span, limit=keys - 1)
+    assert (of(page.kvs), page.more, page.count) == (pairs[:-1], True, keys)
+    assert of(call("Range", **span, sort_order="DESCEND").kvs) == pairs[::-1]
+    assert of(call("Range", **span, sort_target="VALUE", sort_order="ASCEND").kvs) == pairs[::-1]
+    for more in ([], [write]):
+        responses = call("Txn", success=gets + more).responses[:keys]
+        assert of(each.response_range.kvs[0] for each in responses) == pairs
+        assert call("Txn", compare=[differs] * keys, success=more).succeeded
+        # Only the last value differs.
+        greater = {**span, "target": "VALUE", "result": "GREATER", "value": b"\2"}
+        assert not call("Txn", compare=[greater], success=more).succeeded
+    nested = {"compare": [differs] * 4, "success": [{"request_range": span}]}
+    (inner, _) = call("Txn", success=[{"request_txn": nested}, write]).responses
+    assert of(inner.response_txn.responses[0].response_range.kvs) == pairs
+    puts = [{"request_put": {"key": key, "ignore_value": True, "prev_kv": True}} for key in stored]
+    result = call("Txn", success=puts)
+    assert of(each.response_put.prev_kv for each in result.responses) == pairs
+    deleted = call("DeleteRange", **span, prev_kv=True)
+    assert (deleted.deleted, of(deleted.prev_kvs)) == (keys, pairs)
+
+    def recorded() -> list[dict[str, Any]]:
+        revisions = result.header.revision, deleted.header.revision
+        lines = [each for each in client.member.audit_lines() if each.get("revision") in revisions]
+        return lines if len(lines) == 2 else []
+
+    of_txn, of_deletion = until(recorded, "both writes are recorded")
+    assert (len(of_txn["changes"]), of_txn["succeeded"], of_deletion["deleted"]) == (
+        keys,
+        True,
+        keys,
+    )
+
+
+@LARGE_VALUES
+def test_watched_deletion_of_large_values(client: Client, keys: int, counts: bool) -> None:
+    stored, span = large_values(client, keys)
+    create = message(WATCH, create_request={**span, "prev_kv": True, "fragment": True})
+    with unlimited_channel(client) as channel:
+        watch = channel.stream_stream(WATCH, None, message_types(WATCH)[1].FromString)
+        responses = watch(iter([create.SerializeToString()]), timeout=within_s(60))
+        assert next(responses).created
+        with client.within_budget(counts=counts):
+            assert client.rpc(KV + "DeleteRange", **span)
+            assert client.rpc(KV + "Put", key=span["key"])
+            events = list(islice((e for each in responses for e in each.events), keys + 1))
+    assert [(each.kv.key, each.prev_kv.value) for each in events] == [
+        *stored.items(),
+        (span["key"], b""),
+    ]
+
+
+@pytest.mark.parametrize("nodes", [nightly(16), nightly(63)])
+def test_small_multi_on_large_znodes(client: Client, nodes: int) -> None:
+    paths = [f"/{new_name()}" for _ in range(nodes)]
+    for path in paths:  # A node with a long ACL is not cached.
+        assert client.zookeeper(zk.create(path, bytes(1_000_000), acl=addresses(20)))
+    with client.within_budget(counts=False):
+        assert client.zookeeper(zk.multi(map(zk.check, paths)))
+
+
 @pytest.mark.parametrize(("keys", "counts"), [(384, True), nightly(4096, False)])
 def test_transaction_with_many_results(client: Client, keys: int, counts: bool) -> None:
     prefix = new_name()
@@ -830,7 +926,7 @@ def test_audit_log_counts_the_operations_that_it_omits(client: Client) -> None:
 
     def recorded() -> list[dict[str, Any]]:
         lines = client.member.audit_lines()
-        return [each for each in lines if each.get("nodes", [{}])[0].get("path") == path]
+        return [each for each in lines if (each.get("nodes") or [{}])[0].get("path") == path]
 
     (line,) = until(recorded, "the multi is recorded")
     assert (len(line["nodes"]), line["nodes_omitted"]) == (256, 44)
@@ -843,6 +939,25 @@ def test_audit_log_describes_a_request_that_its_error_quotes(client: Client) -> 
         lambda: any(each.get("address") == address for each in client.member.audit_lines()),
         "the registration is recorded with its fields",
     )
+
+
+def test_audit_log_records_the_key_of_an_oversized_put(client: Client) -> None:
+    key = new_name()
+    assert not client.rpc(KV + "Put", key=key.encode(), value=bytes(1_600_000))
+    until(
+        lambda: any(each.get("key") == key for each in client.member.audit_lines()),
+        "the put is recorded with its key",
+    )
+
+
+def test_audit_log_counts_the_acl_entries_that_it_omits(client: Client) -> None:
+    path = f"/{new_name()}"
+    assert client.zookeeper(zk.create(path, acl=addresses(300)))
+    (line,) = until(
+        lambda: [each for each in client.member.audit_lines() if each.get("path") == path],
+        "the node is recorded",
+    )
+    assert (len(line["acl"]), line["acl_omitted"]) == (256, 44)
 
 
 def test_pretty_transaction_results(client: Client) -> None:

@@ -94,7 +94,7 @@ class MemoryReadTxn:
                 return block.values[position]
         return None
 
-    def get_many(self, table: str, keys: Sequence[bytes]) -> list[bytes | None]:
+    def get_many(self, table: str, keys: Sequence[bytes], max_bytes: int = 0) -> list[bytes | None]:
         return [self.get(table, key) for key in keys]
 
     def seek(self, table: str, key: bytes, stop: bytes | None = None) -> tuple[bytes, bytes] | None:

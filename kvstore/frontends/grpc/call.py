@@ -21,6 +21,7 @@ Everything here runs on the event loop. A method fails by raising an `EtcdError`
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Container, Coroutine, Iterator, Mapping
@@ -32,6 +33,7 @@ from kvstore.base.metrics import FastHistogram
 from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done
+from kvstore.store.node.limits import LARGE_RESPONSE_BYTES
 from kvstore.store.node.results import Response
 from kvstore.store.node.users import Principal
 
@@ -363,8 +365,12 @@ def reply_callback(call: Call, header: Callable[[int], bytes]) -> Done[Response]
     response header for a revision."""
 
     def done(result: Response | None, error: EtcdError | None) -> None:
-        if result is not None:
+        if result is not None and len(result.body) < LARGE_RESPONSE_BYTES:
             call.reply(header(result.revision) + result.body)
+        elif result is not None:
+            parts = header(result.revision), result.body
+            joining = asyncio.get_running_loop().run_in_executor(None, b"".join, parts)
+            joining.add_done_callback(lambda _: call.reply(joining.result()))
         elif error is not None:
             call.fail(error)
 

@@ -1,13 +1,16 @@
 """Jobs: generators that split long work into slices and yield to the event loop between them.
 
-Slices are measured in records, not time, so a job is sliced identically on every node and in every
-test. Close a job to abandon it.
+Slices are measured in records and bytes, not time, so a job is sliced identically on every node and
+in every test. Close a job to abandon it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator
+from io import BytesIO
 from typing import TypeAlias, TypeVar
+
+from kvstore.store.statemachine.limits import SLICE_BYTES
 
 T = TypeVar("T")
 
@@ -23,3 +26,14 @@ def run(job: Job[T]) -> T:
     except StopIteration as stop:
         result: T = stop.value
         return result
+
+
+def joined(chunks: list[bytes]) -> Job[bytes]:
+    """Concatenates chunks, each of which is copied without yielding."""
+    if (size := sum(map(len, chunks))) <= SLICE_BYTES:
+        return b"".join(chunks)
+    buffer = BytesIO(bytes(size))  # Growing would copy it.
+    for chunk in chunks:
+        if buffer.tell() % SLICE_BYTES + buffer.write(chunk) >= SLICE_BYTES:
+            yield
+    return buffer.getvalue()  # not a copy

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
-from kvstore.store.statemachine.limits import SLICE_RECORDS, STALE_RUN
+from kvstore.store.statemachine.limits import SLICE_BYTES, SLICE_RECORDS, STALE_RUN
 from kvstore.store.statemachine.tables import (
     AFTER_ALL_STAMPS,
     FIRST_KEY,
@@ -169,9 +169,10 @@ def index_deleted_keys(txn: ReadTxn, dead: DeadRanges, revision: int) -> bool:
 
 
 def fetch(txn: ReadTxn, found: list[LiveVersion]) -> list[bytes]:
-    """Returns the encoded KeyValues of live versions, in the same order."""
+    """Returns the encoded KeyValues of the first live versions, in the same order: at least one,
+    and as many as fit into SLICE_BYTES."""
     keys = [stamp_of(record_key[-STAMP_BYTES:]) for record_key, _ in found]
-    pairs = txn.get_many(REVISIONS, keys)
+    pairs = txn.get_many(REVISIONS, keys, SLICE_BYTES)
     if None in pairs:
         raise missing_revision_error(keys[pairs.index(None)])
     return pairs  # type: ignore[return-value]

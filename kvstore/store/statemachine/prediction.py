@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import EtcdError, detach
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.store.statemachine.auth.checks import check_put_key
 from kvstore.store.statemachine.auth.permissions import ANONYMOUS
 from kvstore.store.statemachine.auth.principal import split
@@ -36,8 +36,11 @@ from raft.types import Entry, EntryKind
 
 _SMALL_TXN_MAX: Final = 32
 _SMALL_TXN_OPERATIONS: Final = 128
-"""A transaction with at most these numbers of compares and operations is fast in any state."""
+_SMALL_TXN_VALUES: Final = 6
+"""A transaction with at most these numbers of compares, operations and values to read is fast in
+any state."""
 
+_VALUE: Final = Compare.VALUE
 _TXN: Final = bytes((CommandKind.TXN,))
 _WITHOUT_REVISION: Final = frozenset(
     (
@@ -143,17 +146,21 @@ def _keys_in(request: TxnRequest) -> tuple[int, list[tuple[bytes, bytes]]]:
     if operations > _SMALL_TXN_OPERATIONS or len(compares) > _SMALL_TXN_MAX:
         return 0, []
     # Slices are faster to iterate, because protobuf ends an iteration by raising IndexError.
+    ranges, values = [], 0
     for compare in compares[:]:
         if compare.range_end:
             return 0, []
-    ranges = []
+        values += compare.target == _VALUE
     for op in success[:] + failure[:]:
         if op.HasField("request_put"):
-            continue
-        if op.HasField("request_range"):
+            values += (put := op.request_put).prev_kv or put.ignore_value
+        elif op.HasField("request_range"):
             read = op.request_range
+            values += 1
             if read.range_end:
                 ranges.append((read.key, read.range_end))
         elif not op.HasField("request_delete_range") or op.request_delete_range.range_end:
             return 0, []
-    return max(operations, 1), ranges
+        else:
+            values += op.request_delete_range.prev_kv
+    return (max(operations, 1), ranges) if values <= _SMALL_TXN_VALUES else (0, [])

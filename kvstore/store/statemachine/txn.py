@@ -9,7 +9,6 @@ transaction changes nothing.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import repeat
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore import errors
@@ -21,8 +20,8 @@ from kvstore.pb.rpc_pb2 import (
     PutRequest,
     TxnRequest,
 )
-from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.limits import SLICE_OPERATIONS, SLICE_VALUES
+from kvstore.store.statemachine.jobs import Job, joined
+from kvstore.store.statemachine.limits import SLICE_BYTES, SLICE_OPERATIONS, SLICE_VALUES
 from kvstore.store.statemachine.mvcc import fetch, newest, stored
 from kvstore.store.statemachine.reads.ranges import RangeReader, select
 from kvstore.store.statemachine.tables import Version, range_bounds, read_version
@@ -37,6 +36,8 @@ _RESPONSES_FIELD: Final = 3
 _REVISION_FIELD: Final = 3
 _PUT_FIELD: Final = 2
 _INLINE_PUTS_MAX: Final = 128
+_OPERATION_BYTES: Final = SLICE_BYTES // SLICE_OPERATIONS
+"""Reading this many bytes takes as long as an operation."""
 _OP_FIELD: Final = {
     "request_range": 1,
     "request_put": _PUT_FIELD,
@@ -76,6 +77,11 @@ class _TxnContext:
         self._left = SLICE_OPERATIONS
         return True
 
+    def charge(self, chunks: list[bytes]) -> list[bytes]:
+        """Counts data that an operation has read, and returns it."""
+        self._left -= sum(map(len, chunks)) // _OPERATION_BYTES
+        return chunks
+
 
 def choose_path(
     reader: RangeReader,
@@ -91,7 +97,7 @@ def choose_path(
     for compare in request.compare if compare_result is None else ():
         if context.must_yield(bool(compare.range_end)):
             yield
-        holds = yield from _holds(reader, compare)
+        holds = yield from _holds(reader, compare, context)
         if not holds:
             succeeded = False
             break
@@ -113,7 +119,7 @@ def choose_path(
     return TxnPath(succeeded, ops)
 
 
-def _holds(reader: RangeReader, compare: Compare) -> Job[bool]:
+def _holds(reader: RangeReader, compare: Compare, context: _TxnContext) -> Job[bool]:
     """Evaluates one compare against every key in its range, or against an absent key if none."""
     txn, revision = reader.txn, reader.revision
     by_value = compare.target == Compare.VALUE
@@ -121,18 +127,20 @@ def _holds(reader: RangeReader, compare: Compare) -> Job[bool]:
         version = newest(txn, compare.key, revision)
         if version is None:
             return _absent_holds(compare)
-        return _version_holds(compare, version, _value(stored(txn, version)) if by_value else b"")
+        value = _value(context.charge([stored(txn, version)])[0]) if by_value else b""
+        return _version_holds(compare, version, value)
     found, _ = yield from select(txn, range_bounds(compare.key, compare.range_end), revision, None)
     if not found:
         return _absent_holds(compare)
-    for at in range(0, len(found), SLICE_VALUES):
+    at = 0
+    while batch := found[at : at + SLICE_VALUES]:
         if at:
             yield
-        batch = found[at : at + SLICE_VALUES]
-        values = map(_value, fetch(txn, batch)) if by_value else repeat(b"")
-        for item, value in zip(batch, values, strict=False):
-            if not _version_holds(compare, read_version(*item), value):
+        pairs = context.charge(fetch(txn, batch)) if by_value else [b""] * len(batch)
+        for item, kv in zip(batch, pairs, strict=False):
+            if not _version_holds(compare, read_version(*item), kv and _value(kv)):
                 return False
+        at += len(pairs)
     return True
 
 
@@ -206,7 +214,8 @@ def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
         return _write_txn(pending, request, None)
     ops = request.success if compare_result else request.failure
     puts = [op.request_put for op in ops[:_INLINE_PUTS_MAX] if op.HasField("request_put")]
-    if len(puts) != len(ops):
+    # Only a few puts may read the previous value, which can be large.
+    if len(puts) != len(ops) or [each for each in puts[3:] if each.prev_kv or each.ignore_value]:
         return _write_txn(pending, request, compare_result)
     for each in puts:
         _check_put(pending, each)
@@ -214,13 +223,16 @@ def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
     if not pending.needs_response:
         return b""
     header = _nested_header(pending.reading_revision)
-    empty = _response(_PUT_FIELD, header)
-    response = b"".join([_response(_PUT_FIELD, header + kv) if kv else empty for kv in bodies])
+    empty = _response_start(_PUT_FIELD, header, 0)
+    response = b"".join(
+        [_response_start(_PUT_FIELD, header, len(kv)) + kv if kv else empty for kv in bodies]
+    )
     return _SUCCEEDED + response if compare_result else response
 
 
 def _compare_fast(pending: PendingState, request: TxnRequest) -> bool | None:
-    """Evaluates the compares without yielding. Returns None if there are too many or any ranges."""
+    """Evaluates the compares without yielding. Returns None if there are too many, any ranges or
+    large values."""
     compares = request.compare
     if len(compares) > SLICE_OPERATIONS:
         return None
@@ -235,6 +247,8 @@ def _compare_fast(pending: PendingState, request: TxnRequest) -> bool | None:
             else:
                 by_value = compare.target == Compare.VALUE
                 value = _value(pending.stored(version)) if by_value else b""
+                if len(value) > _OPERATION_BYTES:
+                    return None
                 holds = _version_holds(compare, version, value)
     return holds
 
@@ -250,7 +264,7 @@ def _write_txn(
             yield
         _check_put(pending, request_put)
     _check_revisions(reader, context.revisions)
-    return (yield from _execute(pending, path, context))
+    return (yield from joined((yield from _execute(pending, path, context))))
 
 
 def read_txn(reader: RangeReader, request: TxnRequest) -> Job[bytes]:
@@ -258,41 +272,45 @@ def read_txn(reader: RangeReader, request: TxnRequest) -> Job[bytes]:
     context = _TxnContext()
     path = yield from choose_path(reader, request, context)
     _check_revisions(reader, context.revisions)
-    parts = [_SUCCEEDED if path.succeeded else b""]
+    header, parts = _nested_header(reader.revision), [_SUCCEEDED if path.succeeded else b""]
     for kind, op in path.ops:
         assert kind == "request_range", "write in a read-only transaction"
         if context.must_yield(bool(op.range_end)):
             yield
-        result = yield from reader.range(op)
-        parts.append(_response(1, _nested_header(reader.revision) + result.body))
-    return b"".join(parts)
+        chunks = context.charge((yield from reader.range(op)).chunks)
+        parts += (_response_start(1, header, sum(map(len, chunks))), *chunks)
+    return (yield from joined(parts))
 
 
-def _execute(pending: PendingState, path: TxnPath, context: _TxnContext) -> Job[bytes]:
+def _execute(pending: PendingState, path: TxnPath, context: _TxnContext) -> Job[list[bytes]]:
+    """Returns the response in chunks, so that nesting copies no values."""
     needs_response = pending.needs_response
     parts = [_SUCCEEDED if path.succeeded else b""]
     for kind, op in path.ops:
         if context.must_yield(
-            kind in ("request_range", "request_delete_range") and bool(op.range_end)
+            op.ignore_value
+            if kind == "request_put"
+            else kind in ("request_range", "request_delete_range") and bool(op.range_end)
         ):
             yield
         header = b""
-        body = b""
+        chunks: list[bytes] = []
         if kind == "request_range":
             if needs_response:
-                result = yield from pending.reader().range(op)
-                body = result.body
+                chunks = (yield from pending.reader().range(op)).chunks
         elif kind == "request_put":
-            body = put(pending, op, pending.newest(op.key))
+            chunks = [put(pending, op, pending.newest(op.key))]
         elif kind == "request_delete_range":
-            body = yield from delete_range(pending, op)
+            chunks = yield from _delete_range(pending, op)
         elif kind == "request_txn":
-            body = yield from _execute(pending, op, context)
+            chunks = yield from _execute(pending, op, context)
             header = _EMPTY_HEADER
         if needs_response:
             header = header or _nested_header(pending.reading_revision)
-            parts.append(_response(_OP_FIELD[kind], header + body) if kind else _NO_RESPONSE)
-    return b"".join(parts) if needs_response else b""
+            size = sum(map(len, context.charge(chunks)))
+            parts.append(_response_start(_OP_FIELD[kind], header, size) if kind else _NO_RESPONSE)
+            parts += chunks
+    return parts if needs_response else []
 
 
 _EMPTY_HEADER: Final = bytes_field(_HEADER, b"")
@@ -304,8 +322,10 @@ def _nested_header(revision: int) -> bytes:
     return bytes_field(_HEADER, int_field(_REVISION_FIELD, revision))
 
 
-def _response(field: int, body: bytes) -> bytes:
-    return bytes_field(_RESPONSES_FIELD, bytes_field(field, body))
+def _response_start(field: int, header: bytes, body_bytes: int) -> bytes:
+    """Encodes an operation's response up to its body."""
+    start = varint(field << 3 | 2) + varint(len(header) + body_bytes) + header
+    return varint(_RESPONSES_FIELD << 3 | 2) + varint(len(start) + body_bytes) + start
 
 
 def put(pending: PendingState, request: PutRequest, before: Version | None) -> bytes:
@@ -330,9 +350,13 @@ def put(pending: PendingState, request: PutRequest, before: Version | None) -> b
 
 def delete_range(pending: PendingState, request: DeleteRangeRequest) -> Job[bytes]:
     """Deletes a range and returns the DeleteRangeResponse without its header."""
+    return (yield from joined((yield from _delete_range(pending, request))))
+
+
+def _delete_range(pending: PendingState, request: DeleteRangeRequest) -> Job[list[bytes]]:
     previous: list[bytes] | None = [] if request.prev_kv and pending.needs_response else None
     deleted = yield from pending.delete_range(request.key, request.range_end, previous)
     parts = [int_field(_DELETED_FIELD, deleted)]
     for kv in previous or ():
         parts += (_PREV_KVS, varint(len(kv)), kv)
-    return b"".join(parts)
+    return parts

@@ -25,7 +25,6 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     CHANGES_MAX,
     DEAD_STEP_KEYS,
-    REVISION_CHANGES_MAX,
     SLICE_DELETES,
     VERSION_CACHE_ENTRIES,
     VERSION_KEY_BYTES,
@@ -378,7 +377,7 @@ class PendingState:
 
     def _should_list(self, count: int) -> bool:
         """Returns whether to list `count` more changes. Discards the list if it would overflow."""
-        if len(self.changes) + count > CHANGES_MAX or self.sub > REVISION_CHANGES_MAX:
+        if len(self.changes) + count > CHANGES_MAX:
             self.overflowed = True
             self.changes.clear()
         return not self.overflowed
@@ -386,7 +385,7 @@ class PendingState:
     def delete_range(self, key: bytes, range_end: bytes, previous: list[bytes] | None) -> Job[int]:
         """Deletes all keys in a range and returns their number.
 
-        If `previous` is given, their encoded KeyValues are appended to it.
+        If the empty list `previous` is given, their encoded KeyValues are appended to it.
         """
         # A single key needs no scan.
         self.deletes += 1
@@ -415,8 +414,10 @@ class PendingState:
                 records=8 * SLICE_DELETES,
             )
             found = part.found
-            if previous is not None:
-                previous += fetch(self.txn, found)
+            while previous is not None and (at := len(previous) - deleted) < len(found):
+                if at:
+                    yield
+                previous += fetch(self.txn, found[at:])
             victims = [(key_of(record_key), record_key[:-STAMP_BYTES]) for record_key, _ in found]
             attached = [
                 lease_bytes(record) + key

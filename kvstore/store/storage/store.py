@@ -57,9 +57,11 @@ class ReadTxn(Protocol):
     def get(self, table: str, key: bytes) -> bytes | None:
         """Returns the value of `key`, or None."""
 
-    def get_many(self, table: str, keys: Sequence[bytes]) -> list[bytes | None]:
+    def get_many(
+        self, table: str, keys: Sequence[bytes], max_bytes: int = 2**61
+    ) -> list[bytes | None]:
         """Returns the result of `get` for each key, in order, with as few engine calls as
-        possible."""
+        possible. It may stop after the value that exceeds `max_bytes` in total."""
 
     def seek(self, table: str, key: bytes, stop: bytes | None = None) -> tuple[bytes, bytes] | None:
         """Returns the first record with `key` <= its key < `stop`, or None.

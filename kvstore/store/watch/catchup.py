@@ -87,7 +87,7 @@ class _RangeEvents:
             self._plain.append(event.plain())
         if True in prev_kv_options:
             self._full.append(event.full(previous))
-        self._size += len(change.kv)
+        self._size += len(self._full[-1] if True in prev_kv_options else change.kv)
         self.chunk_revision = change.revision
         count = max(len(self._plain), len(self._full))
         if count >= limits.CHUNK_EVENTS or self._size >= limits.CHUNK_BYTES:
@@ -258,9 +258,9 @@ class CatchUp:
                 size_bytes += len(change.kv)
                 revisions += new_match
                 new_match = False
-            steps += 1 + len(watched_ranges)
-            if steps >= limits.SLICE_STEPS:
-                steps = 0
+            steps += 1 + len(watched_ranges) + len(change.kv) // limits.STEP_BYTES
+            if steps + previous.size_bytes // limits.STEP_BYTES >= limits.SLICE_STEPS:
+                steps = previous.size_bytes = 0
                 yield
         return view.revision
 
@@ -327,9 +327,10 @@ def _encode(
     events: Iterable[SharedEvent], previous: PreviousValues | None
 ) -> Generator[None, None, list[bytes]]:
     """Encodes `events`, including previous values if `previous` is given."""
-    fields = []
-    for steps, event in enumerate(events, start=1):
+    fields, steps = [], 0
+    for event in events:
         fields.append(event.plain() if previous is None else event.full(previous))
-        if steps % limits.SLICE_STEPS == 0:
+        if (steps := steps + 1 + len(fields[-1]) // limits.STEP_BYTES) >= limits.SLICE_STEPS:
+            steps = 0
             yield
     return fields

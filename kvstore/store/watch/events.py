@@ -11,13 +11,15 @@ from kvstore.store.watch.history import DELETE, History, HistoryView, KeyChange
 class PreviousValues:
     """Looks up previous values, opening a view of the store on first use."""
 
-    __slots__ = ("_history", "_pinned", "_view")
+    __slots__ = ("_history", "_pinned", "_view", "size_bytes")
 
     def __init__(self, history: History, pinned: bool = True) -> None:
         """Unless the view is `pinned`, it must be closed before anything else uses the store."""
         self._history = history
         self._pinned = pinned
         self._view: HistoryView | None = None
+        self.size_bytes = 0
+        """The size of the values that have been encoded."""
 
     def view(self) -> HistoryView:
         """Returns the view that serves all lookups."""
@@ -66,6 +68,7 @@ class SharedEvent:
                 self._full = self.plain()
             else:
                 self._full = event_field(self.change.kind, self.change.kv, previous)
+                lookup.size_bytes += len(previous)
         return self._full
 
     @staticmethod

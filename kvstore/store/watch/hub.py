@@ -259,10 +259,14 @@ class WatchHub:
             if response is None:
                 continue
             stream = watcher.stream
-            if stream.full:
+            is_partial = watcher.prev_kv and previous.size_bytes > limits.LIVE_PREVIOUS_BYTES_MAX
+            if stream.full or is_partial:
                 self._live.remove(watcher)
                 watcher.next_revision = revision
-                stream.block(watcher)
+                if stream.full:
+                    stream.block(watcher)
+                else:
+                    self.put_behind([watcher])
             else:
                 stream.push(response)
                 self.has_notified = True
@@ -271,13 +275,15 @@ class WatchHub:
     def _response(
         self, watcher: Watcher, revision: int, events: list[SharedEvent], previous: PreviousValues
     ) -> EncodedResponse | None:
-        """Builds the response for watchers with these options; None if all events are filtered."""
+        """Builds the response for watchers with these options; None if all events are filtered.
+        It is partial, and must not be sent, if the previous values exceed their limit."""
         if watcher.filter_mask:
             events = SharedEvent.filtered(events, watcher.filter_mask)
             if not events:
                 return None
         if watcher.prev_kv:
-            fields = [event.full(previous) for event in events]
+            limit = limits.LIVE_PREVIOUS_BYTES_MAX
+            fields = [event.full(previous) for event in events if previous.size_bytes <= limit]
         else:
             fields = [event.plain() for event in events]
         return self._encoder.response(revision, watcher, fields)

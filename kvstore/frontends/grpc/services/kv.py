@@ -15,6 +15,7 @@ from kvstore.frontends.grpc.interceptors import Interceptors, is_restricted_lear
 from kvstore.frontends.grpc.services.range_stream import range_stream
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited
+from kvstore.store.node.limits import LARGE_RESPONSE_BYTES
 from kvstore.store.node.node import CommandKind, Node
 from kvstore.store.node.results import Response
 
@@ -92,7 +93,9 @@ class KVService:
         if full:
             return await raise_no_space(self._node)
         result: Response = await awaited(lambda done: self._run_txn(call, request, done))
-        return self._node.header(result.revision) + result.body
+        parts = self._node.header(result.revision), result.body
+        is_large = len(result.body) >= LARGE_RESPONSE_BYTES
+        return await asyncio.to_thread(b"".join, parts) if is_large else b"".join(parts)
 
     def _check_txn(self, request: rpc_pb2.TxnRequest) -> validation.Steps[None]:
         cost_bytes = yield from validation.txn_cost(request)

@@ -19,6 +19,7 @@ from kvstore.store.statemachine.limits import (
     COUNT_CACHE_ENTRIES,
     RANGE_CACHE_KEYS,
     RANGE_CACHE_SLICES,
+    SLICE_BYTES,
     SLICE_RECORDS,
     SLICE_VALUES,
 )
@@ -217,6 +218,9 @@ class RangeReader(NamedTuple):
             # than a slice.
             resume = resume[: -len(floor)]
         fields = self._encoded(request, found)
+        cost += sum(map(len, fields)) * SLICE_VALUES // SLICE_BYTES
+        if len(fields) < len(found):
+            found, resume = found[: len(fields)], found[len(fields)][0][:-STAMP_BYTES]
         if (
             cache is not None
             and (walks <= RANGE_CACHE_SLICES or cache.is_half_empty)
@@ -244,10 +248,12 @@ class RangeReader(NamedTuple):
         if more:
             del found[limit:]
         chunks: list[bytes] = []
-        for at in range(0, len(found), SLICE_VALUES):
+        at = 0
+        while at < len(found):
             if at:
                 yield
-            chunks.append(b"".join(self._encoded(request, found[at : at + SLICE_VALUES])))
+            chunks.append(b"".join(fields := self._encoded(request, found[at : at + SLICE_VALUES])))
+            at += len(fields)
         last_key = key_of(found[-1][0]) if found else b""
         return _result(chunks, count=count, more=more, returned=len(found), last_key=last_key)
 
@@ -268,7 +274,7 @@ class RangeReader(NamedTuple):
                 found.reverse()
         elif target == _BY_VALUE:
             values: list[bytes] = []
-            for at in range(0, len(found), SLICE_VALUES):
+            while (at := len(values)) < len(found):
                 if at:
                     yield
                 pairs = fetch(self.txn, found[at : at + SLICE_VALUES])
@@ -279,7 +285,7 @@ class RangeReader(NamedTuple):
             found.sort(key=_SORT_KEYS[target], reverse=descending)
 
     def _encoded(self, request: RangeRequest, found: list[LiveVersion]) -> list[bytes]:
-        """Returns the `kvs` fields for the versions."""
+        """Returns the `kvs` fields for the versions, or for the first ones (see `fetch`)."""
         if request.keys_only:
             return kvs_fields([_without_value(*item) for item in found])
         return kvs_fields(fetch(self.txn, found))

@@ -42,7 +42,14 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.leases import attached_keys
 from kvstore.store.statemachine.limits import SLICE_VALUES, SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
 from kvstore.store.statemachine.meta import load_corrections
-from kvstore.store.statemachine.mvcc import index_deleted_keys, last_put, newest, stored, walk
+from kvstore.store.statemachine.mvcc import (
+    fetch,
+    index_deleted_keys,
+    last_put,
+    newest,
+    stored,
+    walk,
+)
 from kvstore.store.statemachine.reads.key_listing import (
     KeyListing,
     KeyRevision,
@@ -147,10 +154,11 @@ class StateView:
         return self._reader.range(request)
 
     def is_small_range(self, key: bytes, range_end: bytes) -> bool:
-        """Returns whether a range has few keys and versions, without scanning more than those."""
+        """Returns whether a range has few keys, versions and bytes, without reading more."""
         start, stop = range_bounds(key, range_end)
         floor, keys, records = floor_of(self.revision), SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
-        return walk(self._txn, start, stop, floor=floor, want=keys, records=records).resume is None
+        found, resume = walk(self._txn, start, stop, floor=floor, want=keys, records=records)
+        return resume is None and len(fetch(self._txn, found)) == len(found)
 
     def index_deleted_keys(self, dead: DeadRanges) -> bool:
         """See `StateMachine.index_deleted_keys`."""

@@ -99,7 +99,9 @@ class LmdbReadTxn:
             _raise_corrupt(spec, key)
         return stored[:_PAYLOAD_END]
 
-    def get_many(self, table: str, keys: Sequence[bytes]) -> list[bytes | None]:
+    def get_many(
+        self, table: str, keys: Sequence[bytes], max_bytes: int = 2**61
+    ) -> list[bytes | None]:
         spec = self._tables[table]
         get, root, seed = self._get, spec.root, spec.seed
         values: list[bytes | None] = []
@@ -117,6 +119,8 @@ class LmdbReadTxn:
                 if _extend(seed, key + stored) != RESIDUE:
                     _raise_corrupt(spec, key)
                 append(stored[:_PAYLOAD_END])
+                if (max_bytes := max_bytes - len(stored)) < 0:
+                    break
         except lmdb.Error as error:
             self._fail(f"reading table {table}", error)
         return values

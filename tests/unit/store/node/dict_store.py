@@ -22,7 +22,7 @@ class DictTxn:
     def get(self, table: str, key: bytes) -> bytes | None:
         return self._tables[table].get(key)
 
-    def get_many(self, table: str, keys: Sequence[bytes]) -> list[bytes | None]:
+    def get_many(self, table: str, keys: Sequence[bytes], max_bytes: int = 0) -> list[bytes | None]:
         return [self.get(table, key) for key in keys]
 
     def seek(self, table: str, key: bytes, stop: bytes | None = None) -> tuple[bytes, bytes] | None:
