@@ -41,7 +41,7 @@ COMPILED = {
     "log_memory",
     "kvstore/store/node/reads": "read_index queue",
     "kvstore/store/node/replication": "commit_notices deferred",
-    "kvstore/store/node/writes": "busy_polling early_responses proposals",
+    "kvstore/store/node/writes": "early_responses proposals",
     "kvstore/store/node/leases": "calls deadlines pending stalls",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",

@@ -69,9 +69,6 @@ class SimHost:
     def worker(self, name: str) -> SimWorker:
         return SimWorker(self._process, name)
 
-    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
-        """Does nothing, because simulated time does not advance while the loop runs."""
-
     def wall_s(self) -> float:
         return self._process.clock.wall_s()
 

@@ -249,6 +249,3 @@ class SimulatedHost(OsHost):
 
     def wall_s(self) -> float:
         return super().wall_s() + self._loop.skipped_s
-
-    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
-        """Disables busy polling."""

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from prometheus_client.registry import Collector
 
 from kvstore.base.audit_events import DENIED, AuditSink
+from kvstore.base.cpu_quota import cpu_quota
 from kvstore.frontends.dns.authorization import UserSource
 from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters
 from kvstore.frontends.dns.responder import Responder
@@ -17,7 +18,6 @@ from kvstore.frontends.dns.time_budget import BackgroundWorker, Scheduler
 from kvstore.frontends.dns.udp import UdpEndpoint
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
-from kvstore.store.node.writes.busy_polling import cpu_quota
 
 
 class DnsServer:

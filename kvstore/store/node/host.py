@@ -7,7 +7,6 @@ timing is derived from a seed, and whose random numbers are reproducible.
 
 from __future__ import annotations
 
-import asyncio
 import random
 import time
 from collections.abc import Callable, Sequence
@@ -16,7 +15,6 @@ from pathlib import Path
 from typing import Protocol
 
 from kvstore.store.node.threads import ThreadWorker, Worker
-from kvstore.store.node.writes.busy_polling import BusyPolling, has_cpu_quota
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.layout import Layout
@@ -72,13 +70,6 @@ class Host(Protocol):
         """Starts a thread for blocking work, which reports its results to the calling event
         loop."""
 
-    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
-        """Hints that the member has written to its WAL and may write again soon.
-
-        `wal_idle` returns whether the WAL writer is idle. It must be the same function on every
-        call.
-        """
-
     def wall_s(self) -> float:
         """Returns Unix time in seconds, which may jump."""
 
@@ -95,8 +86,6 @@ class OsHost:
         """Every store commit runs inside a `time_commit()` context, in the committing thread."""
         self._time_commit = time_commit
         self._rng = random.Random()
-        self._polling: BusyPolling | None = None
-        self._has_cpu_quota = has_cpu_quota()
 
     def disk(self, *, sync: bool) -> Disk:
         return OsDisk(sync=sync)
@@ -121,13 +110,6 @@ class OsHost:
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)
-
-    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
-        if self._has_cpu_quota:
-            return
-        if self._polling is None:
-            self._polling = BusyPolling(asyncio.get_running_loop(), wal_idle)
-        self._polling.wrote()
 
     def wall_s(self) -> float:
         return time.time()

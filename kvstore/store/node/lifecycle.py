@@ -163,7 +163,6 @@ class MemberRuntime:
             self,
             metrics,
             fail=self._failed,
-            expect_writes=host.expect_writes,
             fsync=not config.unsafe_no_fsync,
         )
         self.peer_rpc = PeerRpcClient(

@@ -51,18 +51,6 @@ LEARNERS_PER_ROUND = 20
 LEARNER_ROUND_INTERVAL_S = 0.05
 """After a write, the leader replicates to this many learners at a time, at this interval."""
 
-BUSY_POLL_WINDOW_S = 0.002
-"""The loop busy-polls while nearly all WAL writes are closer together than this."""
-BUSY_POLL_STREAK = 8
-BUSY_POLL_PENALTY = 3
-"""The number of such writes after which polling starts, and the number that a longer gap cancels.
-Polling thus continues while about three quarters of the polls end with a write."""
-
-CPU_CONTENTION_S = 0.001
-BUSY_POLL_BACKOFF_S = 0.25
-"""If another process keeps a yielded CPU for longer than the first value, busy polling is suspended
-for the second. (Other members return the CPU sooner.)"""
-
 MAX_QUEUED_WRITES = 20_000
 MAX_QUEUED_WRITE_BYTES = 64 * 1024**2
 """Limits on the writes that wait for a leader or for the previous WAL write."""

@@ -89,7 +89,6 @@ class MemberLoop:
         metrics: Metrics,
         *,
         fail: Callable[[StopReason], None],
-        expect_writes: Callable[[Callable[[], bool]], None],
         fsync: bool = True,
     ) -> None:
         self.core = core
@@ -98,7 +97,6 @@ class MemberLoop:
         self._delegate = delegate
         self._metrics = metrics
         self._fail = fail
-        self._expect_writes = expect_writes
         self._fsync = fsync
         self._loop = asyncio.get_running_loop()
         self._notifier = CommitNotifier(self._loop, delegate.send, core.raft.forwarded_index)
@@ -416,11 +414,6 @@ class MemberLoop:
         if core.has_work or (core.applier.busy and self._applies_now(stored=True)):
             self._stored = True
             self._turn()
-        if core.is_leader:
-            self._expect_writes(self._wal_idle)
-
-    def _wal_idle(self) -> bool:
-        return not self._writing
 
     def _from_thread(self, call: Callable[[], None]) -> None:
         """Schedules `call` and a turn from any thread. Does nothing if the loop is closed."""

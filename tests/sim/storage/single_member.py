@@ -111,9 +111,6 @@ class SoloHost:
     def worker(self, name: str) -> _Inline:
         return _Inline()
 
-    def expect_writes(self, wal_idle: Callable[[], bool]) -> None:
-        """Does nothing, because simulated time does not advance while the member runs."""
-
     def wall_s(self) -> float:
         return float(self._disk.operations)
 
