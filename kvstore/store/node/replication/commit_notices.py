@@ -39,7 +39,7 @@ class CommitNotifier:
         """`forwarded_index` returns the index of the last write that a follower has forwarded."""
         self._loop = loop
         self._send = send
-        self.forwarded_index = forwarded_index
+        self._forwarded_index = forwarded_index
         self._waiting: dict[int, CommitNotice] = {}
         self._appended: dict[int, tuple[float, float]] = {}
         """The times of the last two appends sent to each follower."""
@@ -83,7 +83,7 @@ class CommitNotifier:
 
     def awaits_commit(self, peer_id: int) -> bool:
         """Returns whether this follower has yet to learn that its forwarded write is committed."""
-        return self.forwarded_index(peer_id) > self._sent_commit.get(peer_id, 0)
+        return self._forwarded_index(peer_id) > self._sent_commit.get(peer_id, 0)
 
     def has_clients(self, peer_id: int) -> bool:
         """Returns whether delaying a message to this follower would delay one of its clients."""

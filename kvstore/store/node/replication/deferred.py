@@ -11,9 +11,7 @@ Rules:
 1. The followers that most recently completed a quorum receive everything immediately. If one of
    them stalls, a client waits for one delay, and another follower takes its position.
 2. Followers that forward reads, or wait for a forwarded write, receive everything immediately too.
-3. A forwarded write waits for the follower that forwarded it in any case. For that write, this
-   follower therefore replaces the slowest one of the quorum.
-4. Appends to a follower are sent in the order in which Raft produced them.
+3. Appends to a follower are sent in the order in which Raft produced them.
 
 On a two-core host, one client's puts are 1.1 to 1.2 times as fast with deferred appends, and its
 linearizable reads take 1.3 times the CPU time without deferred heartbeats.
@@ -63,7 +61,6 @@ class _Ranking:
         self.rounds: dict[int, int] = {}
         """The last log index and the last ReadIndex round that each follower has acknowledged."""
         self.outside_quorum: Sequence[int] = ()
-        self.slowest_in_quorum = 0
         self._by_speed: list[int] = []
 
     def record_reply(self, peer_id: int, number: int, numbers: dict[int, int]) -> None:
@@ -80,7 +77,6 @@ class _Ranking:
             by_speed.remove(peer_id)
             by_speed.insert(0, peer_id)
         self.outside_quorum = by_speed[needed:]
-        self.slowest_in_quorum = by_speed[needed - 1] if self.outside_quorum else 0
 
 
 class DeferredSender:
@@ -120,7 +116,11 @@ class DeferredSender:
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends or defers one turn's messages to a peer."""
-        if len(messages) == 1 and self._is_spare(messages[0]) and self._defer(messages[0]):
+        if (
+            len(messages) == 1
+            and peer_id in self._ranking.outside_quorum
+            and self._defer(messages[0])
+        ):
             if peer_id not in self._timers:
                 self._timers[peer_id] = self._loop.call_later(
                     DEFERRED_SEND_DELAY_S, self._release, peer_id
@@ -129,14 +129,6 @@ class DeferredSender:
         if peer_id in self._appends and Append in map(type, messages):
             messages = [*self._take(peer_id), *messages]
         self._send(peer_id, messages)
-
-    def _is_spare(self, message: Message) -> bool:
-        """Returns whether a quorum is expected without this message's receiver (rules 1 and 3)."""
-        ranking = self._ranking
-        if message.to != ranking.slowest_in_quorum or type(message) is not Append:
-            return message.to in ranking.outside_quorum
-        index = message.prev_index + 1
-        return index in map(self._notifier.forwarded_index, ranking.outside_quorum)
 
     def _defer(self, message: Message) -> bool:
         """Defers a message if possible, and returns whether it did."""

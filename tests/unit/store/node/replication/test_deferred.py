@@ -147,23 +147,16 @@ def test_follower_with_a_client_is_never_deferred() -> None:
     assert leader.appends(SLOW) == [[2], [3]]
 
 
-def test_forwarded_write_goes_to_its_follower_instead_of_the_preferred_one() -> None:
-    leader = Leader()
-    leader.write()
-    leader.forward(SLOW)
-    assert (leader.appends(QUICK), leader.appends(SLOW)) == ([[2]], [[2], [3]])
-    leader.write()  # It carries the commit index for which SLOW is waiting.
-    leader.forward(QUICK)
-    assert (leader.appends(QUICK), leader.appends(SLOW)) == ([[2], [3], [4], [5]], [[2], [3], [4]])
-
-
 @pytest.mark.parametrize("voters", [2, 3, 4, 5, 7])
 def test_forwarded_write_reaches_a_majority_at_once_and_the_rest_after_a_delay(voters: int) -> None:
     for origin in (*range(2, voters + 1), LEARNER):
         leader = Leader(tuple(range(1, voters + 1)))
         leader.forward(origin)
         assert leader.sent[origin]
-        assert sum(bool(leader.sent[peer]) for peer in leader.voters[1:]) == voters // 2
+        quorum = leader.voters[1 : voters // 2 + 1]
+        assert {peer for peer in leader.voters[1:] if leader.sent[peer]} == {*quorum, origin} - {
+            LEARNER
+        }
         leader.loop.run(DEFERRED_SEND_DELAY_S)
         assert all(leader.appends(peer) == [[2]] for peer in leader.sent)
 
