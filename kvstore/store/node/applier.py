@@ -313,8 +313,10 @@ class Applier:
         return self.busy
 
     def _shorten(self, batch: ApplyBatch) -> None:
-        """Ends the batch after its current entry, and returns the later ones to the queue."""
-        while len(self._entries) > len(batch.results) + 1:
+        """Ends the batch after its current entry, and returns the later ones to the queue. Those
+        whose clients have a response stay."""
+        last = max(self.applied_index + len(batch.results) + 1, self.settled_index)
+        while self._entries[-1].index > last:
             self._queue.appendleft(self._entries.pop())
             self._batch_bytes -= len(self._queue[0].data)
 
