@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import zip_longest
 from typing import Any, Final
 
 from kvstore.base.audit_events import (
@@ -57,7 +56,7 @@ def _txn_operations(request: Any, response: Any) -> Iterator[Fields]:
         pairs = [(each, None) for each in (*request.success, *request.failure)]
     else:
         branch = request.success if response.succeeded else request.failure
-        pairs = list(zip_longest(branch, response.responses))  # a huge response has none
+        pairs = list(zip(branch, response.responses, strict=False))
     for operation, result in pairs:
         match operation.WhichOneof("request"):
             case "request_put":

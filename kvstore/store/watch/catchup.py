@@ -20,7 +20,7 @@ from itertools import islice
 from typing import NamedTuple, TypeAlias
 
 from kvstore.store.watch import encoding, limits
-from kvstore.store.watch.encoding import EncodedResponse
+from kvstore.store.watch.encoding import EncodedResponse, LazyMessage
 from kvstore.store.watch.events import PreviousValues, SharedEvent
 from kvstore.store.watch.history import History, HistoryView, KeyChange
 from kvstore.store.watch.index import WatchedRange, WatcherIndex
@@ -294,6 +294,12 @@ class CatchUp:
                     responses[form] = (
                         self._encoder.response(revision, watcher, fields, count) if fields else None
                     )
+                    message = (response := responses[form]) and response.messages[0]
+                    if (
+                        type(message) is LazyMessage
+                        and len(responses) <= limits.ASSEMBLED_RESPONSES_MAX
+                    ):
+                        yield from message.prepare()
                 self._queue(watcher, responses[form], reached)
             if steps % limits.SLICE_STEPS == 0:
                 yield

@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.base.protobuf_wire import varint
+from kvstore.store.statemachine.jobs import Job, joined
 from kvstore.store.watch.history import DELETE
-from kvstore.store.watch.limits import LAZY_BYTES
+from kvstore.store.watch.limits import LAZY_BYTES, LIVE_BYTES_MAX
 
 # Tags of WatchResponse: field number << 3 | wire type.
 _WATCH_ID: Final = b"\x10"
@@ -55,6 +56,11 @@ class LazyMessage:
         if len(self._parts) > 1:
             self._parts = (b"".join(self._parts),)
         return self._parts[0]
+
+    def prepare(self) -> Job[None]:
+        """Assembles a huge message in slices, which `assemble` would copy without yielding."""
+        if self._size > LIVE_BYTES_MAX:
+            self._parts = ((yield from joined(list(self._parts))),)
 
 
 def _message(parts: Sequence[bytes], size_bytes: int) -> bytes | LazyMessage:

@@ -1,6 +1,6 @@
 """The three protocols through which the watch package reads the state machine.
 
-`kvstore.store.statemachine` implements them but is not imported here. Tests use a small model.
+`kvstore.store.statemachine` implements them. Tests use a small model.
 """
 
 from __future__ import annotations

@@ -249,25 +249,29 @@ class WatchHub:
     ) -> None:
         """Queues one revision's events for all watchers of a range."""
         responses: dict[object, EncodedResponse | None] = {}
+        are_many = len(events) > 3 and (
+            len(events) > limits.LIVE_EVENTS_MAX
+            or sum([len(event.change.kv) for event in events]) > limits.LIVE_BYTES_MAX
+        )
         for watcher in list(watched_range.watchers):
             if revision < watcher.next_revision:
                 continue
             variant = watcher.variant
-            if variant not in responses:
+            if variant not in responses and not are_many:
                 responses[variant] = self._response(watcher, revision, events, previous)
-            response = responses[variant]
-            if response is None:
-                continue
+            response = responses.get(variant)
+            must_replay = are_many or (
+                watcher.prev_kv and previous.size_bytes > limits.LIVE_BYTES_MAX
+            )
             stream = watcher.stream
-            is_partial = watcher.prev_kv and previous.size_bytes > limits.LIVE_PREVIOUS_BYTES_MAX
-            if stream.full or is_partial:
+            if must_replay or (response is not None and stream.full):
                 self._live.remove(watcher)
                 watcher.next_revision = revision
                 if stream.full:
                     stream.block(watcher)
                 else:
                     self.put_behind([watcher])
-            else:
+            elif response is not None:
                 stream.push(response)
                 self.has_notified = True
                 watcher.idle = False
@@ -275,18 +279,19 @@ class WatchHub:
     def _response(
         self, watcher: Watcher, revision: int, events: list[SharedEvent], previous: PreviousValues
     ) -> EncodedResponse | None:
-        """Builds the response for watchers with these options; None if all events are filtered.
-        It is partial, and must not be sent, if the previous values exceed their limit."""
+        """Builds the response for watchers with these options; None if all events are filtered, or
+        if their previous values exceed the limit."""
         if watcher.filter_mask:
             events = SharedEvent.filtered(events, watcher.filter_mask)
             if not events:
                 return None
         if watcher.prev_kv:
-            limit = limits.LIVE_PREVIOUS_BYTES_MAX
+            limit = limits.LIVE_BYTES_MAX
             fields = [event.full(previous) for event in events if previous.size_bytes <= limit]
         else:
             fields = [event.plain() for event in events]
-        return self._encoder.response(revision, watcher, fields)
+        is_complete = len(fields) == len(events)
+        return self._encoder.response(revision, watcher, fields) if is_complete else None
 
     def _fall_behind(self, revision: int, published: int) -> None:
         """Moves all live watchers to catch-up, to replay `revision` through `published`."""

@@ -56,7 +56,13 @@ CHUNK_EVENTS: Final = 500
 CHUNK_BYTES: Final = 64 * 1024
 """The chunk size, in events and in bytes, for buffering a huge revision."""
 
-LIVE_CHANGES_MAX: Final = 2_560
+LIVE_CHANGES_MAX: Final = 8192
 """The number of changes matched per `publish`. The rest of a larger burst is replayed."""
-LIVE_PREVIOUS_BYTES_MAX: Final = SLICE_STEPS * STEP_BYTES
-"""The size of the previous values per `publish`. Watchers that need more replay the rest."""
+LIVE_EVENTS_MAX: Final = 2_560
+LIVE_BYTES_MAX: Final = SLICE_STEPS * STEP_BYTES
+"""Limits on one revision's events for a range, and on the previous values of one `publish`. Beyond
+them, the watchers concerned replay the revision in slices."""
+
+ASSEMBLED_RESPONSES_MAX: Final = 4
+"""The number of a range's replayed responses whose huge messages are assembled in slices. The
+others stay lazy, because each is a copy of the same events."""
