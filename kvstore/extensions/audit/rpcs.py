@@ -7,7 +7,6 @@ is disabled.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -30,6 +29,7 @@ from kvstore.base.audit_events import (
     result_of,
 )
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
+from kvstore.base.protobuf_wire import bytes_field, read_varint
 from kvstore.errors import EtcdError, UnparsedRequestError, detach
 from kvstore.extensions.audit.log import AuditLog, encode_keys
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES, DEFAULT_RULE
@@ -57,6 +57,8 @@ from kvstore.store.statemachine import Principal
 _PUT: Final = "/etcdserverpb.KV/Put"
 _UNPARSABLE: Final = b"\0"
 _PARSED_BYTES_MAX: Final = 4 * 1024**2
+_NUMBER, _REPEATED, _NESTED = 0x10, 0x1A, 0x22
+"""The tags of `succeeded` or `deleted`, of `responses` or `prev_kvs`, and of `response_txn`."""
 _IGNORING: Final = (b"\x28\x01", b"\x30\x01")
 """The end of a put with `ignore_value` or `ignore_lease`, which a batch would not record."""
 
@@ -86,11 +88,22 @@ def install_auditing(table: MethodTable, authenticator: Authenticator, log: Audi
     table.authenticate = authenticate_large_request
 
 
-def _without_pairs(response: bytes) -> bytes:
-    """Returns the header of a deletion's or transaction's response, and the number after it."""
-    end = 2 + response[1]
-    number = re.match(rb"\x10[\x80-\xff]*[\x00-\x7f]", response[end : end + 11])
-    return response[: end + (number.end() if number else 0)]
+def _without_pairs(response: bytes, at: int, stop: int, is_txn: bool) -> bytes:
+    """Returns a deletion's or transaction's response with only its header, its number and the
+    outcomes of nested transactions."""
+    parts = []
+    while at < stop and (is_txn or response[at] != _REPEATED):
+        size, start = read_varint(response, at + 1, stop)
+        end = start if response[at] == _NUMBER else start + size
+        if response[at] != _REPEATED:
+            parts.append(response[at:end])
+        elif size and response[start] == _NESTED:
+            nested = _without_pairs(response, read_varint(response, start + 1, end)[1], end, True)
+            parts.append(bytes_field(_REPEATED >> 3, bytes_field(_NESTED >> 3, nested)))
+        else:
+            parts.append(bytes((_REPEATED, 0)))
+        at = end
+    return b"".join(parts)
 
 
 class _MethodAuditor:
@@ -138,7 +151,7 @@ class _MethodAuditor:
         if kind is None and result != DENIED:
             return
         if len(body) > _PARSED_BYTES_MAX and self._operation.startswith("KV/"):
-            body = _without_pairs(body)
+            body = _without_pairs(body, 0, len(body), self._operation == "KV/Txn")
         if isinstance(error, UnparsedRequestError):
             payload = _UNPARSABLE  # parsing would take the time that the rejection saves
         request: Any = None
