@@ -849,8 +849,13 @@ def test_small_requests_for_large_values(client: Client, keys: int, counts: bool
         # Only the last value differs.
         greater = {**span, "target": "VALUE", "result": "GREATER", "value": b"\2"}
         assert not call("Txn", compare=[greater], success=more).succeeded
-    nested = {"compare": [differs] * 4, "success": [{"request_range": span}]}
-    (inner, _) = call("Txn", success=[{"request_txn": nested}, write]).responses
+    nested = {
+        "compare": [differs] * 4,
+        "success": [{"request_range": span}, write],
+        "failure": [{"request_delete_range": span}],
+    }
+    outer = call("Txn", success=[{"request_txn": nested}])
+    (inner,) = outer.responses
     assert of(inner.response_txn.responses[0].response_range.kvs) == pairs
     puts = [{"request_put": {"key": key, "ignore_value": True, "prev_kv": True}} for key in stored]
     result = call("Txn", success=puts)
@@ -859,11 +864,12 @@ def test_small_requests_for_large_values(client: Client, keys: int, counts: bool
     assert (deleted.deleted, of(deleted.prev_kvs)) == (keys, pairs)
 
     def recorded() -> list[dict[str, Any]]:
-        revisions = result.header.revision, deleted.header.revision
+        revisions = [each.header.revision for each in (outer, result, deleted)]
         lines = [each for each in client.member.audit_lines() if each.get("revision") in revisions]
-        return lines if len(lines) == 2 else []
+        return lines if len(lines) == 3 else []
 
-    of_txn, of_deletion = until(recorded, "both writes are recorded")
+    of_nested, of_txn, of_deletion = until(recorded, "the writes are recorded")
+    assert [each["action"] for each in of_nested["changes"]] == ["put"]
     assert (len(of_txn["changes"]), of_txn["succeeded"], of_deletion["deleted"]) == (
         keys,
         True,
@@ -874,19 +880,51 @@ def test_small_requests_for_large_values(client: Client, keys: int, counts: bool
 @LARGE_VALUES
 def test_watched_deletion_of_large_values(client: Client, keys: int, counts: bool) -> None:
     stored, span = large_values(client, keys)
-    create = message(WATCH, create_request={**span, "prev_kv": True, "fragment": True})
     with unlimited_channel(client) as channel:
         watch = channel.stream_stream(WATCH, None, message_types(WATCH)[1].FromString)
-        responses = watch(iter([create.SerializeToString()]), timeout=within_s(60))
-        assert next(responses).created
+        streams = []
+        for fragment in (True, False):
+            create = message(WATCH, create_request={**span, "prev_kv": True, "fragment": fragment})
+            streams.append(watch(iter([create.SerializeToString()]), timeout=within_s(60)))
+            assert next(streams[-1]).created
         with client.within_budget(counts=counts):
             assert client.rpc(KV + "DeleteRange", **span)
             assert client.rpc(KV + "Put", key=span["key"])
-            events = list(islice((e for each in responses for e in each.events), keys + 1))
-    assert [(each.kv.key, each.prev_kv.value) for each in events] == [
-        *stored.items(),
-        (span["key"], b""),
-    ]
+            for responses in streams:
+                events = islice((e for each in responses for e in each.events), keys + 1)
+                seen = [(each.kv.key, each.prev_kv.value) for each in events]
+                assert seen == [*stored.items(), (span["key"], b"")]
+
+
+@pytest.mark.parametrize("requests", [nightly(300)])
+def test_concurrent_compares_of_a_large_value(client: Client, requests: int) -> None:
+    (key,), _ = large_values(client, 1)
+    differs = {"key": key, "target": "VALUE", "result": "NOT_EQUAL", "value": b"x"}
+    txn = message(KV + "Txn", compare=[differs], success=[{"request_put": {"key": b"a"}}])
+    call = client.member.channel().unary_unary(KV + "Txn")
+    with client.within_budget(counts=False):
+        futures = [call.future(txn.SerializeToString()) for _ in range(requests)]
+        assert all(each.result() for each in futures)
+
+
+@pytest.mark.parametrize(("keys", "size"), [nightly(256, 30_000), nightly(50_000, 0)])
+def test_lease_with_many_or_long_keys(client: Client, keys: int, size: int) -> None:
+    leases, prefix = "/etcdserverpb.Lease/", new_name().encode()
+    lease = client.member.rpc(leases + "LeaseGrant", TTL=600).ID
+    stored = [(prefix + b"/%05d" % at).ljust(size, b"k") for at in range(keys)]
+    step = 16 if size else 128
+    for at in range(0, keys, step):
+        puts = [{"request_put": {"key": key, "lease": lease}} for key in stored[at : at + step]]
+        assert client.rpc(KV + "Txn", success=puts)
+    span = {"key": prefix, "range_end": prefix + b"0", "limit": 1, "min_mod_revision": 1}
+    with unlimited_channel(client) as channel, client.within_budget(counts=False):
+        newest = client.member.rpc(KV + "Range", **span, sort_target="CREATE", sort_order="DESCEND")
+        path = leases + "LeaseTimeToLive"
+        body = channel.unary_unary(path)(message(path, ID=lease, keys=True).SerializeToString())
+        assert client.rpc(leases + "LeaseRevoke", ID=lease)
+    assert newest.kvs[0].key == stored[(keys - 1) // step * step]
+    assert list(message_types(path)[1].FromString(body).keys) == stored
+    assert client.member.rpc(KV + "Range", **span).count == 0
 
 
 @pytest.mark.parametrize("nodes", [nightly(16), nightly(63)])

@@ -35,14 +35,13 @@ from kvstore.store.node.limits import (
     APPLY_BATCH_CHANGES,
     APPLY_BATCH_ENTRIES,
     APPLY_SLICE_OPERATIONS,
+    APPLY_SLICE_S,
     COMMIT_TIMEOUT_S,
     EARLY_RESPONSE_ENTRIES,
     HELD_BATCH_BYTES,
     HELD_BATCH_ENTRIES,
-    HELD_BATCH_S,
     HELD_ENTRIES,
     HELD_ENTRY_BYTES,
-    HELD_STEP_OPERATIONS,
     HELD_TICK_ENTRIES,
     HELD_TICKS,
     LONG_BATCH_SLICES,
@@ -133,7 +132,7 @@ class Applier:
         self.on_loop: Callable[[Callable[[], None]], None] | None = None
         """Schedules a callback on the event loop from any thread. If None, commits are
         synchronous."""
-        self._began = 0.0
+        self._began = self._slice_ends_at = 0.0
         self.durations = FastHistogram(exponential(0.0001, 2, 20))
         """The apply duration of batches."""
         self.slow = 0
@@ -272,6 +271,7 @@ class Applier:
         """Applies about APPLY_SLICE_OPERATIONS operations. Returns whether more work is pending."""
         if self._committing:
             return False
+        self._slice_ends_at = self._clock() + APPLY_SLICE_S
         # Begin the next batch.
         if self._batch is None:
             if self._flush_due or self._held_entries >= self._max_held_entries:
@@ -290,12 +290,12 @@ class Applier:
             hold = self._may_be_held()
             self._batch = self.machine.begin(self._entries, self._proposals.waiting, hold=hold)
             # A held batch is applied without yielding, because reads cannot run meanwhile.
-            while hold and not self._batch.apply(HELD_STEP_OPERATIONS):
-                if self._clock() - self._began > HELD_BATCH_S:
+            while hold and not self._batch.apply(APPLY_SLICE_OPERATIONS, self._is_late):
+                if self._is_late():
                     self._shorten(self._batch)
         # Apply one slice. If the batch turns out to be long, respond early to the clients behind
         # it.
-        complete = self._batch.apply(APPLY_SLICE_OPERATIONS)
+        complete = self._batch.apply(APPLY_SLICE_OPERATIONS, self._is_late)
         self._slices += 1
         if len(self._batch.changes) >= APPLY_BATCH_CHANGES:
             self._shorten(self._batch)
@@ -311,6 +311,9 @@ class Applier:
             waiting = self._proposals.waiting
             self._batch = self.machine.begin(self._entries, waiting, long=True)
         return self.busy
+
+    def _is_late(self) -> bool:
+        return self._clock() > self._slice_ends_at
 
     def _shorten(self, batch: ApplyBatch) -> None:
         """Ends the batch after its current entry, and returns the later ones to the queue. Those
@@ -504,11 +507,10 @@ class Applier:
     def _notify_changes(self, changes: Sequence[Change] | None) -> None:
         self.on_changes(changes)
         for observer, prefixes in self.observers:
-            own = changes
-            if changes and prefixes:
-                own = [change for change in changes if change.key.startswith(prefixes)]
-            if own is None or own:
-                observer(own if own and len(own) <= OBSERVED_CHANGES_MAX else None)
+            if changes is None or not prefixes:
+                observer(changes)
+            elif matching := [change for change in changes if change.key.startswith(prefixes)]:
+                observer(matching if len(matching) <= OBSERVED_CHANGES_MAX else None)
 
     def _notify_auth(self, logins: Sequence[Login]) -> None:
         self._auth = self.machine.auth

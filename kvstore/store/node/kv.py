@@ -73,7 +73,8 @@ class KeyValues:
         that ends the subscription.
 
         The contract of `Overlay.changed` applies. A subscription counts as a watcher, so a follower
-        that has one applies entries without delay.
+        that has one applies entries without delay. With `prefixes`, `callback` also receives None
+        for more than OBSERVED_CHANGES_MAX changes.
         """
         observers = self._core.applier.observers
         observers.append(subscription := (callback, prefixes))

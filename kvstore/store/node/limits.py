@@ -77,14 +77,12 @@ within OBSERVED_CHANGES_MAX, so that many small requests make no subscriber relo
 
 APPLY_SLICE_OPERATIONS = 512
 """The number of key operations per apply slice (about 5 ms)."""
+APPLY_SLICE_S = 0.02
+"""A slice, or a held batch, also ends after this time. Small entries can read large values."""
 
 HELD_BATCH_ENTRIES = APPLY_SLICE_OPERATIONS // 2
 HELD_BATCH_BYTES = 256 * 1024
 """Limits on a held batch. A larger one is worth its own store commit."""
-HELD_BATCH_S = 0.02
-HELD_STEP_OPERATIONS = 8
-"""A held batch ends after this time, which is checked after this many entries and changes. A small
-entry can read or rewrite a large value."""
 HELD_ENTRIES = 2_048
 HELD_ENTRY_BYTES = 4_096
 """The maximum number of held entries, and the size that counts as one entry. Each dirties at

@@ -127,13 +127,14 @@ class ApplyBatch:
         self.commit()
         return True
 
-    def apply(self, max_ops: int) -> bool:
-        """Applies about `max_ops` key changes. Returns True once only the commit remains.
+    def apply(self, max_ops: int, is_late: Callable[[], bool] = bool) -> bool:
+        """Applies about `max_ops` key changes, or fewer once it `is_late`. Returns True once only
+        the commit remains.
 
         An EtcdError becomes the entry's result. Any other exception rolls back the batch.
         """
         try:
-            return self._work(max_ops)
+            return self._work(max_ops, is_late)
         except DecodeError as error:
             self.abandon()
             entry = self._entries[len(self.results)]
@@ -177,7 +178,7 @@ class ApplyBatch:
         """Rolls back the batch. Idempotent until the batch is committed."""
         self._owner.drop(self._pending)
 
-    def _work(self, max_ops: int) -> bool:
+    def _work(self, max_ops: int, is_late: Callable[[], bool]) -> bool:
         pending, results = self._pending, self.results
         entries = self._entries
         is_large = False
@@ -192,7 +193,7 @@ class ApplyBatch:
                 # The job yielded, which ends this time slice.
                 return False
             # A transaction with a hundred puts costs a hundred operations.
-            max_ops -= pending.sub
+            max_ops = 0 if len(results) % 4 == 3 and is_late() else max_ops - pending.sub
             pending.finish_entry(entry.index, entry.term)
             results.append(result)
         return not (is_large or pending.index_passed_keys())

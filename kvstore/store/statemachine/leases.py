@@ -48,6 +48,8 @@ _SESSIONS: Final = b"/kvstore/consul/sessions/"
 _DELAYS: Final = b"/kvstore/consul/delays/"
 _LOCK_DELAY: Final = re.compile(rb'"LockDelay": ?(\d{1,40})')
 """Finds a session's delay. Unlike a JSON parser, it behaves the same in every build."""
+_KEY_STEP_BYTES: Final = 256
+"""A long key is stored in segments. This many bytes of it cost as much as a short key."""
 _FIRST_DELAY_LEASE: Final = 1 << 61
 """Leaves room below 2**63 for the highest revision, which is added to it."""
 
@@ -128,10 +130,10 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
     delay_ns = 0
     while True:
         # Deleting a key detaches it from the lease, so each pass starts from the beginning.
-        keys = []
+        keys, left = [], SLICE_DELETES
         for attached, _ in pending.txn.scan(LEASE_KEYS, prefix, stop):
             keys.append(attached[len(prefix) :])
-            if len(keys) == SLICE_DELETES:
+            if (left := left - 1 - len(attached) // _KEY_STEP_BYTES) <= 0:
                 break
         for key in keys:
             if key.startswith(_LOCKS):
@@ -142,7 +144,7 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
         pending.delete_many(
             [(key, ordered_key(key)) for key in keys], [prefix + key for key in keys]
         )
-        if len(keys) < SLICE_DELETES:
+        if left > 0:
             break
         yield
     if delay_ns:
@@ -238,9 +240,10 @@ def clear_checkpoints(pending: PendingState) -> None:
 def attached_keys(txn: ReadTxn, number: int) -> Job[list[bytes]]:
     """Returns the keys attached to a lease, in key order."""
     prefix = lease_id(number)
-    keys: list[bytes] = []
+    keys, left = [], SLICE_RECORDS
     for attached, _ in txn.scan(LEASE_KEYS, prefix, prefix_end(prefix)):
         keys.append(attached[len(prefix) :])
-        if len(keys) % SLICE_RECORDS == 0:
+        if (left := left - 1 - len(attached) // _KEY_STEP_BYTES) <= 0:
+            left = SLICE_RECORDS
             yield
     return keys

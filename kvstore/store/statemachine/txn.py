@@ -354,9 +354,11 @@ def delete_range(pending: PendingState, request: DeleteRangeRequest) -> Job[byte
 
 
 def _delete_range(pending: PendingState, request: DeleteRangeRequest) -> Job[list[bytes]]:
-    previous: list[bytes] | None = [] if request.prev_kv and pending.needs_response else None
+    chunks: list[bytes] = []
+
+    def add(pairs: list[bytes]) -> None:
+        chunks.append(b"".join([part for kv in pairs for part in (_PREV_KVS, varint(len(kv)), kv)]))
+
+    previous = add if request.prev_kv and pending.needs_response else None
     deleted = yield from pending.delete_range(request.key, request.range_end, previous)
-    parts = [int_field(_DELETED_FIELD, deleted)]
-    for kv in previous or ():
-        parts += (_PREV_KVS, varint(len(kv)), kv)
-    return parts
+    return [int_field(_DELETED_FIELD, deleted), *chunks]

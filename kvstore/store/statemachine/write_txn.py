@@ -10,7 +10,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -382,10 +382,12 @@ class PendingState:
             self.changes.clear()
         return not self.overflowed
 
-    def delete_range(self, key: bytes, range_end: bytes, previous: list[bytes] | None) -> Job[int]:
+    def delete_range(
+        self, key: bytes, range_end: bytes, previous: Callable[[list[bytes]], None] | None
+    ) -> Job[int]:
         """Deletes all keys in a range and returns their number.
 
-        If the empty list `previous` is given, their encoded KeyValues are appended to it.
+        If `previous` is given, it receives their encoded KeyValues, in slices.
         """
         # A single key needs no scan.
         self.deletes += 1
@@ -394,7 +396,7 @@ class PendingState:
             if before is None:
                 return 0
             if previous is not None:
-                previous.append(self.stored(before))
+                previous([self.stored(before)])
             self.delete(key, before.lease)
             return 1
 
@@ -414,10 +416,12 @@ class PendingState:
                 records=8 * SLICE_DELETES,
             )
             found = part.found
-            while previous is not None and (at := len(previous) - deleted) < len(found):
+            at = 0
+            while previous is not None and at < len(found):
                 if at:
                     yield
-                previous += fetch(self.txn, found[at:])
+                previous(pairs := fetch(self.txn, found[at:]))
+                at += len(pairs)
             victims = [(key_of(record_key), record_key[:-STAMP_BYTES]) for record_key, _ in found]
             attached = [
                 lease_bytes(record) + key

@@ -7,7 +7,10 @@ does not.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from collections.abc import Callable
+from functools import partial
+from itertools import compress
+from typing import Any, Final, NamedTuple
 
 from kvstore import errors
 from kvstore.base.bounded_cache import BoundedCache
@@ -242,7 +245,7 @@ class RangeReader(NamedTuple):
         if resume is not None:
             count = yield from self._count(*bounds, revision)
         if _is_filtered(request):
-            found = [item for item in found if _passes(request, item)]
+            found = list(compress(found, (yield from _mapped(partial(_passes, request), found))))
         yield from self._sort(request, found)
         more = 0 < limit < len(found)
         if more:
@@ -269,26 +272,35 @@ class RangeReader(NamedTuple):
     def _sort(self, request: RangeRequest, found: list[LiveVersion]) -> Job[None]:
         target = request.sort_target
         descending = request.sort_order == _DESCEND
-        if target == _BY_KEY:
-            if descending:
-                found.reverse()
-        elif target == _BY_VALUE:
-            values: list[bytes] = []
+        values: list[Any] = []
+        if target == _BY_VALUE:
             while (at := len(values)) < len(found):
                 if at:
                     yield
                 pairs = fetch(self.txn, found[at : at + SLICE_VALUES])
                 values.extend(KeyValue.FromString(kv).value for kv in pairs)
+        elif target in _SORT_KEYS:
+            values = yield from _mapped(_SORT_KEYS[target], found)
+        elif target == _BY_KEY and descending:
+            found.reverse()
+        if values:
             order = sorted(range(len(found)), key=values.__getitem__, reverse=descending)
             found[:] = [found[i] for i in order]
-        elif target in _SORT_KEYS:
-            found.sort(key=_SORT_KEYS[target], reverse=descending)
 
     def _encoded(self, request: RangeRequest, found: list[LiveVersion]) -> list[bytes]:
         """Returns the `kvs` fields for the versions, or for the first ones (see `fetch`)."""
         if request.keys_only:
             return kvs_fields([_without_value(*item) for item in found])
         return kvs_fields(fetch(self.txn, found))
+
+
+def _mapped(function: Callable[[LiveVersion], Any], found: list[LiveVersion]) -> Job[list[Any]]:
+    results: list[Any] = []
+    while (at := len(results)) < len(found):
+        if at:
+            yield
+        results += map(function, found[at : at + SLICE_VALUES])
+    return results
 
 
 def _result(

@@ -97,7 +97,7 @@ def test_slow_held_batch_ends_early(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = cluster.elect()
     sizes = _published(leader)
     for timeout_s in (1, -1):
-        monkeypatch.setattr("kvstore.store.node.applier.HELD_BATCH_S", timeout_s)
+        monkeypatch.setattr("kvstore.store.node.applier.APPLY_SLICE_S", timeout_s)
         before = leader.core.applier.machine.revision
         outcomes = [cluster.put(leader, b"k%d" % at) for at in range(30)]
         cluster.settle()
@@ -108,7 +108,7 @@ def test_slow_held_batch_ends_early(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_only_subscribers_with_too_many_changes_reload() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
-    many, few = _published(leader, b"a"), _published(leader, b"b")
+    many, few, unfiltered = _published(leader, b"a"), _published(leader, b"b"), _published(leader)
     cluster.put(leader, b"b")
     for first in range(0, 3200, 100):  # They are committed together.
         puts = [{"request_put": {"key": b"a%d" % at}} for at in range(first, first + 100)]
@@ -119,7 +119,7 @@ def test_only_subscribers_with_too_many_changes_reload() -> None:
     everything = rpc_pb2.DeleteRangeRequest(key=b"a", range_end=b"c")
     cluster.command(leader, CommandKind.DELETE_RANGE, everything)
     cluster.settle()
-    assert (many[-1], few) == (None, [1, 1])
+    assert (many[-1], few, unfiltered[-1]) == (None, [1, 1], 3201)
 
 
 def _stored_index(peer: Peer) -> int:
