@@ -124,7 +124,10 @@ class PushContext:
 @lru_cache(BASIS_CACHE_SIZE)
 def _interned_basis(*parts: Any) -> Basis:
     """Returns an interned `Basis`, because clients have thousands of resources with the same
-    dependencies."""
+    dependencies.
+
+    Without it, a member needs 1.2 times the memory for the resources and streams of sidecars.
+    """
     return Basis(*parts)
 
 

@@ -11,7 +11,6 @@ demand. The prefix then comes from an internal header that Envoy adds and later 
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Any, Final
 
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
@@ -87,7 +86,6 @@ def rename(packed: Packed, prefix: str) -> bool:
     return True
 
 
-@lru_cache
 def _class_of(type_url: str) -> Any:
     """Returns a type's message class, or None for an unknown type, which contains no names."""
     try:

@@ -173,6 +173,8 @@ class GatewayRoutes:
         return found[0] if found and all(found) else ""
 
     def _maintenance(self, host: Host) -> str:
+        """Returns a host's maintenance message. Without the cache, each route at the gateway would
+        scan all of the host's routes."""
         if host not in self._closed:
             policies, caller = self._context.push.policies, self._context.caller
             resource = virtual_service_of(policies, host, caller).resource
