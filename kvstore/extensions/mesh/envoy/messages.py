@@ -31,6 +31,8 @@ __all__ = (
     "extension",
     "finished",
     "number",
+    "optional_duration",
+    "optional_number",
     "packed",
     "socket_address",
     "struct",
@@ -65,6 +67,16 @@ def duration(ms: int) -> Duration:
 def number(value: int) -> UInt32Value:
     """Wraps an integer in a `UInt32Value`."""
     return UInt32Value(value=value)
+
+
+def optional_duration(ms: int) -> Duration | None:
+    """Like `duration`, but 0 leaves the field unset, so that Envoy's default applies."""
+    return duration(ms) if ms else None
+
+
+def optional_number(value: int) -> UInt32Value | None:
+    """Like `number`, but 0 leaves the field unset, so that Envoy's default applies."""
+    return number(value) if value else None
 
 
 def boolean(value: bool) -> BoolValue:

@@ -16,7 +16,13 @@ from envoy.extensions.retry.priority.previous_priorities.v3.previous_priorities_
 from envoy.type.v3.percent_pb2 import FractionalPercent
 
 from kvstore.extensions.mesh.envoy.matching import text_match
-from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed
+from kvstore.extensions.mesh.envoy.messages import (
+    boolean,
+    duration,
+    number,
+    optional_duration,
+    packed,
+)
 from kvstore.extensions.mesh.resources.routing import CorsPolicy, Fault, Retries
 
 _HOST_ATTEMPTS: Final = 5
@@ -34,9 +40,8 @@ def retry_policy(retries: Retries, *, is_hashed: bool) -> RetryPolicy | None:
         retry_on=",".join(retries.retry_on),
         num_retries=number(retries.attempts),
         retriable_status_codes=retries.retry_codes,
+        per_try_timeout=optional_duration(retries.per_try_timeout_ms),
     )
-    if retries.per_try_timeout_ms:
-        message.per_try_timeout.CopyFrom(duration(retries.per_try_timeout_ms))
     if retries.backoff_ms:
         message.retry_back_off.base_interval.CopyFrom(duration(retries.backoff_ms))
     avoid_previous = retries.retry_ignore_previous_hosts
@@ -69,27 +74,26 @@ def http_fault(fault: Fault) -> HTTPFault:
             )
         )
     if fault.abort and fault.abort.per_million:
-        abort = FaultAbort(percentage=share(fault.abort.per_million))
-        if fault.abort.grpc_status:
-            abort.grpc_status = fault.abort.grpc_status
-        else:
-            abort.http_status = fault.abort.http_status
-        message.abort.CopyFrom(abort)
+        message.abort.CopyFrom(
+            FaultAbort(
+                http_status=fault.abort.http_status or None,
+                grpc_status=fault.abort.grpc_status or None,
+                percentage=share(fault.abort.per_million),
+            )
+        )
     return message
 
 
 def cors_policy(policy: CorsPolicy) -> WireCorsPolicy:
     """Builds a CORS policy."""
-    message = WireCorsPolicy(
+    max_age_ms, credentials = policy.max_age_ms, policy.allow_credentials
+    return WireCorsPolicy(
         allow_origin_string_match=map(text_match, policy.allow_origins),
         allow_methods=",".join(policy.allow_methods),
         allow_headers=",".join(policy.allow_headers),
         expose_headers=",".join(policy.expose_headers),
+        max_age="" if max_age_ms is None else str(max_age_ms // 1_000),
+        allow_credentials=None if credentials is None else boolean(credentials),
         filter_enabled=RuntimeFractionalPercent(default_value=FractionalPercent(numerator=100)),
         forward_not_matching_preflights=boolean(policy.forward_unmatched_preflights),
     )
-    if policy.max_age_ms is not None:
-        message.max_age = str(policy.max_age_ms // 1_000)
-    if policy.allow_credentials is not None:
-        message.allow_credentials.value = policy.allow_credentials
-    return message

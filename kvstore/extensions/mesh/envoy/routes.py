@@ -463,7 +463,9 @@ class RouteBuilder:
 
     def _redirect(self, redirect: Redirect, match: HttpMatch) -> RedirectAction:
         built = RedirectAction(
-            host_redirect=redirect.authority, response_code=_REDIRECTS[redirect.redirect_code]
+            scheme_redirect=redirect.scheme or None,
+            host_redirect=redirect.authority,
+            response_code=_REDIRECTS[redirect.redirect_code],
         )
         if redirect.uri:
             built.path_redirect = redirect.uri
@@ -471,8 +473,6 @@ class RouteBuilder:
             built.regex_rewrite.CopyFrom(without_prefix(match.uri.text))
         elif redirect.prefix_rewrite:
             built.prefix_rewrite = redirect.prefix_rewrite
-        if redirect.scheme:
-            built.scheme_redirect = redirect.scheme
         from_request = redirect.derive_port is RedirectPort.FROM_REQUEST_PORT
         port = self._port if from_request else redirect.port
         if port != SCHEME_PORTS[redirect.scheme or "http"] or redirect.replaces_port:

@@ -115,6 +115,8 @@ def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:
     config = JwtProvider(
         issuer=rule.issuer,
         audiences=rule.audiences,
+        local_jwks={"inline_string": rule.jwks} if rule.jwks else None,
+        remote_jwks=None if rule.jwks else _remote_keys(rule, agent_fetches),
         forward=rule.forward_original_token,
         from_headers=[
             {"name": each.name, "value_prefix": each.prefix} for each in rule.from_headers
@@ -131,10 +133,6 @@ def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:
     config.normalize_payload_in_metadata.space_delimited_claims.extend(
         dict.fromkeys(("scope", "permission", *rule.space_delimited_claims))
     )
-    if rule.jwks:
-        config.local_jwks.inline_string = rule.jwks
-    else:
-        config.remote_jwks.CopyFrom(_remote_keys(rule, agent_fetches))
     return config
 
 

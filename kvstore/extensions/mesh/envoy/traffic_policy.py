@@ -31,7 +31,12 @@ from envoy.type.v3.percent_pb2 import Percent
 
 from kvstore.extensions.mesh.envoy.backends import Port
 from kvstore.extensions.mesh.envoy.limits import UNLIMITED
-from kvstore.extensions.mesh.envoy.messages import duration, number
+from kvstore.extensions.mesh.envoy.messages import (
+    duration,
+    number,
+    optional_duration,
+    optional_number,
+)
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.extensions.mesh.resources.traffic import (
     Balance,
@@ -88,9 +93,8 @@ def hash_policy(found: ConsistentHash, client: XdsClient) -> RouteAction.HashPol
             name=name,
             path=path,
             attributes=[{"name": key, "value": value} for key, value in attributes],
+            ttl=None if ttl_ms is None else duration(ttl_ms),
         )
-        if ttl_ms is not None:
-            cookie.ttl.CopyFrom(duration(ttl_ms))
         return HashPolicy(cookie=cookie)
     if found.http_query_parameter_name:
         parameter = HashPolicy.QueryParameter(name=found.http_query_parameter_name)
@@ -131,13 +135,11 @@ def circuit_breakers(pool: ConnectionPool, budget: RetryBudget | None = None) ->
 def connection_options(keep_alive: KeepAlive) -> UpstreamConnectionOptions:
     """Builds the TCP keepalive options."""
     probes, time_ms, interval_ms = keep_alive
-    found = TcpKeepalive()
-    if probes:
-        found.keepalive_probes.value = probes
-    if time_ms:
-        found.keepalive_time.value = max(time_ms // 1_000, 1)
-    if interval_ms:
-        found.keepalive_interval.value = max(interval_ms // 1_000, 1)
+    found = TcpKeepalive(
+        keepalive_probes=optional_number(probes),
+        keepalive_time=number(max(time_ms // 1_000, 1)) if time_ms else None,
+        keepalive_interval=number(max(interval_ms // 1_000, 1)) if interval_ms else None,
+    )
     return UpstreamConnectionOptions(tcp_keepalive=found)
 
 
@@ -150,14 +152,12 @@ def outlier_detection(found: OutlierDetection) -> WireOutlierDetection:
         max_ejection_percent=number(found.max_ejection_percent),
         always_eject_one_host={"value": True},
         enforcing_success_rate=_NEVER,
+        consecutive_5xx=optional_number(found.consecutive5xx_errors),
         enforcing_consecutive_5xx=_ALWAYS if found.consecutive5xx_errors else _NEVER,
+        consecutive_gateway_failure=optional_number(found.consecutive_gateway_errors),
+        enforcing_consecutive_gateway_failure=_ALWAYS if found.consecutive_gateway_errors else None,
         split_external_local_origin_errors=found.split_external_local_origin_errors,
     )
-    if found.consecutive5xx_errors:
-        message.consecutive_5xx.value = found.consecutive5xx_errors
-    if found.consecutive_gateway_errors:
-        message.consecutive_gateway_failure.value = found.consecutive_gateway_errors
-        message.enforcing_consecutive_gateway_failure.CopyFrom(_ALWAYS)
     if found.split_external_local_origin_errors:
         message.enforcing_local_origin_success_rate.CopyFrom(_NEVER)
         message.consecutive_local_origin_failure.value = found.consecutive_local_origin_failures
@@ -192,14 +192,13 @@ def is_http2(port: Port, pool: HttpPool) -> bool:
 def http_options(port: Port, pool: ConnectionPool) -> UpstreamOptions:
     """Builds the upstream HTTP version and connection lifetime options."""
     http, tcp = pool.http, pool.tcp
-    http2 = Http2ProtocolOptions()
-    if http.max_concurrent_streams:
-        http2.max_concurrent_streams.value = http.max_concurrent_streams
-    if http.http2_keep_alive:
+    http2 = Http2ProtocolOptions(
+        max_concurrent_streams=optional_number(http.max_concurrent_streams)
+    )
+    if ping := http.http2_keep_alive:
         http2.connection_keepalive.CopyFrom(
             KeepaliveSettings(
-                interval=duration(http.http2_keep_alive.interval_ms),
-                timeout=duration(http.http2_keep_alive.timeout_ms),
+                interval=duration(ping.interval_ms), timeout=duration(ping.timeout_ms)
             )
         )
     if is_http2(port, http):
@@ -212,14 +211,12 @@ def http_options(port: Port, pool: ConnectionPool) -> UpstreamOptions:
     else:
         explicit = UpstreamOptions.ExplicitHttpConfig(http_protocol_options=Http1ProtocolOptions())
         found = UpstreamOptions(explicit_http_config=explicit)
-    common = HttpProtocolOptions()
     idle_ms = http.idle_timeout_ms or tcp.idle_timeout_ms
-    if idle_ms is not None:
-        common.idle_timeout.CopyFrom(duration(idle_ms))
-    if tcp.max_connection_duration_ms:
-        common.max_connection_duration.CopyFrom(duration(tcp.max_connection_duration_ms))
-    if http.max_requests_per_connection:
-        common.max_requests_per_connection.value = http.max_requests_per_connection
+    common = HttpProtocolOptions(
+        idle_timeout=None if idle_ms is None else duration(idle_ms),
+        max_connection_duration=optional_duration(tcp.max_connection_duration_ms),
+        max_requests_per_connection=optional_number(http.max_requests_per_connection),
+    )
     if common != HttpProtocolOptions():
         found.common_http_protocol_options.CopyFrom(common)
     return found

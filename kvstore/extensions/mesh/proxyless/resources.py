@@ -120,6 +120,7 @@ def grpc_cluster(
     max_requests = pool.http.http2_max_requests if pool else 0
     cluster = Cluster(
         name=name,
+        outlier_detection=_outliers(policy.outlier_detection) if policy.outlier_detection else None,
         circuit_breakers=CircuitBreakers(
             thresholds=[CircuitBreakers.Thresholds(max_requests=number(max_requests or UNLIMITED))]
         ),
@@ -131,8 +132,6 @@ def grpc_cluster(
         cluster.eds_cluster_config.eds_config.CopyFrom(ADS)
         cluster.eds_cluster_config.service_name = str(cluster_name)
     _balance(cluster, policy.load_balancer or LoadBalancer())
-    if policy.outlier_detection:
-        cluster.outlier_detection.CopyFrom(_outliers(policy.outlier_detection))
     if _is_encrypted(context, found, policy.tls):
         accounts = found.identities(*context.push.policies.domains)
         cluster.transport_socket.CopyFrom(client_transport(accounts))

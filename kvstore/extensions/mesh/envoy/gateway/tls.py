@@ -31,9 +31,9 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import (
 )
 
 from kvstore.extensions.mesh.credentials import Credential
-from kvstore.extensions.mesh.envoy.messages import ADS, boolean, packed
+from kvstore.extensions.mesh.envoy.messages import ADS, boolean
 from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
-from kvstore.extensions.mesh.envoy.tls import AUTHORITIES, agent_secret, named
+from kvstore.extensions.mesh.envoy.tls import AUTHORITIES, agent_secret, named, tls_socket
 from kvstore.extensions.mesh.resources.gateway import MUTUAL_MODES, ServerTls, ServerTlsMode
 
 SECRET: Final = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"
@@ -87,7 +87,7 @@ def downstream_tls(
         checked = message.common_tls_context.combined_validation_context
         checked.default_validation_context.CopyFrom(_checks(tls))
         checked.validation_context_sds_secret_config.CopyFrom(client_ca)
-    return TransportSocket(name="envoy.transport_sockets.tls", typed_config=packed(message))
+    return tls_socket(message)
 
 
 def _parameters(tls: ServerTls) -> TlsParameters:
@@ -102,14 +102,13 @@ def _parameters(tls: ServerTls) -> TlsParameters:
 
 def _checks(tls: ServerTls) -> CertificateValidationContext:
     """Returns the client certificate checks other than the CA signature."""
-    message = CertificateValidationContext(
+    accept_untrusted = CertificateValidationContext.ACCEPT_UNTRUSTED
+    return CertificateValidationContext(
         match_typed_subject_alt_names=map(named, tls.subject_alt_names),
         verify_certificate_spki=tls.verify_certificate_spki,
         verify_certificate_hash=tls.verify_certificate_hash,
+        trust_chain_verification=accept_untrusted if tls.insecure_skip_verify else None,
     )
-    if tls.insecure_skip_verify:
-        message.trust_chain_verification = CertificateValidationContext.ACCEPT_UNTRUSTED
-    return message
 
 
 # ---- secrets ------------------------------------------------------------------------------------
@@ -118,9 +117,7 @@ def _checks(tls: ServerTls) -> CertificateValidationContext:
 def _secret(name: str, cluster: str = "") -> SdsSecretConfig:
     """Returns a reference to a secret served by `cluster`. If that is empty, members serve it with
     the file paths."""
-    if not cluster:
-        return SdsSecretConfig(name=name, sds_config=ADS)
-    return agent_secret(cluster, name)
+    return agent_secret(cluster, name) if cluster else SdsSecretConfig(name=name, sds_config=ADS)
 
 
 def secret_of(name: str) -> Secret | None:
