@@ -85,17 +85,11 @@ def assignment_of(
     found: Backend,
     context: TranslationContext,
 ) -> bytes:
-    """Returns a serialized `ClusterLoadAssignment` with this caller's locality settings."""
-    settings = context.policy(found.host, cluster_name.subset, found.port.number).locality_settings
-    return assignment(name, found, labels, context, settings)
-
-
-def assignment(
-    name: str, found: Backend, labels: Labels, context: TranslationContext, balance: LocalityBalance
-) -> bytes:
-    """Returns a serialized `ClusterLoadAssignment` of the endpoints that have these labels."""
+    """Returns a serialized `ClusterLoadAssignment` of the endpoints that have these labels, with
+    this caller's locality settings."""
     context.has_endpoints = True
-    groups = _Groups(context.client, balance)
+    policy = context.policy(found.host, cluster_name.subset, found.port.number)
+    groups = _Groups(context.client, policy.locality_settings)
     if found.instances:
         _add_instances(groups, found, labels, context)
     if found.endpoints:

@@ -16,7 +16,6 @@ from envoy.config.core.v3.grpc_service_pb2 import GrpcService
 from envoy.config.core.v3.protocol_pb2 import Http1ProtocolOptions
 from envoy.config.core.v3.substitution_format_string_pb2 import SubstitutionFormatString
 from envoy.config.listener.v3.listener_components_pb2 import Filter
-from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.config.trace.v3.http_tracer_pb2 import Tracing as Tracer
 from envoy.config.trace.v3.opentelemetry_pb2 import OpenTelemetryConfig
 from envoy.config.trace.v3.zipkin_pb2 import ZipkinConfig
@@ -119,13 +118,11 @@ def passthrough_filter() -> http.HttpFilter:
 def manager(
     client: XdsClient,
     name: str,
-    routes: str | RouteConfiguration,
     filters: Iterable[http.HttpFilter],
     upgrades: Iterable[str] = ("websocket",),
     **options: Message,
 ) -> Filter:
-    """Builds an HTTP connection manager. `routes` is an inline route configuration or an RDS
-    name."""
+    """Builds an HTTP connection manager for the route configuration of the same name."""
     settings = {
         "stream_idle_timeout": duration(0),
         "access_log": request_log(client),
@@ -141,6 +138,7 @@ def manager(
     }
     found = http.HttpConnectionManager(
         stat_prefix=flat(name),
+        rds=http.Rds(config_source=ADS, route_config_name=name),
         http_filters=[*filters, http_filter("router", Router())],
         server_header_transformation=http.HttpConnectionManager.PASS_THROUGH,
         upgrade_configs=[
@@ -150,10 +148,6 @@ def manager(
         drain_timeout=duration(DRAIN_TIMEOUT_MS),
         **settings,
     )
-    if isinstance(routes, str):
-        found.rds.CopyFrom(http.Rds(config_source=ADS, route_config_name=routes))
-    else:
-        found.route_config.CopyFrom(routes)
     return Filter(name="envoy.filters.network.http_connection_manager", typed_config=packed(found))
 
 

@@ -228,9 +228,7 @@ def request_listener(
 
 
 def _request_chain(name: str, client: XdsClient, paths: PathNormalization) -> FilterChain:
-    return FilterChain(
-        filters=[manager(client, name, name, outbound_filters(), **PATH_OPTIONS[paths])]
-    )
+    return FilterChain(filters=[manager(client, name, outbound_filters(), **PATH_OPTIONS[paths])])
 
 
 @lru_cache(CHAIN_CACHE_SIZE)
@@ -253,7 +251,7 @@ def proxy_listener(at: Address, client: XdsClient, paths: PathNormalization) -> 
     """Builds the listener for applications that use `http_proxy`."""
     filters = [*outbound_filters(), on_demand(), passthrough_filter()]
     connection_manager = manager(
-        client, PROXY, PROXY, filters, upgrades=("websocket", "CONNECT"), **PATH_OPTIONS[paths]
+        client, PROXY, filters, upgrades=("websocket", "CONNECT"), **PATH_OPTIONS[paths]
     )
     return _listener(
         PROXY, (at,), TrafficDirection.OUTBOUND, [FilterChain(filters=[connection_manager])]
@@ -407,7 +405,6 @@ def _inbound_manager(
     details = http.HttpConnectionManager.SetCurrentClientCertDetails(uri=True)
     return manager(
         context.client,
-        name,
         name,
         [
             *first,

@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.envoy.gateway.client_certificates import split_clus
 from kvstore.extensions.mesh.envoy.gateway.listeners import gateway_listener
 from kvstore.extensions.mesh.envoy.gateway.ports import GatewayPort, gateway_ports_of
 from kvstore.extensions.mesh.envoy.gateway.route_configs import closed_table, gateway_table
-from kvstore.extensions.mesh.envoy.messages import finished
+from kvstore.extensions.mesh.envoy.messages import Message, finished
 from kvstore.extensions.mesh.envoy.names import (
     CALL,
     EDGE,
@@ -61,7 +61,6 @@ from kvstore.extensions.mesh.resources.registry_entries import Resolution
 from kvstore.extensions.mesh.resources.traffic import TrafficPolicy
 from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError
 
-_NOTHING: Final = BuildResult(None)
 _IRRELEVANT: Final = {
     "calls": (),
     "proxy": None,
@@ -119,8 +118,18 @@ class Translation:
 
     def build(self, kind: ResourceType, name: str, client: XdsClient) -> BuildResult:
         """Builds one resource. The result is empty for an unknown name."""
-        if kind is ResourceType.ROUTES and name.startswith(EDGE):
-            return _end_of(self.steps(kind, name, client))
+        steps = self.steps(kind, name, client)
+        while True:
+            try:
+                next(steps)
+            except StopIteration as end:
+                found: BuildResult = end.value
+                return found
+
+    def steps(
+        self, kind: ResourceType, name: str, client: XdsClient
+    ) -> Generator[None, None, BuildResult]:
+        """Like `build`, but yields periodically so that the event loop can run other work."""
         context = TranslationContext(self._push, client)
         try:
             match kind:
@@ -130,22 +139,12 @@ class Translation:
                     return self._endpoints(name, context)
                 case ResourceType.LISTENER:
                     return self._listener(name, context)
+                case ResourceType.ROUTES if name.startswith(EDGE):
+                    return (yield from self._gateway_routes(name, context))
                 case ResourceType.ROUTES:
                     return self._routes(name, context)
         except ValidationError:
             return context.result(None)  # a ServiceEntry may make the name valid
-
-    def steps(
-        self, kind: ResourceType, name: str, client: XdsClient
-    ) -> Generator[None, None, BuildResult]:
-        """Like `build`, but yields periodically so that the event loop can run other work."""
-        if kind is not ResourceType.ROUTES or not name.startswith(EDGE):
-            return self.build(kind, name, client)
-        context = TranslationContext(self._push, client)
-        try:
-            return (yield from self._gateway_routes(name, context))
-        except ValidationError:
-            return context.result(None)
 
     def sharing(self, kind: ResourceType, name: str, client: XdsClient) -> XdsClient:
         """Returns the client reduced to the attributes that a resource depends on. Clients that are
@@ -155,9 +154,17 @@ class Translation:
         on a two-core host.
         """
         if kind is ResourceType.ROUTES and name.startswith(EDGE):
-            reduced = replace(client, id="", region="", zone="", identity="", authorities="")
             return replace(
-                reduced, tracing=None, access_log="", credentials="", reads_reports=False
+                client,
+                id="",
+                region="",
+                zone="",
+                identity="",
+                authorities="",
+                tracing=None,
+                access_log="",
+                credentials="",
+                reads_reports=False,
             )
         if kind is ResourceType.ROUTES and (inbound := _inbound(name, client)):
             # All instances of a service have the same rules, regardless of their addresses.
@@ -230,27 +237,10 @@ class Translation:
         return ClusterName(found.host.name, found.port.number), found
 
     def _cluster(self, name: str, context: TranslationContext) -> BuildResult:
-        if name == PASSTHROUGH:
-            built = clusters.passthrough_cluster()
-            return BuildResult(finished(ResourceType.CLUSTER, name, built))
-        if name == ORIGINAL:
-            return BuildResult(
-                finished(ResourceType.CLUSTER, name, transparent_listener.original_cluster())
-            )
-        if name.startswith(CALL):
-            return BuildResult(
-                finished(ResourceType.CLUSTER, name, transparent_listener.call_cluster(name))
-            )
-        if inbound := _inbound(name.removesuffix("||"), context.client):
-            built = clusters.inbound_cluster(name, inbound)
-            if context.client.redirected:
-                built = transparent_listener.inward(built, context.client.redirected)
-            return BuildResult(finished(ResourceType.CLUSTER, name, built))
-        if name.startswith(f"{KEYS}|"):
-            built = clusters.key_cluster(name, KeyServer.of(name), context.client)
+        if built := _static_cluster(name, context.client):
             return BuildResult(finished(ResourceType.CLUSTER, name, built))
         if name in INTERNAL_CLUSTERS:
-            return _NOTHING
+            return BuildResult(None)
         base_name, certificate = split_cluster_name(InstanceClusterName.of(name).cluster)
         cluster_name, found = self._backend(base_name.replace(GRPC, f"{OUTBOUND}|", 1), context)
         if context.client.dialect is Dialect.GATEWAY or name.startswith(GRPC):
@@ -393,17 +383,24 @@ class Translation:
         return context.result(built, leads_to)
 
 
-def _end_of(steps: Generator[None, None, BuildResult]) -> BuildResult:
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            found: BuildResult = end.value
-            return found
-
-
 def _inbound(name: str, client: XdsClient) -> Inbound | None:
     return next((each for each in client.inbound if inbound_name(each.port) == name), None)
+
+
+def _static_cluster(name: str, client: XdsClient) -> Message | None:
+    """Builds a cluster that depends on no resource or instance. Returns None for other names."""
+    if name == PASSTHROUGH:
+        return clusters.passthrough_cluster()
+    if name == ORIGINAL:
+        return transparent_listener.original_cluster()
+    if name.startswith(CALL):
+        return transparent_listener.call_cluster(name)
+    if inbound := _inbound(name.removesuffix("||"), client):
+        built = clusters.inbound_cluster(name, inbound)
+        return transparent_listener.inward(built, client.redirected) if client.redirected else built
+    if name.startswith(f"{KEYS}|"):
+        return clusters.key_cluster(name, KeyServer.of(name), client)
+    return None
 
 
 def _clusters(names: Iterable[str]) -> Iterable[Reference]:

@@ -236,7 +236,6 @@ def gateway_manager(
     return manager(
         client,
         name,
-        name,
         (*filters, _RETRY_FILTER),
         use_remote_address=boolean(True),
         xff_num_trusted_hops=settings.trusted_hops or 0,
