@@ -33,7 +33,7 @@ from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy
 from kvstore.extensions.mesh.resources.common_types import Labels, ServicePort
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.resources.registry_entries import Resolution
-from kvstore.extensions.mesh.resources.routing import Destination, Target, weighted_targets
+from kvstore.extensions.mesh.resources.routing import Target, weighted_targets
 from kvstore.extensions.mesh.resources.traffic import ClientTlsMode
 
 
@@ -89,7 +89,7 @@ def outbound_obstacle(context: TranslationContext, backend: Backend, detection: 
     routes = context.routes(backend.host, backend.port.number)
     if routes.http and not routes.tcp and not detection.is_named:
         return "TCP would bypass the HTTP routes"
-    targets = routes.tcp[0].route if routes.tcp else (Target(Destination(backend.host)),)
+    targets = routes.tcp_targets(backend.host)
     for each, subset in target_backends(context, targets, backend.port.number):
         if each.lookup is Resolution.DYNAMIC_DNS:
             return f"only an HTTP request names a host within {each.host}"

@@ -86,7 +86,7 @@ from kvstore.extensions.mesh.policy.precedence import (
 from kvstore.extensions.mesh.protocols import sends_greeting
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
-from kvstore.extensions.mesh.resources.routing import Destination, Target, weighted_targets
+from kvstore.extensions.mesh.resources.routing import Target, weighted_targets
 
 # ---- TCP and TLS connections ---------------------------------------------------------------------
 
@@ -119,8 +119,7 @@ class TcpChainBuilder:
             if free:
                 match = FilterChainMatch(transport_protocol="tls", server_names=free)
                 yield FilterChain(filter_chain_match=match, filters=self.filters(route.route))
-        others = routes.tcp[0].route if routes.tcp else (Target(Destination(host)),)
-        yield FilterChain(filters=self.filters(others))
+        yield FilterChain(filters=self.filters(routes.tcp_targets(host)))
 
     def filters(self, route: tuple[Target, ...]) -> list[Filter]:
         """Returns the filters that forward connections to these targets as TCP."""
@@ -328,9 +327,7 @@ def _accepted(context: TranslationContext, inbound: Inbound) -> MutualTls:
     context.depend_on_workload(namespace, labels)
     modes = []
     for policies in context.push.policies.mtls_versions or (context.push.policies,):
-        found = peer_authentication_of(policies, namespace, labels, port).resource
-        if found:
-            context.depend_on(found)
+        found = context.chosen(peer_authentication_of(policies, namespace, labels, port))
         modes.append(mode_of(found.spec, port) if found else MutualTls.PERMISSIVE)
     is_switching = MutualTls.DISABLE in modes and len(set(modes)) > 1
     return MutualTls.PERMISSIVE if is_switching else modes[-1]

@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.gateway_api.backend_existence import backend_exists
 from kvstore.extensions.mesh.gateway_api.merging import restricted_to
 from kvstore.extensions.mesh.names import DOMAIN, Host, Scope, normalized_host, parse_host
 from kvstore.extensions.mesh.policy.merging import traffic_policy_of
-from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Choice, Policies
 from kvstore.extensions.mesh.policy.precedence import (
     Routes,
     destination_rule_of,
@@ -45,7 +45,7 @@ from kvstore.extensions.mesh.resources.common_types import (
     matches_labels,
 )
 from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
-from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, SpecT
 from kvstore.extensions.mesh.resources.registry_entries import (
     Endpoint,
     KubernetesService,
@@ -181,6 +181,12 @@ class TranslationContext:
             for each in resource.parts or (resource,):
                 self._sources[each.key] = each
 
+    def chosen(self, choice: Choice[SpecT]) -> MeshResource[SpecT] | None:
+        """Returns the resource that applies, if there is one, and records the dependency on it."""
+        if choice.resource:
+            self.depend_on(choice.resource)
+        return choice.resource
+
     # ---- instances -----------------------------------------------------------------------------
 
     def instances(self, name: ServiceName | None) -> list[Instance]:
@@ -250,10 +256,7 @@ class TranslationContext:
     def entry(self, host: Host) -> MeshResource[ServiceEntry] | None:
         """Returns the ServiceEntry that describes a host."""
         self.rules_of.add(host.name)
-        found = service_entry_of(self.push.policies, host, self.caller).resource
-        if found:
-            self.depend_on(found)
-        return found
+        return self.chosen(service_entry_of(self.push.policies, host, self.caller))
 
     def workload_entries(self, namespace: str, labels: Labels) -> list[Endpoint]:
         """Returns the WorkloadEntries in a namespace that have these labels."""
@@ -273,11 +276,8 @@ class TranslationContext:
     def rule(self, host: Host) -> DestinationRule | None:
         """Returns the DestinationRule that applies to this caller and host."""
         self.rules_of.add(host.name)
-        found = destination_rule_of(self.push.policies, host, self.caller).resource
-        if found is None:
-            return None
-        self.depend_on(found)
-        return found.spec
+        found = self.chosen(destination_rule_of(self.push.policies, host, self.caller))
+        return found.spec if found else None
 
     def subset(self, host: Host, name: str) -> Labels | None:
         """Returns the labels of a host's subset, or None if there is no such subset. An empty name
@@ -348,8 +348,5 @@ class TranslationContext:
     def routes(self, host: Host, port: int) -> Routes:
         """Returns this caller's routes to a host. `port` is the destination port, or 0 for any."""
         self.routes_of.add(host.name)
-        found = virtual_service_of(self.push.policies, host, self.caller).resource
-        if found is None:
-            return Routes()
-        self.depend_on(found)
-        return routes_for(found.spec, self.caller, port)
+        found = self.chosen(virtual_service_of(self.push.policies, host, self.caller))
+        return routes_for(found.spec, self.caller, port) if found else Routes()

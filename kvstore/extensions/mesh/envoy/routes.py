@@ -349,11 +349,8 @@ class RouteBuilder:
     def routes_of(self, host: Host) -> Iterator[Route]:
         """Builds all routes of a host. Without a VirtualService, all requests go to its
         instances."""
-        found = self.context.routes(host, self._port_of(Destination(host))).http
-        default_route = HttpRoute(
-            "default", route=(Target(Destination(host)),), retries=self._retries
-        )
-        for route in found or (default_route,):
+        found = self.context.routes(host, self._port_of(Destination(host)))
+        for route in found.http_or_default(host, self._retries):
             yield from self.routes(route)
 
     def idle(self, host: Host) -> Iterator[str]:

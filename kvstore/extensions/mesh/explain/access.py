@@ -163,12 +163,10 @@ class ConnectionAnalysis:
 
     def _connection(self, instance: _Callee) -> _Connection:
         port = instance.ports[1]
-        resource = peer_authentication_of(
-            self._policies, instance.namespace, instance.labels, port
-        ).resource
+        resource = self._context.chosen(
+            peer_authentication_of(self._policies, instance.namespace, instance.labels, port)
+        )
         accepted = mode_of(resource.spec, port) if resource else MutualTls.PERMISSIVE
-        if resource:
-            self._context.depend_on(resource)
         mode = self._tls.mode if self._tls else None
         if mode in (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL):
             return _Connection(False, True, f"TLS configured by a DestinationRule ({mode})")

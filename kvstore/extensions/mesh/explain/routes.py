@@ -70,13 +70,14 @@ def summarize_routes(
     context: TranslationContext, backend: Backend, routes: Routes
 ) -> list[RouteSummary]:
     """Returns all routes in the order in which a proxy evaluates them."""
+    others = routes.tcp_targets(backend.host)
     if backend.port.protocol.is_http:
-        target = Target(Destination(backend.host))
-        http = routes.http or (HttpRoute(route=(target,), retries=context.retries),)
+        http = routes.http or (
+            HttpRoute(route=(Target(Destination(backend.host)),), retries=context.retries),
+        )
         summaries = [_http_summary(context, backend, each) for each in http]
         detection = detection_of(context, backend) if routes.tcp or routes.http else None
         if detection and not outbound_obstacle(context, backend, detection):
-            others = routes.tcp[0].route if routes.tcp else (target,)
             summaries.insert(0, RouteSummary(_NOT_HTTP, _destinations(context, backend, others)))
         return summaries
     summaries = [
@@ -86,7 +87,6 @@ def summarize_routes(
         )
         for each in (routes.tls if backend.port.protocol.is_encrypted else ())
     ]
-    others = routes.tcp[0].route if routes.tcp else (Target(Destination(backend.host)),)
     return [*summaries, RouteSummary("", _destinations(context, backend, others))]
 
 

@@ -48,10 +48,13 @@ from kvstore.extensions.mesh.resources.gateway import Gateway, Server
 from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, qualified_name
 from kvstore.extensions.mesh.resources.registry_entries import Endpoint, ServiceEntry
 from kvstore.extensions.mesh.resources.routing import (
+    Destination,
     HttpMatch,
     HttpRoute,
+    Retries,
     StreamMatch,
     StreamRoute,
+    Target,
     VirtualService,
 )
 from kvstore.extensions.mesh.resources.settings import MeshSettings
@@ -67,6 +70,16 @@ class Routes(NamedTuple):
     http: tuple[HttpRoute, ...] = ()
     tls: tuple[StreamRoute, ...] = ()
     tcp: tuple[StreamRoute, ...] = ()
+
+    def http_or_default(self, host: Host, retries: Retries) -> tuple[HttpRoute, ...]:
+        """Returns the HTTP routes. Without any, all requests go to the host itself."""
+        return self.http or (
+            HttpRoute("default", route=(Target(Destination(host)),), retries=retries),
+        )
+
+    def tcp_targets(self, host: Host) -> tuple[Target, ...]:
+        """Returns the targets of TCP connections. Without a route, they go to the host itself."""
+        return self.tcp[0].route if self.tcp else (Target(Destination(host)),)
 
 
 # ---- VirtualServices ----------------------------------------------------------------------------

@@ -55,10 +55,7 @@ from kvstore.extensions.mesh.resources.common_types import (
 )
 from kvstore.extensions.mesh.resources.routing import (
     DEFAULT_RETRIES,
-    Destination,
-    HttpRoute,
     Retries,
-    Target,
 )
 from kvstore.model.interface import ServiceName
 
@@ -263,14 +260,13 @@ class _Table:
     def _mesh_routes(self, host: Host, port: int) -> list[RouteEntry]:
         """Returns the mesh routes of a service."""
         context = self._context
-        resource = virtual_service_of(context.push.policies, host, context.caller).resource
+        resource = context.chosen(virtual_service_of(context.push.policies, host, context.caller))
         if resource is None:
             return []
-        context.depend_on(resource)
         called = backend_of(context, host, port).port.number
-        target = Target(Destination(host))
-        default_route = HttpRoute("default", route=(target,), retries=context.retries)
-        routes = routes_for(resource.spec, context.caller, called).http or (default_route,)
+        routes = routes_for(resource.spec, context.caller, called).http_or_default(
+            host, context.retries
+        )
         return [RouteEntry(resource, route) for route in routes]
 
 
