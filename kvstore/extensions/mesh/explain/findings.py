@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from kvstore.extensions.mesh.lint.warning import format_list
+from kvstore.extensions.mesh.resources.model import group_by_key
 
 
 class ExplainFinding(NamedTuple):
@@ -21,9 +22,7 @@ class ExplainFinding(NamedTuple):
 def by_instance(topic: str, found: Iterable[tuple[str, bool, str]]) -> list[ExplainFinding]:
     """Converts per-instance results (ID, passes, text) to findings, merging instances with the same
     text."""
-    groups: dict[tuple[bool, str], list[str]] = {}
-    for id_, passes, text in found:
-        groups.setdefault((passes, text), []).append(id_)
+    groups = group_by_key(((passes, text), id_) for id_, passes, text in found)
     return [
         ExplainFinding(topic, passes, text if len(groups) == 1 else f"{format_list(ids)}: {text}")
         for (passes, text), ids in groups.items()

@@ -35,7 +35,7 @@ from kvstore.extensions.mesh.policy.path_normalization import (
 from kvstore.extensions.mesh.policy.precedence import JwtRules
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy
 from kvstore.extensions.mesh.resources.common_types import Truth
-from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 from kvstore.extensions.mesh.resources.settings import MeshSettings
 
 _Policy: TypeAlias = MeshResource[AuthorizationPolicy]
@@ -215,9 +215,7 @@ def _pseudo(request: Request, path: str | None) -> dict[str, str]:
 
 def grouped(verdicts: Iterable[tuple[str, Verdict]]) -> tuple[Verdict, ...]:
     """Merges the equal verdicts of several instances, which are given by their IDs."""
-    groups: dict[Verdict, list[str]] = {}
-    for instance, verdict in verdicts:
-        groups.setdefault(verdict, []).append(instance)
+    groups = group_by_key((verdict, instance) for instance, verdict in verdicts)
     return tuple(each._replace(instances=tuple(ids)) for each, ids in groups.items())
 
 

@@ -45,7 +45,14 @@ from kvstore.extensions.mesh.gateway_api.values import (
 from kvstore.extensions.mesh.names import Host, ResourceName, covers
 from kvstore.extensions.mesh.resources.common_types import ALL_NAMESPACES, Protocol
 from kvstore.extensions.mesh.resources.gateway import Gateway, GatewayAnnotations, ServerTlsMode
-from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource, by_age, of_kind
+from kvstore.extensions.mesh.resources.model import (
+    AnyResource,
+    Kind,
+    MeshResource,
+    by_age,
+    group_by_key,
+    of_kind,
+)
 from kvstore.extensions.mesh.resources.registry_entries import KubernetesService
 from kvstore.extensions.mesh.resources.routing import (
     HttpMatch,
@@ -131,9 +138,9 @@ class _Translator:
         inside = tuple(self._for_callers())
         encryption, conditions = encryption_of(self._resources, self._grants)
         invalid = invalid_settings(self._resources, self._grants)
-        attached: dict[ResourceName, list[MeshResource[Route]]] = {}
-        for (name, _), routes in self._at.items():
-            attached.setdefault(name, []).extend(each.resource for each in routes)
+        attached = group_by_key(
+            (name, each.resource) for (name, _), routes in self._at.items() for each in routes
+        )
         return Translated(
             inside,
             tuple(
@@ -267,11 +274,8 @@ class _Translator:
         scheme = "https" if listener.protocol.is_encrypted else "http"
         others = [each.hostname or "*" for each in self._listeners.siblings(bound)]
         own = listener.hostname or "*"
-        by_host: dict[str, list[MeshResource[Route]]] = defaultdict(list)
-        for each in routes:
-            for host in each.hosts:
-                by_host[host].append(each.resource)
-        for host in dict.fromkeys((*(host for each in routes for host in each.hosts), own)):
+        by_host = group_by_key((host, each.resource) for each in routes for host in each.hosts)
+        for host in dict.fromkeys((*by_host, own)):
             if any(covers(other, host) and covers(own, other) and other != own for other in others):
                 continue  # another listener has a more specific hostname
             attached: dict[bytes, Attached] = {}

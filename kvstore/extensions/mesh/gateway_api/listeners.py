@@ -9,7 +9,6 @@ then that of the oldest ListenerSet.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -32,7 +31,13 @@ from kvstore.extensions.mesh.gateway_api.values import (
 from kvstore.extensions.mesh.names import ResourceName
 from kvstore.extensions.mesh.resources.common_types import Protocol
 from kvstore.extensions.mesh.resources.gateway import Gateway, GatewayHost, Server
-from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource, of_kind
+from kvstore.extensions.mesh.resources.model import (
+    AnyResource,
+    Kind,
+    MeshResource,
+    group_by_key,
+    of_kind,
+)
 
 _ADVICE: Final = {"HBONE": "each instance has a sidecar and needs no waypoint; omit this Gateway"}
 
@@ -93,8 +98,6 @@ class ListenerIndex:
         self._grants = grants
         self.conditions: list[ResourceCondition] = []
         self.all: list[BoundListener] = []
-        self._by_gateway: dict[ResourceName, list[BoundListener]] = defaultdict(list)
-        self._by_owner: dict[tuple[str, ResourceName], list[BoundListener]] = defaultdict(list)
         self._labels = {it.name.name: it.spec.labels for it in of_kind(resources, Namespace)}
         sets = of_kind(resources, ListenerSet)
         for gateway in of_kind(resources, KubernetesGateway):
@@ -103,10 +106,11 @@ class ListenerIndex:
             seen: list[Listener] = []
             for owner in owners:
                 for listener in _listeners_of(owner, gateway):
-                    bound = self._validate(BoundListener(listener, gateway, owner), seen)
-                    self.all.append(bound)
-                    self._by_owner[_KIND_NAMES[owner.kind], owner.name].append(bound)
-                    self._by_gateway[gateway.name].append(bound)
+                    self.all.append(self._validate(BoundListener(listener, gateway, owner), seen))
+        self._by_gateway = group_by_key((each.gateway.name, each) for each in self.all)
+        self._by_owner = group_by_key(
+            ((_KIND_NAMES[each.owner.kind], each.owner.name), each) for each in self.all
+        )
         self._record_orphans(sets)
 
     def of(self, kind: str, name: ResourceName) -> list[BoundListener]:

@@ -32,7 +32,7 @@ from kvstore.extensions.mesh.resources.common_types import (
     matches_labels,
 )
 from kvstore.extensions.mesh.resources.gateway import Gateway
-from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 
 PolicyT = TypeVar("PolicyT", AuthorizationPolicy, RequestAuthentication)
 _HostsByPort: TypeAlias = Mapping[int, tuple[str, ...]]
@@ -107,10 +107,9 @@ def tokens_by_host(
         hosts_by_port = gateway.hosts_by_port.items() if gateway else ()
         return [name for port, names in hosts_by_port if port in ports for name in names]
 
-    by_name: dict[str, list[MeshResource[RequestAuthentication]]] = defaultdict(list)
-    for each in resources:
-        for name in hostnames(_at(targets, each, labels)):
-            by_name[name].append(each)
+    by_name = group_by_key(
+        (name, each) for each in resources for name in hostnames(_at(targets, each, labels))
+    )
     served = (it for name, it in targets.items() if by_name and serves(labels, name, it.selector))
     names = {
         name for it in served for name in hostnames(it) if any(covers(own, name) for own in by_name)

@@ -3,7 +3,6 @@ ports that gateways cannot open."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from kvstore.extensions.mesh.credential_references import (
@@ -19,6 +18,7 @@ from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
 from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.resources.common_types import CREDENTIALS_LABEL, Protocol
+from kvstore.extensions.mesh.resources.model import group_by_key
 
 
 def check_credentials(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
@@ -50,11 +50,12 @@ def _reportable(reference: CredentialReference) -> CredentialReference:
 
 
 def _check_sharing(references: Sequence[CredentialReference]) -> Iterator[LintWarning]:
-    users: dict[tuple[str, str, str], list[CredentialReference]] = defaultdict(list)
-    for reference in references:
-        for gateway in reference.gateways:
-            if directory := _directory_of(reference, gateway):
-                users[gateway.namespace, gateway.id, directory].append(reference)
+    users = group_by_key(
+        ((gateway.namespace, gateway.id, directory), reference)
+        for reference in references
+        for gateway in reference.gateways
+        if (directory := _directory_of(reference, gateway))
+    )
     for (*_, directory), sharing in users.items():
         namespaces = {it.credential.namespace or it.resource.name.namespace for it in sharing}
         if len(namespaces) > 1 and "/" not in directory:

@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.policy.workloads import (
 )
 from kvstore.extensions.mesh.resources.common_types import Labels, ServicePort
 from kvstore.extensions.mesh.resources.endpoint_slices import targets_of
-from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 from kvstore.extensions.mesh.resources.registry_entries import (
     Endpoint,
     KubernetesService,
@@ -65,13 +65,15 @@ class HostDirectory:
 
     @cached_property
     def _by_namespace(self) -> dict[str, WorkloadIndex]:
-        found: dict[str, list[Workload]] = {}
         registered = [(name.namespace, each.workloads) for name, each in self.services.items()]
         entries = self._policies.workload_entries
         written = [(each.name.namespace, (_workload(each.spec),)) for each in entries]
-        for namespace, workloads in (*registered, *written):
-            for key in {"", namespace}:
-                found.setdefault(key, []).extend(workloads)
+        found = group_by_key(
+            (key, each)
+            for namespace, workloads in (*registered, *written)
+            for key in {"", namespace}
+            for each in workloads
+        )
         return {key: WorkloadIndex(workloads) for key, workloads in found.items()}
 
     def services_named(self, service: str) -> list[ServiceName]:

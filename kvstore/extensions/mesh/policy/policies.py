@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -41,6 +40,7 @@ from kvstore.extensions.mesh.resources.model import (
     Remark,
     SpecT,
     by_age,
+    group_by_key,
     of_kind,
 )
 from kvstore.extensions.mesh.resources.registry_entries import (
@@ -87,12 +87,9 @@ class HostIndex(Generic[SpecT]):
     """An index of resources by host."""
 
     def __init__(self, pairs: Iterable[tuple[str, MeshResource[SpecT]]]) -> None:
-        by_name: dict[str, list[MeshResource[SpecT]]] = defaultdict(list)
-        for host, resource in pairs:
-            by_name[host].append(resource)
-        self._by_name = dict(by_name)
+        self._by_name = group_by_key(pairs)
         self._partial_wildcards = [
-            name for name in by_name if name[:1] == "*" and name[1:2] not in ("", ".")
+            name for name in self._by_name if name[:1] == "*" and name[1:2] not in ("", ".")
         ]
         """Patterns such as `*-eu.example.com`, which cannot be looked up by domain suffix."""
 
@@ -183,31 +180,30 @@ class Policies:
         """Warnings about delegation."""
         self.destination_rules: Final = of_kind(found, DestinationRule)
         self.service_entries: Final = of_kind(found, ServiceEntry)
-        self.entries_by_address: Final[dict[str, list[MeshResource[ServiceEntry]]]] = {}
+        self.entries_by_address: Final = group_by_key(
+            (address, entry)
+            for entry in self.service_entries
+            if entry.spec.resolution is not Resolution.NONE and not entry.spec.hosts[0].is_pattern
+            for address in entry.spec.addresses
+        )
         """ServiceEntries by an address that maps to their endpoints. With resolution NONE, the
         address is the endpoint itself and is not indexed."""
-        for entry in self.service_entries:
-            if entry.spec.resolution is not Resolution.NONE and not entry.spec.hosts[0].is_pattern:
-                for address in entry.spec.addresses:
-                    self.entries_by_address.setdefault(address, []).append(entry)
         self.workload_entries: Final = of_kind(found, Endpoint)
-        self.workload_entries_by_app: Final[
-            dict[tuple[str, str], list[MeshResource[Endpoint]]]
-        ] = {}
+        self.workload_entries_by_app: Final = group_by_key(
+            ((each.name.namespace, app), each)
+            for each in self.workload_entries
+            for app in {"", each.spec.labels.get("app", "")}
+        )
         """By namespace and `app` label. An empty label lists all in the namespace."""
-        for workload in self.workload_entries:
-            for app in {"", workload.spec.labels.get("app", "")}:
-                key = workload.name.namespace, app
-                self.workload_entries_by_app.setdefault(key, []).append(workload)
         self.kubernetes_services: Final = of_kind(found, KubernetesService)
         self.kubernetes_by_host: Final = {
             each.spec.host.name: each for each in self.kubernetes_services
         }
-        self.endpoint_slices: Final[dict[ResourceName, list[MeshResource[EndpointSlice]]]] = {}
+        self.endpoint_slices: Final = group_by_key(
+            (ResourceName(each.name.namespace, each.spec.service), each)
+            for each in of_kind(found, EndpointSlice)
+        )
         """By the name of their Service."""
-        for part in of_kind(found, EndpointSlice):
-            owner = ResourceName(part.name.namespace, part.spec.service)
-            self.endpoint_slices.setdefault(owner, []).append(part)
         self.peer_authentications: Final = of_kind(found, PeerAuthentication)
         self.disables_mutual_tls: Final = any(
             MutualTls.DISABLE in (each.spec.mtls, *each.spec.port_level_mtls.values())
@@ -229,10 +225,9 @@ class Policies:
         self.routes_by_host: Final = HostIndex(
             (host.name, each) for each in inside for host in each.spec.hosts
         )
-        self.routes_by_gateway: Final[dict[ResourceName, list[MeshResource[VirtualService]]]] = {}
-        for each in self.virtual_services:
-            for name in each.spec.all_gateways():
-                self.routes_by_gateway.setdefault(name, []).append(each)
+        self.routes_by_gateway: Final = group_by_key(
+            (name, each) for each in self.virtual_services for name in each.spec.all_gateways()
+        )
         self.rules_by_host: Final = HostIndex(
             (each.spec.host.name, each) for each in self.destination_rules
         )

@@ -124,6 +124,8 @@ Spec: TypeAlias = (
     | Namespace
 )
 SpecT = TypeVar("SpecT", bound=Spec, covariant=True)
+K = TypeVar("K")
+V = TypeVar("V")
 
 
 class Remark(NamedTuple):
@@ -190,3 +192,11 @@ def of_kind(resources: Iterable[AnyResource], spec: type[SpecT]) -> list[MeshRes
     """Returns the resources whose spec has the given type, such as `VirtualService`."""
     found: list[Any] = [each for each in resources if isinstance(each.spec, spec)]
     return found
+
+
+def group_by_key(pairs: Iterable[tuple[K, V]]) -> dict[K, list[V]]:
+    """Groups the values of (key, value) pairs, preserving the order of keys and of values."""
+    groups: dict[K, list[V]] = {}
+    for key, value in pairs:
+        groups.setdefault(key, []).append(value)
+    return groups

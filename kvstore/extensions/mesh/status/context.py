@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -17,7 +16,13 @@ from kvstore.extensions.mesh.gateway_reports import RunningGateway, serving
 from kvstore.extensions.mesh.names import Host, ResourceName
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.proxies import GatewayAcks
-from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource, of_kind
+from kvstore.extensions.mesh.resources.model import (
+    AnyResource,
+    Kind,
+    MeshResource,
+    group_by_key,
+    of_kind,
+)
 from kvstore.model.interface import ServiceName
 
 CONTROLLER_NAME: Final = "kvstore.local/gateway-controller"
@@ -90,11 +95,11 @@ class StatusContext:
     @cached_property
     def listeners(self) -> Mapping[bytes, Sequence[BoundListener]]:
         """The listeners by the key of their owner. A Gateway's include those of its sets."""
-        found: dict[bytes, list[BoundListener]] = defaultdict(list)
-        for bound in self.policies.gateway_api.listeners:
-            for key in {bound.gateway.key, bound.owner.key}:
-                found[key].append(bound)
-        return dict(found)
+        return group_by_key(
+            (key, bound)
+            for bound in self.policies.gateway_api.listeners
+            for key in {bound.gateway.key, bound.owner.key}
+        )
 
     @cached_property
     def namespace_revisions(self) -> Mapping[str, int]:
@@ -113,11 +118,9 @@ class StatusContext:
 
     @cached_property
     def _failures(self) -> Mapping[bytes, Sequence[ResourceCondition]]:
-        found: dict[bytes, list[ResourceCondition]] = defaultdict(list)
-        for each in self.policies.gateway_api.conditions:
-            if not each.is_good:
-                found[each.key].append(each)
-        return found
+        return group_by_key(
+            (each.key, each) for each in self.policies.gateway_api.conditions if not each.is_good
+        )
 
     def failures(
         self, resource: AnyResource, type_: str, *, about: str | None = None, field: str = ""

@@ -22,7 +22,7 @@ from kvstore.extensions.mesh.resources.access import (
     RequestAuthentication,
 )
 from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
-from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, of_kind
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, group_by_key, of_kind
 from kvstore.extensions.mesh.resources.registry_entries import ServiceEntry
 from kvstore.extensions.mesh.resources.routing import VirtualService
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
@@ -57,9 +57,9 @@ class ChangeScope(NamedTuple):
         if not self.peer_authentications:
             return stale
         # One index per namespace, because a lookup scans all policies without a selector.
-        by_namespace: dict[str, list[MeshResource[PeerAuthentication]]] = {}
-        for each in self.peer_authentications:
-            by_namespace.setdefault(each.name.namespace, []).append(each)
+        by_namespace = group_by_key(
+            (each.name.namespace, each) for each in self.peer_authentications
+        )
         changed = {name: SelectorIndex(found) for name, found in by_namespace.items()}
 
         def is_affected(workload: Workload) -> bool:

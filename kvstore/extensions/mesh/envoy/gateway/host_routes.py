@@ -25,7 +25,7 @@ from kvstore.extensions.mesh.policy.path_normalization import (
 from kvstore.extensions.mesh.policy.precedence import Routes, bound_to, hosts_of
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch, is_match
 from kvstore.extensions.mesh.resources.gateway import GatewayAnnotations
-from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 from kvstore.extensions.mesh.resources.routing import (
     DEFAULT_RETRIES,
     HttpMatch,
@@ -186,11 +186,11 @@ def paths_for_host(
         )
         for pattern in patterns
     ]
-    found: PatternIndex = defaultdict(list)
-    for pattern in dict.fromkeys(patterns):
-        for start in _prefixes(f"{_letters(pattern)}$"):
-            found[start].append(pattern)
-    return found
+    return group_by_key(
+        (start, pattern)
+        for pattern in dict.fromkeys(patterns)
+        for start in _prefixes(f"{_letters(pattern)}$")
+    )
 
 
 @lru_cache(maxsize=PATTERN_CACHE_SIZE)
