@@ -10,7 +10,6 @@ from kvstore.base.parsing.strict_yaml import SourceNode
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
     ANY_TEXT,
     BACKEND_FIELDS,
-    ONE_LINE,
     PRECISE_HOSTNAME,
     WEIGHT,
     backend,
@@ -72,7 +71,7 @@ _HEADER_VALUE: Final = Message(
     lambda name, value="": (name, value),
     (
         Field("name", HEADER, "", required=True),
-        Field("value", ONE_LINE, "literal value", required=True),
+        Field("value", TEXT, "literal value", required=True),
     ),
 )
 

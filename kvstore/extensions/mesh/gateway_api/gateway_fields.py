@@ -33,6 +33,7 @@ from kvstore.extensions.mesh.schema.fields import (
     MapOf,
     Message,
     PresentFields,
+    check_unique,
     fields_of,
 )
 from kvstore.extensions.mesh.schema.scalars import LABELS, PORT, TEXT, choice
@@ -274,9 +275,7 @@ _LISTENER: Final = Message(
 
 
 def _check_names(owner: KubernetesGateway | ListenerSet, _present: PresentFields) -> None:
-    names = [each.name for each in owner.listeners]
-    if duplicate := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("listeners", f"duplicate listener name {duplicate}")
+    check_unique("listeners", [it.name for it in owner.listeners], "duplicate listener name {}")
 
 
 # ---- Gateway ------------------------------------------------------------------------------------

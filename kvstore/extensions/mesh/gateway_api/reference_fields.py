@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.schema.fields import (
     Reader,
     Scalar,
 )
-from kvstore.extensions.mesh.schema.scalars import NAMESPACE, PORT, TEXT, number, one_line
+from kvstore.extensions.mesh.schema.scalars import NAMESPACE, PORT, TEXT, number
 from kvstore.model.interface import ServiceName, ValidationError, check_label
 
 _WEIGHT_MAX: Final = 1_000_000
@@ -27,7 +27,6 @@ _NO_HEADERS: Final = Headers()
 OBJECT_NAME: Final = Scalar("name", lambda node, _: check_resource_name(node.text()))
 ANY_TEXT: Final = Scalar("string", lambda node, _: node.text())
 """A string that may be empty."""
-ONE_LINE: Final = Scalar("string", lambda node, _: one_line(node.text()))
 
 
 def hostname(text: str, *, may_be_pattern: bool = True) -> str:

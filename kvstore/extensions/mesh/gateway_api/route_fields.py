@@ -29,6 +29,7 @@ from kvstore.extensions.mesh.schema.fields import (
     PresentFields,
     Reader,
     Scalar,
+    check_unique,
 )
 from kvstore.extensions.mesh.schema.formats import check_regex
 from kvstore.extensions.mesh.schema.scalars import (
@@ -369,22 +370,15 @@ _DATAGRAM_RULE: Final = Message(
 # ---- the resources ------------------------------------------------------------------------------
 
 
-def _route(
-    parent_refs: Any = (), hostnames: tuple[str, ...] = (), rules: tuple[Rule, ...] = ()
-) -> Route:
-    return Route(parent_refs, hostnames, rules)
-
-
 def _http_route(rules: tuple[Rule, ...] = (), **values: Any) -> Route:
-    return _route(rules=rules or (_http_rule(),), **values)
+    return Route(rules=rules or (_http_rule(),), **values)
 
 
 def _check_route(route: Route, present: PresentFields) -> None:
     if not route.parents:
         present.warn("parentRefs", "the route has no parent, so it has no effect")
     names = [rule.http.name for rule in route.rules if rule.http.name]
-    if duplicate := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("rules", f"duplicate rule name {duplicate}")
+    check_unique("rules", names, "duplicate rule name {}")
     if route.hostnames and all(parent.to.kind == "Service" for parent in route.parents):
         present.warn(
             "hostnames",
@@ -393,7 +387,7 @@ def _check_route(route: Route, present: PresentFields) -> None:
 
 
 _COMMON: Final = (
-    Field("parentRefs", ListOf(PARENT), "Gateways, ListenerSets or Services"),
+    Field("parentRefs", ListOf(PARENT), "Gateways, ListenerSets or Services", "parents"),
     Field("useDefaultGateways", TEXT, "", unsupported=_DEFAULT_GATEWAYS),
 )
 _HOSTNAMES: Final = Field(
@@ -422,20 +416,20 @@ GRPC_ROUTE: Final = _message(
 TLS_ROUTE: Final = _message(
     "TLSRoute",
     "Routes TLS connections by SNI.",
-    _route,
+    Route,
     _HOSTNAMES,
     Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", required=True),
 )
 TCP_ROUTE: Final = _message(
     "TCPRoute",
     "Routes TCP connections.",
-    _route,
+    Route,
     Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", required=True),
 )
 UDP_ROUTE: Final = _message(
     "UDPRoute",
     "Routes UDP datagrams. A sender stays with its instance until it is idle for a minute. "
     "Supported only at gateways, on ports to which no AuthorizationPolicy applies.",
-    _route,
+    Route,
     Field("rules", ListOf(_DATAGRAM_RULE, 1, 1), "exactly one", required=True),
 )

@@ -23,6 +23,7 @@ from kvstore.extensions.mesh.schema.fields import (
     PresentFields,
     Reader,
     Scalar,
+    check_unique,
     fields_of,
 )
 from kvstore.extensions.mesh.schema.scalars import FLAG, LABELS, PORT, TEXT, choice
@@ -194,9 +195,7 @@ def _slice(
     address_type: str, ports: tuple[SlicePort, ...] = (), endpoints: tuple[SliceEndpoint, ...] = ()
 ) -> EndpointSlice:
     names = [each.name for each in ports]
-    for name in names:
-        if names.count(name) > 1:
-            raise FieldError("ports", f"duplicate port name {name!r}; names must be unique")
+    check_unique("ports", names, "duplicate port name {!r}; names must be unique")
     if address_type == _FQDN:
         return EndpointSlice(ports)
     checked = []

@@ -24,6 +24,7 @@ from kvstore.extensions.mesh.schema.fields import (
     PresentFields,
     Reader,
     Scalar,
+    check_unique,
     fields_of,
 )
 from kvstore.extensions.mesh.schema.scalars import FLAG, LABELS, PORT, TEXT, choice, one_line
@@ -362,8 +363,7 @@ def _check_gateway(gateway: Gateway, _present: PresentFields) -> None:
         ("ports", [server.port_name for server in gateway.servers]),
         ("servers", [server.name for server in gateway.servers if server.name]),
     ):
-        if duplicate := next((name for name in names if names.count(name) > 1), ""):
-            raise FieldError("servers", f"two {what} are named {duplicate}; names must be unique")
+        check_unique("servers", names, f"two {what} are named {{}}; names must be unique")
     for at, server in enumerate(gateway.servers):
         for other in gateway.servers[:at]:
             _check_same_port(other, server)

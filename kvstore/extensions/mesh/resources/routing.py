@@ -647,8 +647,7 @@ class Abort:
 
 
 def _abort(http_status: int = 0, grpc_status: int = 0, per_million: int = 0) -> Abort | None:
-    found = Abort(http_status, grpc_status, per_million)
-    return found if http_status or grpc_status else None
+    return Abort(http_status, grpc_status, per_million) if http_status or grpc_status else None
 
 
 def _check_percentage(fault: Delay | Abort, present: PresentFields) -> None:

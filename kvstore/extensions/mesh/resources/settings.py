@@ -22,13 +22,13 @@ from kvstore.extensions.mesh.resources.egress_policy import OUTBOUND, OutboundMo
 from kvstore.extensions.mesh.resources.routing import RETRIES, Retries
 from kvstore.extensions.mesh.schema.fields import (
     Field,
-    FieldError,
     ListOf,
     MapOf,
     Message,
     PresentFields,
     Reader,
     Scalar,
+    check_unique,
     fields_of,
 )
 from kvstore.extensions.mesh.schema.formats import check_format
@@ -467,8 +467,7 @@ def _settings(
 
 def _check_settings(settings: MeshSettings, _present: PresentFields) -> None:
     names = [each.name for each in settings.extension_providers]
-    if duplicate := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("extensionProviders", f"duplicate provider name {duplicate}")
+    check_unique("extensionProviders", names, "duplicate provider name {}")
 
 
 _MESH_CONFIG: Final = Message(

@@ -18,6 +18,7 @@ from kvstore.extensions.mesh.schema.fields import (
     PresentFields,
     Reader,
     Scalar,
+    check_unique,
     fields_of,
 )
 from kvstore.extensions.mesh.schema.scalars import (
@@ -783,9 +784,7 @@ def _destination_rule(
 
 
 def _check_destination_rule(rule: DestinationRule, present: PresentFields) -> None:
-    names = [subset.name for subset in rule.subsets]
-    if duplicate := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("subsets", f"duplicate subset name {duplicate}")
+    check_unique("subsets", [it.name for it in rule.subsets], "duplicate subset name {}")
     for name, policy in _policies(rule):
         if policy.tls and policy.tls.credential_name and not rule.workload_selector:
             present.warn(

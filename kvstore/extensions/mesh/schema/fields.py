@@ -25,7 +25,8 @@ from __future__ import annotations
 import difflib
 import inspect
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, ForwardRef, NamedTuple, Protocol, TypeAlias
 
@@ -58,6 +59,14 @@ class FieldError(ValueError):
     def __init__(self, name: str, text: str) -> None:
         super().__init__(text)
         self.name = name
+
+
+def check_unique(name: str, values: Sequence[str], template: str) -> None:
+    """Raises `FieldError` for the field `name` if a value is repeated. The message is `template`,
+    formatted with that value."""
+    for value in values:
+        if values.count(value) > 1:
+            raise FieldError(name, template.format(value))
 
 
 class FieldProblem(NamedTuple):
@@ -169,18 +178,13 @@ class ListOf:
             raise node.error("must not be empty" if not nodes else "too few items")
         if self.max_items and len(nodes) > self.max_items:
             raise node.error(f"too many items: {len(nodes)} (maximum {self.max_items})")
-        values, stored, has_errors = [], [], False
+        results = []
         for inner in nodes:
-            try:
-                value, written = reader.read(self.of, inner)
-            except InvalidFieldsError:
-                has_errors = True
-            else:
-                values.append(value)
-                stored.append(written)
-        if has_errors:
+            with suppress(InvalidFieldsError):  # continue, in order to report all errors
+                results.append(reader.read(self.of, inner))
+        if len(results) < len(nodes):
             raise InvalidFieldsError
-        return tuple(values), stored
+        return tuple(value for value, _ in results), [written for _, written in results]
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,11 +36,6 @@ _UNITS: Final = re.compile(r"[0-9.]+")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 
-def _text(node: SourceNode, _reader: Reader) -> str:
-    text = node.text()
-    return one_line(text)
-
-
 def one_line(text: str) -> str:
     """Returns the string, or raises `ValueError` if it contains a control character."""
     if _CONTROL.search(text):
@@ -48,7 +43,7 @@ def one_line(text: str) -> str:
     return text
 
 
-TEXT: Final = Scalar("string", _text)
+TEXT: Final = Scalar("string", lambda node, _: one_line(node.text()))
 FLAG: Final = Scalar("boolean", lambda node, _: node.flag(), SourceNode.flag)
 
 
