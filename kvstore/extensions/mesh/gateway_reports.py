@@ -151,13 +151,3 @@ def credential_error(gateways: Iterable[RunningGateway], credential: Credential)
     subject = f"gateway {first} and {others} more" if others else f"gateway {first}"
     kind = "CA bundle" if credential.use.is_ca else "certificate"
     return f"{subject} cannot use the {kind} {credential!s:.200}: {error}"
-
-
-def certificate_error(gateways: Iterable[RunningGateway], namespace: str, name: str) -> str:
-    """Checks a `certificateRefs` entry or a `clientCertificateRef`."""
-    return credential_error(gateways, Credential(CredentialUse.CERTIFICATE, namespace, name))
-
-
-def ca_error(gateways: Iterable[RunningGateway], namespace: str, name: str) -> str:
-    """Checks a `caCertificateRefs` entry."""
-    return credential_error(gateways, Credential(CredentialUse.CA, namespace, name))

@@ -246,6 +246,15 @@ def admission(
     may refer to the instance.
     """
     seen = Attributes(frozenset(ports), sees_requests, _principal(caller, domain) if caller else "")
+    return admission_of(resources, seen, settings)
+
+
+def admission_of(
+    resources: Iterable[MeshResource[AuthorizationPolicy]],
+    seen: Attributes,
+    settings: MeshSettings = NO_SETTINGS,
+) -> Admission:
+    """Like `admission`, for whatever is known about a connection."""
     denied: list[str] = []
     allowed: list[str] = []
     allowing: list[str] = []
@@ -254,7 +263,7 @@ def admission(
         if each.spec.dry_run or each.spec.action is Action.AUDIT:
             continue
         allows, name = each.spec.action is Action.ALLOW, each.spec.provider
-        is_delegated = bool(name and settings.authorizer(name, is_http=sees_requests))
+        is_delegated = bool(name and settings.authorizer(name, is_http=seen.is_http))
         verb = "allows" if allows else f"calls {name} for" if is_delegated else "denies"
         why = f" (provider {name} is unavailable)" if name and not is_delegated else ""
         if allows:

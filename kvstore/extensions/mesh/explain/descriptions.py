@@ -45,6 +45,8 @@ _MATCH_FORMATS: Final = {
     Match.PRESENT: "is present",
 }
 
+_WILDCARD_FORMATS: Final = {Match.PREFIX: "{}*", Match.SUFFIX: "*{}", Match.PRESENT: "*"}
+
 
 def format_duration_ms(ms: int) -> str:
     """Formats a duration as in a manifest: `1m30s`."""
@@ -240,15 +242,7 @@ def _principal(found: StringMatch) -> str:
 
 def _pattern(found: StringMatch) -> str:
     """Formats a matcher with wildcards, as in a manifest."""
-    match found.how:
-        case Match.PREFIX:
-            return f"{found.text}*"
-        case Match.SUFFIX:
-            return f"*{found.text}"
-        case Match.PRESENT:
-            return "*"
-        case _:
-            return found.text
+    return _WILDCARD_FORMATS.get(found.how, "{}").format(found.text)
 
 
 def _operation(found: Operation) -> str:

@@ -25,13 +25,13 @@ from kvstore.extensions.mesh.envoy.push_context import (
     TranslationContext,
     is_in_mesh,
 )
-from kvstore.extensions.mesh.explain.access import ConnectionAnalysis
+from kvstore.extensions.mesh.explain.access import ConnectionAnalysis, admission_of
 from kvstore.extensions.mesh.explain.descriptions import describe_traffic_policy
 from kvstore.extensions.mesh.explain.enforcers import RequestCheck
 from kvstore.extensions.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.extensions.mesh.explain.request import Request
 from kvstore.extensions.mesh.explain.routes import RouteSummary, missing, summarize_routes
-from kvstore.extensions.mesh.explain.rules import Attributes, evaluate
+from kvstore.extensions.mesh.explain.rules import Attributes
 from kvstore.extensions.mesh.explain.verdicts import Verdict, finding_of
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, running_gateways
 from kvstore.extensions.mesh.issuers import parse_key_status
@@ -51,7 +51,6 @@ from kvstore.extensions.mesh.policy.precedence import (
 )
 from kvstore.extensions.mesh.policy.workloads import labels_of, service_view
 from kvstore.extensions.mesh.protocols import declares_protocol
-from kvstore.extensions.mesh.resources.access import Action
 from kvstore.extensions.mesh.resources.common_types import (
     APP_PORTS_KEY,
     GATEWAY_SERVICE,
@@ -478,15 +477,6 @@ def _inbound_obstacle(policies: Policies, instance: Instance, port: int) -> str:
     if obstacle := token_obstacle(*workload):
         return obstacle
     connection = Attributes(frozenset((port,)), is_http=False)
-    allows, is_denied = [], False
-    for each in fallback_policies(*workload):
-        if each.spec.dry_run or each.spec.action is Action.AUDIT:
-            continue
-        results = [evaluate(each, rule, connection) for rule in each.spec.rules]
-        if each.spec.action is Action.ALLOW:
-            allows.append(any(result is not False for result in results))
-        else:
-            is_denied = is_denied or True in results
-    if is_denied or (allows and not any(allows)):
+    if admission_of(fallback_policies(*workload), connection).passes is False:
         return "authorization policies allow no TCP connection"
     return ""

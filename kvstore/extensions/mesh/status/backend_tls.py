@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, TypeAlias
 
+from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED
 from kvstore.extensions.mesh.gateway_api.values import (
     GROUP,
@@ -13,7 +14,7 @@ from kvstore.extensions.mesh.gateway_api.values import (
     KubernetesGateway,
     Referent,
 )
-from kvstore.extensions.mesh.gateway_reports import RunningGateway, ca_error
+from kvstore.extensions.mesh.gateway_reports import RunningGateway, credential_error
 from kvstore.extensions.mesh.names import ResourceName
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.status.context import (
@@ -94,5 +95,7 @@ def _references(
     for each in policy.spec.authorities:
         if not processes:
             yield UNVERIFIED
-        elif error := ca_error(processes, each.namespace, each.name):
+        elif error := credential_error(
+            processes, Credential(CredentialUse.CA, each.namespace, each.name)
+        ):
             yield failed(RESOLVED, "InvalidCACertificateRef", error)

@@ -27,8 +27,6 @@ from kvstore.extensions.mesh.gateway_api.values import (
 )
 from kvstore.extensions.mesh.gateway_reports import (
     RunningGateway,
-    ca_error,
-    certificate_error,
     credential_error,
 )
 from kvstore.extensions.mesh.policy.gateway_selection import why_unselected
@@ -230,10 +228,11 @@ def _listener(bound: BoundListener, context: StatusContext) -> _ListenerState:
 def _unloadable(bound: BoundListener, processes: Sequence[RunningGateway]) -> Iterator[Unresolved]:
     """Yields the references that a gateway process cannot load."""
     for each, is_ca in bound.listener.references():
-        if is_ca and (error := ca_error(processes, each.namespace, each.name)):
-            yield Unresolved("InvalidCACertificateRef", error, is_ca)
-        elif not is_ca and (error := certificate_error(processes, each.namespace, each.name)):
-            yield Unresolved("InvalidCertificateRef", error, is_ca)
+        use = CredentialUse.CA if is_ca else CredentialUse.CERTIFICATE
+        if error := credential_error(processes, Credential(use, each.namespace, each.name)):
+            yield Unresolved(
+                "InvalidCACertificateRef" if is_ca else "InvalidCertificateRef", error, is_ca
+            )
 
 
 def _port_errors(
