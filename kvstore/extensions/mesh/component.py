@@ -79,7 +79,7 @@ async def _running(identities: IdentityConfig, context: ComponentContext) -> Asy
     discovery, quotas = DiscoveryService(registry, api), QuotaService(registry, api)
     discovery.register()
     quotas.register()
-    context.metrics.registry.register(quotas.collector)
+    context.metrics.registry.register(quotas)
     context.metrics.registry.register(discovery)
     context.on_shutdown.append(discovery.close)
     try:

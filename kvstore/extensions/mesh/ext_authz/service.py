@@ -34,7 +34,7 @@ _CHECK: Final = "/envoy.service.auth.v3.Authorization/Check"
 _GRANTS: Final = "gateway_grants"
 
 
-class QuotaService:
+class QuotaService(Collector):
     """Handles Check requests from gateways and grant requests from other members."""
 
     def __init__(self, registry: RegistryService, api: GrpcApi) -> None:
@@ -45,7 +45,6 @@ class QuotaService:
         self._components: QuotaComponents | None = None
         self._opening = asyncio.Lock()
         self._preload_task: asyncio.Task[QuotaComponents] | None = None
-        self.collector = QuotaCollector()
         self._authenticator = api.authenticator
         self._node.cluster.register_rpc(_GRANTS, self._grant)
         gateway = api.parts.get(GatewayService)
@@ -92,7 +91,7 @@ class QuotaService:
             if self._components is None:
                 components = QuotaComponents(self._node, self._catalog)
                 await components.open()
-                self._components = self.collector.components = components
+                self._components = components
         return self._components
 
     async def _grant(self, request: Any) -> Any:
@@ -114,20 +113,11 @@ class QuotaService:
             except TimeoutError:
                 _LOG.info("cannot persist the final usage counters: no leader")
 
-
-# ---- metrics -------------------------------------------------------------------------------------
-
-
-class QuotaCollector(Collector):
-    """Exports the quota metrics once the service has been loaded."""
-
-    def __init__(self) -> None:
-        self.components: QuotaComponents | None = None
-
     def collect(self) -> Iterator[Metric]:
-        if self.components is None:
+        """Yields the quota metrics once the implementation has been loaded."""
+        if self._components is None:
             return
-        authorizer = self.components.authorizer
+        authorizer = self._components.authorizer
         # /metrics is unauthenticated, so requests are labeled by plan. `kvstore gateway usage`
         # reports them by client.
         calls = CounterMetricFamily(
@@ -144,12 +134,12 @@ class QuotaCollector(Collector):
         yield CounterMetricFamily(
             "kvstore_gateway_grant_questions",
             "Total quota grant requests sent by this member to the leader.",
-            value=self.components.grant_client.request_count,
+            value=self._components.grant_client.request_count,
         )
         yield CounterMetricFamily(
             "kvstore_gateway_quota_entries",
             "Total log entries written by this member, as the leader, to persist quotas.",
-            value=self.components.grant_server.entries,
+            value=self._components.grant_server.entries,
         )
         yield GaugeMetricFamily(
             "kvstore_gateway_without_leader",

@@ -26,6 +26,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from kvstore.model.interface import ValidationError
 from kvstore.security.pki_interface import (
     MESH,
     BadFileError,
@@ -42,7 +43,7 @@ from kvstore.security.pki_interface import (
 _ID_CHARS: Final = 32
 
 
-class BadAuthorityError(ValueError):
+class BadAuthorityError(ValidationError):
     """A CA cannot be used for signing. The message gives the cause and the remedy."""
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_interface import FairExecutor, load
+from kvstore.base.async_interface import FairExecutor
 from kvstore.errors import NO_SPACE, Code, EtcdError, detach
 from kvstore.extensions.mesh.names import identity_of
 from kvstore.extensions.mesh.services.identity_store import AuthorityStore
@@ -131,16 +131,10 @@ class IdentityService(GrpcService):
             raise ValidationError(
                 f"invalid overlap {overlap_s:g} s: the maximum is {_OVERLAP_MAX_S} s"
             )
-        await load("kvstore.extensions.mesh.services.authorities")
-        from kvstore.extensions.mesh.services.authorities import BadAuthorityError
-
         now_s = await self._now_s()
-        try:
-            authorities = await self._store.change(
-                lambda before: self._with_next(before, request, now_s, overlap_s)
-            )
-        except BadAuthorityError as error:
-            raise ValidationError(str(error)) from None
+        authorities = await self._store.change(
+            lambda before: self._with_next(before, request, now_s, overlap_s)
+        )
         _LOG.warning("mesh CA rotation started by %s", describe_caller(call))
         return _authorities_response(authorities, now_s)
 
@@ -163,7 +157,7 @@ class IdentityService(GrpcService):
         self, authorities: Authorities, identity: str, request: bytes, peer: str, now_s: float
     ) -> IssuedCertificate:
         from kvstore.extensions.mesh.services.authorities import BadAuthorityError
-        from kvstore.extensions.mesh.services.issuing import BadRequestError, issue
+        from kvstore.extensions.mesh.services.issuing import issue
 
         lifetime = timedelta(seconds=self._config.certificate_ttl_s)
         now = datetime.fromtimestamp(now_s, UTC)
@@ -172,8 +166,6 @@ class IdentityService(GrpcService):
                 lambda: issue(authorities, identity, request, now, lifetime),
                 peer.rpartition(":")[0],
             )
-        except BadRequestError as error:
-            raise ValidationError(str(error)) from None
         except BadAuthorityError as error:
             raise EtcdError(Code.FAILED_PRECONDITION, f"kvstore: {error}") from None
 

@@ -13,6 +13,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from kvstore.extensions.mesh.services.authorities import Authorities, Authority, BadAuthorityError
+from kvstore.model.interface import ValidationError
 from kvstore.security.pki_interface import PublicKey, extension, key_type, make_identity, pem
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
@@ -35,7 +36,7 @@ _PARSE_ERRORS: Final = (
 _LISTED_NAMES_MAX: Final = 3
 
 
-class BadRequestError(ValueError):
+class BadRequestError(ValidationError):
     """The CSR is invalid. The message gives the cause and the remedy."""
 
 

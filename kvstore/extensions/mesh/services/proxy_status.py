@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from kvstore.store.node.interface import Node
 
 _METHOD: Final = "mesh_proxies"
+_ACKS_METHOD: Final = "mesh_gateway_acks"
 _RESPONSE_TIMEOUT_S: Final = 1.0
 """Timeout for another member's response."""
 
@@ -51,8 +52,10 @@ class ProxyCollector:
         self._node = node
         self.local: LocalProxies = lambda _service: ()
         """Returns the proxies connected to this member. Set by the xDS server."""
-        self.gateway_acks: Final = AckCollector(node)
+        self.local_acks: Callable[[], Sequence[GatewayAck]] = tuple
+        """Returns the ACKs of the gateways among them. Set by the xDS server."""
         node.cluster.register_rpc(_METHOD, self._respond)
+        node.cluster.register_rpc(_ACKS_METHOD, self._respond_acks)
 
     async def collect(self, service: ServiceName | None = None) -> ProxyList:
         """Returns the proxies that call `service`, with the state of its resources. If it is None,
@@ -79,25 +82,7 @@ class ProxyCollector:
                 raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
         return [proxy.packed() for proxy in self.local(service)]
 
-
-# ---- gateway acks -------------------------------------------------------------------------------
-# Collects from all members which configuration their gateways have acknowledged.
-
-
-_ACKS_METHOD: Final = "mesh_gateway_acks"
-
-
-class AckCollector:
-    """Queries the other members, and responds to their queries."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self.local: Callable[[], Sequence[GatewayAck]] = tuple
-        """Returns the ACKs of gateways connected to this member. Set by the xDS server when it
-        starts."""
-        node.cluster.register_rpc(_ACKS_METHOD, self._respond)
-
-    async def collect(self) -> GatewayAcks:
+    async def collect_acks(self) -> GatewayAcks:
         """Returns the acknowledgments of all connected gateways."""
         replies = await asyncio.gather(
             *(
@@ -105,10 +90,10 @@ class AckCollector:
                 for member in self._node.cluster.remote_members
             )
         )
-        acks = [*self.local(), *(ack for reply in replies for ack in reply or ())]
+        acks = [*self.local_acks(), *(ack for reply in replies for ack in reply or ())]
         # A gateway that has just reconnected can have two streams.
         acks.sort(key=lambda each: each.revision)
         return GatewayAcks({each.node: each for each in acks}, None not in replies)
 
-    async def _respond(self, _request: Any) -> Any:
-        return [list(each) for each in self.local()]
+    async def _respond_acks(self, _request: Any) -> Any:
+        return [list(each) for each in self.local_acks()]

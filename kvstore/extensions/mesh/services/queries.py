@@ -39,7 +39,7 @@ from kvstore.extensions.mesh.services.permissions import (
     readable_by,
     resource_not_found,
 )
-from kvstore.extensions.mesh.services.proxy_status import AckCollector, ProxyCollector
+from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
 from kvstore.extensions.mesh.status.context import StatusContext
 from kvstore.extensions.mesh.status.reporter import StatusReporter
 from kvstore.frontends.grpc.interface import Call
@@ -73,7 +73,7 @@ class MeshQueries:
         self._config = config
         self._proxies = proxies
         self._threads = threads
-        self._status = MeshStatus(users, catalog, proxies.gateway_acks, threads)
+        self._status = MeshStatus(users, catalog, proxies, threads)
 
     # ---- get -----------------------------------------------------------------------------------
 
@@ -319,11 +319,11 @@ class MeshStatus:
     """Computes status at one member. `threads` must run one function at a time."""
 
     def __init__(
-        self, users: Users, catalog: Catalog, acks: AckCollector, threads: FairExecutor
+        self, users: Users, catalog: Catalog, proxies: ProxyCollector, threads: FairExecutor
     ) -> None:
         self._users = users
         self._catalog = catalog
-        self._acks = acks
+        self._proxies = proxies
         self._threads = threads
         self._reporter = StatusReporter()
 
@@ -349,7 +349,7 @@ class MeshStatus:
         await self._catalog.vacant.load()
         gateways = self._gateways()
         needs_acks = gateways and any(it.name.kind in _WITH_LISTENERS for it in by_key.values())
-        acks = await self._acks.collect() if needs_acks else GatewayAcks({})
+        acks = await self._proxies.collect_acks() if needs_acks else GatewayAcks({})
         context = StatusContext(
             snapshot.policies,
             {key: each.revision for key, each in stored.items()},

@@ -103,7 +103,7 @@ class DiscoveryService(Collector):
             )
             registry.subscribers.proxies = self._discovery.endpoint_subscribers
             mesh.proxies.local = self._discovery.proxies
-            mesh.proxies.gateway_acks.local = self._discovery.gateway_acks
+            mesh.proxies.local_acks = self._discovery.gateway_acks
         await self._discovery.open()
         return self._discovery
 

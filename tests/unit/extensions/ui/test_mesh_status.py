@@ -33,7 +33,7 @@ async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -
         await opened.world.registries[node.config.name].catalog.wait_in_sync()
 
         async def programmed(revision: int) -> str:
-            other.proxies.gateway_acks.local = lambda: [GatewayAck(str(process.name), revision, {})]
+            other.proxies.local_acks = lambda: [GatewayAck(str(process.name), revision, {})]
             response = await opened.get("/api/v1/mesh/policies", member=node.config.name)
             (resource,) = json.loads(response.text)["policies"]
             return str(resource["status"]["conditions"][1]["status"])

@@ -49,7 +49,7 @@ async def delay_grants(cluster: QuotaCluster, pause_s: float) -> Any:
 def metrics(cluster: QuotaCluster, member: str) -> dict[tuple[str, ...], float]:
     return {
         (sample.name, *sample.labels.values()): sample.value
-        for family in cluster.services[member].collector.collect()
+        for family in cluster.services[member].collect()
         for sample in family.samples
     }
 
