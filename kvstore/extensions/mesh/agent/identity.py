@@ -88,6 +88,7 @@ class Identity:
         self._client = client
         self._service = service
         self._namespace = namespace
+        self._qualified_name = f"{namespace}/{service}"
         self._rng = rng
         self._wall = wall
         self._certificate: CertificateInfo | None = None
@@ -122,7 +123,7 @@ class Identity:
             except KvError as error:
                 if error.code in _FINAL:
                     raise IdentityDeniedError(
-                        f"cannot obtain a certificate for {self._qualified_name()}: "
+                        f"cannot obtain a certificate for {self._qualified_name}: "
                         f"{self._reason(error)}"
                     ) from None
                 self._certificate = await asyncio.to_thread(self._find)
@@ -212,7 +213,7 @@ class Identity:
         self.problem = ""
         _LOG.info(
             "obtained a certificate for %s as %s, valid until %s",
-            self._qualified_name(),
+            self._qualified_name,
             signed.identity,
             self._expiry_text(),
         )
@@ -234,7 +235,7 @@ class Identity:
         if self._certificate is not None and not self.is_valid:
             _LOG.error(
                 "the certificate of %s expired at %s: %s",
-                self._qualified_name(),
+                self._qualified_name,
                 self._expiry_text(),
                 problem,
             )
@@ -246,22 +247,19 @@ class Identity:
             )
             _LOG.warning(
                 "cannot obtain a new certificate for %s: %s; %s; retrying",
-                self._qualified_name(),
+                self._qualified_name,
                 problem,
                 consequence,
             )
 
     def _reason(self, error: KvError | OSError) -> str:
         if isinstance(error, PermissionDeniedError):
-            prefix = f"/kvstore/services/{self._qualified_name()}/"
+            prefix = f"/kvstore/services/{self._qualified_name}/"
             return f"{error}: the agent's user needs write permission for the prefix {prefix}"
         return str(error)
 
     def _jittered(self, seconds: float) -> float:
         return seconds * (1 - limits.IDENTITY_JITTER * self._rng())
-
-    def _qualified_name(self) -> str:
-        return f"{self._namespace}/{self._service}"
 
     def _expiry_text(self) -> str:
         return (

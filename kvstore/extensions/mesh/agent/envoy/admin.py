@@ -56,7 +56,6 @@ class Admin:
         For a shared Envoy, `name_prefix` is the prefix of this workload's resource names, `ports`
         are its ports, and `send` sends requests on behalf of all workloads.
         """
-        self._path = path
         self._send = send or partial(admin_request, path)
         self._name_prefix = name_prefix
         self._inbound = rf"inbound\|({'|'.join(map(str, ports)) or '[0-9]+'})"

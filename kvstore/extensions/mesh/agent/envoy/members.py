@@ -177,19 +177,19 @@ class Members:
             for field, option in (("interval", "time"), ("timeout", "timeout"))
         }
         http2 = {"http2_protocol_options": {"connection_keepalive": alive}}
-        options = _typed(HTTP_OPTIONS, explicit_http_config=http2)
+        options = typed_config(HTTP_OPTIONS, explicit_http_config=http2)
         if self.has_login:
-            token = _typed(
+            token = typed_config(
                 "envoy.extensions.http.injected_credentials.generic.v3.Generic",
                 credential=self._secret("token"),
                 header="token",
             )
-            injector = _typed(
+            injector = typed_config(
                 "envoy.extensions.filters.http.credential_injector.v3.CredentialInjector",
                 credential={"name": "token", "typed_config": token},
                 overwrite=True,
             )
-            codec = _typed("envoy.extensions.filters.http.upstream_codec.v3.UpstreamCodec")
+            codec = typed_config("envoy.extensions.filters.http.upstream_codec.v3.UpstreamCodec")
             options["http_filters"] = [
                 {"name": "token", "typed_config": injector},
                 {"name": "codec", "typed_config": codec},
@@ -206,10 +206,10 @@ class Members:
             names = [tls.server_name] if tls.server_name else self.hosts
             context["validation_context"] = {
                 "trusted_ca": _source(authorities or system_ca_bundle()),
-                "match_typed_subject_alt_names": list(map(_name, names)),
+                "match_typed_subject_alt_names": list(map(san_matcher, names)),
             }
         name = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
-        config = _typed(name, common_tls_context=context, auto_host_sni=True)
+        config = typed_config(name, common_tls_context=context, auto_host_sni=True)
         return {"name": "envoy.transport_sockets.tls", "typed_config": config}
 
 
@@ -244,12 +244,13 @@ def _endpoint(endpoint: Endpoint) -> dict[str, Any]:
     return {"endpoint": {"address": address, **({} if is_ip(host) else {"hostname": host})}}
 
 
-def _typed(name: str, **fields: Any) -> dict[str, Any]:
+def typed_config(name: str, **fields: Any) -> dict[str, Any]:
+    """Returns the JSON form of an `Any` with the message of this name."""
     return {"@type": TYPE_PREFIX + name, **fields}
 
 
-def _name(host: str) -> dict[str, Any]:
-    """Returns a SAN matcher for a member's certificate."""
+def san_matcher(host: str) -> dict[str, Any]:
+    """Returns a SAN matcher for a server's certificate."""
     return {"san_type": "IP_ADDRESS" if is_ip(host) else "DNS", "matcher": {"exact": host}}
 
 

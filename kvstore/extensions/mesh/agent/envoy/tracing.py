@@ -7,14 +7,13 @@ from urllib.parse import urlsplit
 
 from kvstore.agent.interface import ConfigError
 from kvstore.extensions.mesh.agent.envoy import limits
+from kvstore.extensions.mesh.agent.envoy.members import HTTP_OPTIONS, san_matcher, typed_config
 from kvstore.model.checks.interface import is_ip
 
 _CLUSTER: Final = "tracing"
 _ZIPKIN: Final = "/api/v2/spans"
 _PORTS: Final = {"otlp": 4317, "zipkin": 9411}
-_TYPE: Final = "type.googleapis.com/envoy.extensions."
 _NONE: Final = ("", "", None)
-_HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 
 
 class Collector(NamedTuple):
@@ -58,35 +57,31 @@ def collector_cluster(collector: Collector, ca_bundle: str) -> dict[str, Any]:
     address = {"socket_address": {"address": host, "port_value": port}}
     # Zipkin uses HTTP/1.1, and gRPC requires HTTP/2.
     protocol = "http2_protocol_options" if format == "otlp" else "http_protocol_options"
-    options = {
-        "@type": f"{_TYPE}upstreams.http.v3.HttpProtocolOptions",
-        "explicit_http_config": {protocol: {}},
-    }
+    options = typed_config(HTTP_OPTIONS, explicit_http_config={protocol: {}})
     cluster: dict[str, Any] = {
         "name": _CLUSTER,
         "type": "STATIC" if is_ip(host) else "STRICT_DNS",
         "wait_for_warm_on_init": False,  # a slow name must not delay Envoy's start
         "connect_timeout": f"{limits.CONNECT_S}s",
-        "typed_extension_protocol_options": {_HTTP_OPTIONS: options},
+        "typed_extension_protocol_options": {HTTP_OPTIONS: options},
         "load_assignment": {
             "cluster_name": _CLUSTER,
             "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address}}]}],
         },
     }
     if secure:
-        name = {"san_type": "IP_ADDRESS" if is_ip(host) else "DNS", "matcher": {"exact": host}}
         trusted = {
             "trusted_ca": {"filename": ca_bundle},
-            "match_typed_subject_alt_names": [name],
+            "match_typed_subject_alt_names": [san_matcher(host)],
         }
         context: dict[str, Any] = {"validation_context": trusted}
         if format == "otlp":
             context["alpn_protocols"] = ["h2"]
-        tls = {
-            "@type": f"{_TYPE}transport_sockets.tls.v3.UpstreamTlsContext",
-            "common_tls_context": context,
+        tls = typed_config(
+            "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",
+            common_tls_context=context,
             **({} if is_ip(host) else {"sni": host}),
-        }
+        )
         cluster["transport_socket"] = {
             "name": "envoy.transport_sockets.tls",
             "typed_config": tls,

@@ -12,7 +12,7 @@ from kvstore.extensions.mesh.agent.envoy.access_log import resolve_log_path
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.tracing import collector_cluster, parse_collector, tracing
 from kvstore.extensions.mesh.gateway_hostnames import OPEN_LABEL, TCP_LABEL
-from kvstore.extensions.mesh.resources.common_types import CREDENTIALS_LABEL
+from kvstore.extensions.mesh.resources.common_types import CREDENTIALS_LABEL, GATEWAY_LABELS
 
 MEMBER_EJECTION_S: Final = 2.0
 """Base ejection time for an unreachable member."""
@@ -25,14 +25,12 @@ _CREDENTIALS: Final = "credentials"
 def labels_of(gateway_config: GatewayConfig) -> dict[str, str]:
     """Returns the labels that resources select gateways by, and that DNS uses to distinguish
     them."""
-    labels = {"istio": "ingressgateway"}
-    if gateway_config.is_open:
-        labels |= dict((OPEN_LABEL,))
-    if gateway_config.tcp_ports:
-        labels |= dict((TCP_LABEL,))
-    if gateway_config.credentials:
-        labels |= dict((CREDENTIALS_LABEL,))
-    return labels
+    is_enabled = {
+        OPEN_LABEL: gateway_config.is_open,
+        TCP_LABEL: gateway_config.tcp_ports,
+        CREDENTIALS_LABEL: gateway_config.credentials,
+    }
+    return GATEWAY_LABELS | dict(label for label in is_enabled if is_enabled[label])
 
 
 def bootstrap(

@@ -11,6 +11,7 @@ import contextlib
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 import dns.exception
@@ -57,7 +58,11 @@ class Resolver:
         self._datagrams, _ = await self._loop.create_datagram_endpoint(
             lambda: _Datagrams(self), sock=datagrams
         )
-        self._listener = ConnectionListener("application DNS", lambda: _Stream(self), [streams])
+        self._listener = ConnectionListener(
+            "application DNS",
+            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._accept),
+            [streams],
+        )
 
     async def close(self) -> None:
         """Stops serving."""
@@ -70,6 +75,16 @@ class Resolver:
     def handle(self, wire: bytes, reply: Callable[[bytes], None], *, by_tcp: bool) -> None:
         """Handles a query in the background and passes the response to `reply`."""
         self._tasks.spawn(self._respond(wire, reply, by_tcp=by_tcp))
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._tasks.spawn(self._serve_tcp(reader, writer))
+
+    async def _serve_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError, EOFError), contextlib.closing(writer):
+            while True:
+                self.handle(
+                    await _read_message(reader), partial(_write_message, writer), by_tcp=True
+                )
 
     async def _respond(self, wire: bytes, reply: Callable[[bytes], None], *, by_tcp: bool) -> None:
         try:
@@ -128,13 +143,22 @@ class Resolver:
 async def _forward_tcp(server: str, wire: bytes) -> bytes:
     reader, writer = await asyncio.open_connection(server, _PORT)
     try:
-        writer.write(len(wire).to_bytes(_LENGTH_BYTES, "big") + wire)
-        length = int.from_bytes(await reader.readexactly(_LENGTH_BYTES), "big")
-        return await reader.readexactly(length)
+        _write_message(writer, wire)
+        return await _read_message(reader)
     except EOFError:
         raise ConnectionError(f"{server} closed the connection") from None
     finally:
         writer.close()
+
+
+async def _read_message(reader: asyncio.StreamReader) -> bytes:
+    """Reads a DNS message from a TCP connection. Raises EOFError or OSError."""
+    return await reader.readexactly(int.from_bytes(await reader.readexactly(_LENGTH_BYTES), "big"))
+
+
+def _write_message(writer: asyncio.StreamWriter, wire: bytes) -> None:
+    if not writer.is_closing():
+        writer.write(len(wire).to_bytes(_LENGTH_BYTES, "big") + wire)
 
 
 def _name_of(query: dns.message.Message) -> str:
@@ -162,28 +186,3 @@ class _Datagrams(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
         self._resolver.handle(data, lambda it: self._transport.sendto(it, addr), by_tcp=False)
-
-
-class _Stream(asyncio.Protocol):
-    """DNS over TCP, with length-prefixed messages."""
-
-    def __init__(self, resolver: Resolver) -> None:
-        self._resolver = resolver
-        self._transport: Any = None
-        self._buffer = b""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport
-
-    def data_received(self, data: bytes) -> None:
-        self._buffer += data
-        while len(self._buffer) >= _LENGTH_BYTES:
-            end = _LENGTH_BYTES + int.from_bytes(self._buffer[:_LENGTH_BYTES], "big")
-            if len(self._buffer) < end:
-                return
-            wire, self._buffer = self._buffer[_LENGTH_BYTES:end], self._buffer[end:]
-            self._resolver.handle(wire, self._reply, by_tcp=True)
-
-    def _reply(self, response: bytes) -> None:
-        if not self._transport.is_closing():
-            self._transport.write(len(response).to_bytes(_LENGTH_BYTES, "big") + response)
