@@ -47,8 +47,6 @@ class ClientAccess:
         self._users = users
         self.user = user
         self._permissions: UserPermissions | None = None
-        self.unrestricted = True
-        """Whether the client is unrestricted."""
         self._cache: dict[ServiceName | str, bool] = {}
         self.reauthorize()
 
@@ -64,12 +62,11 @@ class ClientAccess:
         if self._permissions is not None and (self.user is None or not self._permissions.valid):
             raise self._permissions.error
         self._cache.clear()
-        self.unrestricted = self._permissions is None
         return self._permissions is not before
 
     def permit(self, result: BuildResult, kind: ResourceType) -> bool:
         """Returns whether the client may receive a resource."""
-        if self.unrestricted:
+        if self._permissions is None:
             return True
         allows, basis = self._allows, result.basis
         if result.about is not None and not allows(result.about):

@@ -122,9 +122,7 @@ class XdsSession(ABC):
         )
         if not (is_free and before and version and before != version):
             return ""
-        self._count += 1
-        state.mark_sent(str(self._count), {name: version})
-        return state.nonce
+        return self._mark_sent(state, {name: version})
 
     def refresh_listeners(self) -> None:
         """Recomputes the listeners intended for the client."""

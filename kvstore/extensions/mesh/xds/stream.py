@@ -290,8 +290,8 @@ class XdsStream:
     def _subscribe(self, reference: Reference) -> CacheEntry:
         assert self.client is not None
         node = self.client.node
-        if reference.name.startswith((PROXY, EDGE)) and not self.access.unrestricted:
-            node = replace(node, may_read=self.access.reader)
+        if reference.name.startswith((PROXY, EDGE)) and (reader := self.access.reader):
+            node = replace(node, may_read=reader)
         entry = self._cache.subscribe(reference, self._cache.shared(reference, node), self)
         self._member.schedule()
         return entry

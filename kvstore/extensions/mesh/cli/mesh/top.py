@@ -5,18 +5,27 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import click
 
 from kvstore.cli.interface import LiveCommand, Session, emit, is_live, text_options
-from kvstore.cli.service_output.interface import format_time, now_ms, print_notes, show, show_json
+from kvstore.cli.service_output.interface import (
+    Style,
+    format_time,
+    now_ms,
+    print_notes,
+    show,
+    show_json,
+)
 from kvstore.extensions.mesh.cli.mesh.group import mesh
+from kvstore.extensions.mesh.cli.traffic import SortState, handle_key, render_frame, table
 from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
-
-if TYPE_CHECKING:
-    from kvstore.extensions.mesh.traffic_stats import TrafficReports
-
+from kvstore.extensions.mesh.traffic_stats import (
+    REPORTS_PREFIX,
+    WATCHERS_PREFIX,
+    TrafficReports,
+    edge_json,
+)
 
 _LEASE_S = 10
 """How long agents keep reporting after this command is killed."""
@@ -41,11 +50,6 @@ def top(session: Session, /, interval: float, count: int | None) -> None:
     quit, left or right to choose the sort column, and r to reverse the order. Without a terminal,
     prints a report every --interval.
     """
-    from kvstore.extensions.mesh.traffic_stats import (
-        REPORTS_PREFIX,
-        WATCHERS_PREFIX,
-        TrafficReports,
-    )
 
     client = session.client
     reports = TrafficReports()
@@ -66,9 +70,7 @@ def top(session: Session, /, interval: float, count: int | None) -> None:
 
 
 def _run_interactive(reports: TrafficReports, refresh: Callable[[], None]) -> None:
-    from kvstore.cli.service_output.interface import Style
     from kvstore.cli.service_output.terminal import Terminal
-    from kvstore.extensions.mesh.cli.traffic import SortState, handle_key, render_frame
 
     order = SortState()
     refreshed_at = 0.0
@@ -94,8 +96,6 @@ def _print_reports(
     interval_s: float,
     count: int | None,
 ) -> None:
-    from kvstore.extensions.mesh.cli.traffic import SortState, table
-    from kvstore.extensions.mesh.traffic_stats import edge_json
 
     printed = 0
     while count is None or printed < count:
