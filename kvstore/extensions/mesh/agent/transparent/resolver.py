@@ -82,9 +82,8 @@ class Resolver:
     async def _serve_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, EOFError), contextlib.closing(writer):
             while True:
-                self.handle(
-                    await _read_message(reader), partial(_write_message, writer), by_tcp=True
-                )
+                wire = await _read_message(reader)
+                self.handle(wire, partial(_write_message, writer), by_tcp=True)
 
     async def _respond(self, wire: bytes, reply: Callable[[bytes], None], *, by_tcp: bool) -> None:
         try:
