@@ -12,29 +12,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.manifests.parser import decode
 from kvstore.extensions.mesh.names import DEFAULT_SCOPE, Scope, resource_of_key
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.interface import ValidationError
-
-
-class StoredResource(Protocol):
-    """A stored resource."""
-
-    @property
-    def value(self) -> bytes:
-        """The resource as JSON."""
-
-    @property
-    def created(self) -> int:
-        """The key's create revision."""
-
-    @property
-    def revision(self) -> int:
-        """The key's mod revision."""
+from kvstore.registry.interface import StoredKey
 
 
 class ConfigSnapshot(NamedTuple):
@@ -67,7 +52,7 @@ class ConfigCache:
         self._scope = scope
         self._entries: dict[bytes, _CacheEntry] = {}
 
-    def read(self, stored: Mapping[bytes, StoredResource]) -> Iterator[None]:
+    def read(self, stored: Mapping[bytes, StoredKey]) -> Iterator[None]:
         """Parses new and changed resources, yielding after each."""
         for key in self._entries.keys() - stored.keys():
             del self._entries[key]
@@ -77,14 +62,14 @@ class ConfigCache:
                 self._entries[key] = self._parse(key, each)
                 yield
 
-    def _parse(self, key: bytes, stored: StoredResource) -> _CacheEntry:
+    def _parse(self, key: bytes, stored: StoredKey) -> _CacheEntry:
         try:
             resource = decode(key, stored.value, stored.created, self._scope)
         except ValidationError as error:
             return _CacheEntry(stored.revision, self._fail_closed(key, stored), str(error))
         return _CacheEntry(stored.revision, resource)
 
-    def _fail_closed(self, key: bytes, stored: StoredResource) -> AnyResource | None:
+    def _fail_closed(self, key: bytes, stored: StoredKey) -> AnyResource | None:
         """Returns the fail-closed replacement for an invalid resource, or None if its kind has
         none."""
         try:

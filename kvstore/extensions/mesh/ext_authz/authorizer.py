@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -23,9 +23,7 @@ from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, PLANS_PREFIX
 from kvstore.extensions.mesh.quotas.records import Plan
 from kvstore.frontends.grpc.interface import Call, UnaryResult
 from kvstore.pb.authorization_pb2 import CheckRequest
-
-if TYPE_CHECKING:
-    from kvstore.store.node.interface import Node
+from kvstore.store.node.interface import Node
 
 FAIL_FAST_S: Final = 0.2
 """After the leader could not be reached, requests that need a grant fail immediately for this

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.ext_authz.grant_client import GrantClient
 from kvstore.extensions.mesh.ext_authz.grant_server import GrantServer
@@ -11,10 +9,8 @@ from kvstore.extensions.mesh.ext_authz.plan_sync import PlanIndexSync
 from kvstore.extensions.mesh.ext_authz.usage_recorder import UsageRecorder
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX
-
-if TYPE_CHECKING:
-    from kvstore.registry.interface import Catalog
-    from kvstore.store.node.interface import Node
+from kvstore.registry.interface import Catalog
+from kvstore.store.node.interface import Node
 
 
 class QuotaComponents:

@@ -10,20 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvstore.base.async_interface import cancel_and_wait
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
+from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
-from kvstore.store.node.interface import MALFORMED_REQUEST
+from kvstore.registry.interface import Catalog
+from kvstore.store.node.interface import MALFORMED_REQUEST, Node
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
-
-if TYPE_CHECKING:
-    from kvstore.extensions.mesh.quotas.index import PlanIndex
-    from kvstore.registry.interface import Catalog
-    from kvstore.store.node.interface import Node
 
 WRITE_BATCH_SIZE: Final = 1_000
 """Maximum client quotas per log entry."""

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.base.async_interface import cancel_and_wait
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, GATEWAY_PREFIX, PLANS_PREFIX
-
-if TYPE_CHECKING:
-    from kvstore.registry.interface import Catalog
-
+from kvstore.registry.interface import Catalog
 
 LOAD_BATCH_SIZE: Final = 200
 """Plans and clients loaded per event loop iteration."""

@@ -6,14 +6,17 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.base.async_interface import cancel_and_wait
 from kvstore.errors import EtcdError, detach
+from kvstore.extensions.mesh.ext_authz.account import Account
+from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.quotas.names import usage_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
 from kvstore.extensions.mesh.quotas.usage import add, day_of
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
+from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import (
     ABSENT,
     BatchAction,
@@ -22,11 +25,6 @@ from kvstore.store.statemachine import (
     Job,
     StateView,
 )
-
-if TYPE_CHECKING:
-    from kvstore.extensions.mesh.ext_authz.account import Account
-    from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
-    from kvstore.store.node.interface import Node
 
 USAGE_S: Final = 60.0
 """Interval for persisting usage counters. A member that is killed loses at most this much usage

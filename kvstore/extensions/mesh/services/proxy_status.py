@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks, Proxy
 from kvstore.model.interface import ServiceName
-
-if TYPE_CHECKING:
-    from kvstore.store.node.interface import Node
+from kvstore.store.node.interface import Node
 
 _METHOD: Final = "mesh_proxies"
 _ACKS_METHOD: Final = "mesh_gateway_acks"
