@@ -88,10 +88,8 @@ class ExternalCheck(NamedTuple):
     @property
     def shadow_rules(self) -> RBAC:
         """The shadow rules, named `<provider>|<rule>`. Provider names cannot contain `|`."""
-        config = RBAC(action=RBAC.DENY)
-        for name, policy in self.about.policies.items():
-            config.policies[f"{self.name}|{name}"].CopyFrom(policy)
-        return config
+        policies = {f"{self.name}|{name}": policy for name, policy in self.about.policies.items()}
+        return RBAC(action=RBAC.DENY, policies=policies)
 
     def matched(self, kind: str) -> MetadataMatcher:
         """Returns a matcher for traffic that matched one of these rules."""

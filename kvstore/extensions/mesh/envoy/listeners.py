@@ -181,6 +181,9 @@ def _filter(proxy: TcpProxy) -> Filter:
 
 # ---- listeners -----------------------------------------------------------------------------------
 
+TLS_INSPECTOR: Final = ListenerFilter(
+    name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
+)
 _DENY_ALL: Final = (
     Filter(
         name="envoy.filters.network.rbac",
@@ -427,8 +430,5 @@ def _listener(
         filter_chains=chains,
     )
     if any(each.filter_chain_match.transport_protocol for each in built.filter_chains):
-        inspector = ListenerFilter(
-            name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
-        )
-        built.listener_filters.append(inspector)
+        built.listener_filters.append(TLS_INSPECTOR)
     return built

@@ -87,9 +87,8 @@ def authentication(
     usable = sorted((each for each in (*common, *scoped) if each.has_keys), key=_by_issuer)
     if not usable:
         return None
-    config = JwtAuthentication(bypass_cors_preflight=True)
-    for at, rule in enumerate(usable):
-        config.providers[f"issuer-{at}"].CopyFrom(_provider(rule, agent_fetches))
+    providers = {f"issuer-{at}": _provider(rule, agent_fetches) for at, rule in enumerate(usable)}
+    config = JwtAuthentication(bypass_cors_preflight=True, providers=providers)
     for host, own in (*by_host, (None, ())):
         match = RouteMatch(prefix="/", headers=[header_match(":authority", host)] if host else ())
         names = [f"issuer-{at}" for at, rule in enumerate(usable) if rule in common or rule in own]
@@ -112,7 +111,8 @@ def _by_issuer(rule: JwtRule) -> tuple[str, str]:
 
 
 def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:
-    config = JwtProvider(
+    delimited = dict.fromkeys(("scope", "permission", *rule.space_delimited_claims))
+    return JwtProvider(
         issuer=rule.issuer,
         audiences=rule.audiences,
         local_jwks={"inline_string": rule.jwks} if rule.jwks else None,
@@ -125,15 +125,12 @@ def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:
         from_cookies=rule.from_cookies,
         forward_payload_header=rule.output_payload_to_header,
         payload_in_metadata=TOKEN_PAYLOAD,
+        normalize_payload_in_metadata={"space_delimited_claims": list(delimited)},
         claim_to_headers=[
             {"header_name": header, "claim_name": claim}
             for header, claim in sorted(rule.output_claim_to_headers.items())
         ],
     )
-    config.normalize_payload_in_metadata.space_delimited_claims.extend(
-        dict.fromkeys(("scope", "permission", *rule.space_delimited_claims))
-    )
-    return config
 
 
 def _remote_keys(rule: JwtRule, agent_fetches: bool) -> RemoteJwks:

@@ -25,6 +25,7 @@ from envoy.config.core.v3.base_pb2 import TrafficDirection
 from envoy.config.listener.v3.listener_components_pb2 import (
     Filter,
     FilterChain,
+    FilterChainMatch,
     ListenerFilter,
 )
 from envoy.config.listener.v3.listener_pb2 import AdditionalAddress, Listener
@@ -34,7 +35,14 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import TcpProxy
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
 from kvstore.extensions.mesh.envoy.filters import request_log
 from kvstore.extensions.mesh.envoy.limits import CONNECT_TIMEOUT_MS
-from kvstore.extensions.mesh.envoy.messages import boolean, duration, number, packed, socket_address
+from kvstore.extensions.mesh.envoy.messages import (
+    boolean,
+    duration,
+    number,
+    optional_number,
+    packed,
+    socket_address,
+)
 from kvstore.extensions.mesh.envoy.names import ORIGINAL, REDIRECTED, ListenerName
 from kvstore.extensions.mesh.envoy.node_metadata import (
     Address,
@@ -127,14 +135,16 @@ def _chain(
         idle_timeout=duration(0),  # idle connections would stay open without a sidecar, too
     )
     tcp_proxy = Filter(name="envoy.filters.network.tcp_proxy", typed_config=packed(proxy))
-    chain = FilterChain(name=f"{cluster}:{port}" if port else cluster, filters=[tcp_proxy])
-    if port:
-        chain.filter_chain_match.destination_port.value = port
-    for each in dict.fromkeys(ranges):
-        chain.filter_chain_match.prefix_ranges.append(
-            CidrRange(address_prefix=str(each.network_address), prefix_len=number(each.prefixlen))
-        )
-    return chain
+    prefixes = [
+        CidrRange(address_prefix=str(each.network_address), prefix_len=number(each.prefixlen))
+        for each in dict.fromkeys(ranges)
+    ]
+    match = FilterChainMatch(destination_port=optional_number(port), prefix_ranges=prefixes)
+    return FilterChain(
+        name=f"{cluster}:{port}" if port else cluster,
+        filter_chain_match=match if port or prefixes else None,
+        filters=[tcp_proxy],
+    )
 
 
 def _within(address: Address, network: str) -> WireAddress:

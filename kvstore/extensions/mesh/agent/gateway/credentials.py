@@ -226,15 +226,14 @@ class Credentials:
 
 
 def _secret(name: str, use: CredentialUse, first: bytes, second: bytes = b"") -> Secret:
-    secret = Secret(name=name)
     if use.is_ca:
-        secret.validation_context.trusted_ca.inline_bytes = first
-        if second:
-            secret.validation_context.crl.inline_bytes = second
-    else:
-        secret.tls_certificate.certificate_chain.inline_bytes = first
-        secret.tls_certificate.private_key.inline_bytes = second
-    return secret
+        bundle = {
+            "trusted_ca": {"inline_bytes": first},
+            "crl": {"inline_bytes": second} if second else None,
+        }
+        return Secret(name=name, validation_context=bundle)
+    pair = {"certificate_chain": {"inline_bytes": first}, "private_key": {"inline_bytes": second}}
+    return Secret(name=name, tls_certificate=pair)
 
 
 def _response(name: str, secret: Secret | None) -> DeltaDiscoveryResponse:

@@ -130,9 +130,7 @@ def _rename(message: Any, prefix: str) -> bool:
 
 def _add_cluster_header(manager: http.HttpConnectionManager, prefix: str) -> None:
     """Adds a header with the request's cluster name, overwriting any value from the client."""
-    mutation = HeaderMutation()
-    change = mutation.mutations.add().append
-    change.header.key, change.header.value = _CLUSTER_HEADER, f"{prefix}{SEPARATOR}%REQ({_HOST})%"
-    change.append_action = change.OVERWRITE_IF_EXISTS_OR_ADD
+    header = {"key": _CLUSTER_HEADER, "value": f"{prefix}{SEPARATOR}%REQ({_HOST})%"}
+    change = {"append": {"header": header, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}}
     extension = manager.early_header_mutation_extensions.add(name="called")
-    extension.typed_config.Pack(mutation)
+    extension.typed_config.Pack(HeaderMutation(mutations=[change]))

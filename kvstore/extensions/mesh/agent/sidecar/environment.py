@@ -51,15 +51,15 @@ def variables(
     existing = (before.get("no_proxy") or before.get("NO_PROXY") or "").split(",")
     # Some clients do not support CIDR ranges in no_proxy, so list each address too.
     direct = [*existing, *_NEVER_BY_PROXY, *(each.ip for each in upstreams), *members]
-    for name, value in (
-        ("http_proxy", f"http://{proxy}" if proxy else ""),
-        ("no_proxy", ",".join(dict.fromkeys(each.strip() for each in direct if each.strip()))),
-        ("grpc_proxy", ""),
-    ):
-        environment[name] = value
-        if name != "grpc_proxy":
-            environment[name.upper()] = value
-    return environment
+    http_proxy = f"http://{proxy}" if proxy else ""
+    no_proxy = ",".join(dict.fromkeys(each.strip() for each in direct if each.strip()))
+    return environment | {
+        "http_proxy": http_proxy,
+        "HTTP_PROXY": http_proxy,
+        "no_proxy": no_proxy,
+        "NO_PROXY": no_proxy,
+        "grpc_proxy": "",
+    }
 
 
 def _of_host(upstream: UpstreamAddress) -> dict[str, str]:

@@ -24,7 +24,6 @@ from envoy.config.listener.v3.listener_components_pb2 import (
 from envoy.config.listener.v3.listener_pb2 import AdditionalAddress, Listener
 from envoy.config.listener.v3.udp_listener_config_pb2 import UdpListenerConfig
 from envoy.extensions.filters.listener.proxy_protocol.v3.proxy_protocol_pb2 import ProxyProtocol
-from envoy.extensions.filters.listener.tls_inspector.v3.tls_inspector_pb2 import TlsInspector
 from envoy.extensions.filters.udp.udp_proxy.v3.route_pb2 import Route
 from envoy.extensions.filters.udp.udp_proxy.v3.udp_proxy_pb2 import UdpProxyConfig
 from envoy.extensions.matching.common_inputs.network.v3.network_inputs_pb2 import (
@@ -54,7 +53,7 @@ from kvstore.extensions.mesh.envoy.gateway.security import (
 )
 from kvstore.extensions.mesh.envoy.gateway.tls import downstream_tls
 from kvstore.extensions.mesh.envoy.handshake_authorization import allowed_identities
-from kvstore.extensions.mesh.envoy.listeners import TcpChainBuilder, after_providers
+from kvstore.extensions.mesh.envoy.listeners import TLS_INSPECTOR, TcpChainBuilder, after_providers
 from kvstore.extensions.mesh.envoy.messages import packed, socket_address
 from kvstore.extensions.mesh.envoy.names import ClusterName
 from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
@@ -104,11 +103,7 @@ def gateway_listener(
             )
         )
     if named:
-        listener.listener_filters.append(
-            ListenerFilter(
-                name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
-            )
-        )
+        listener.listener_filters.append(TLS_INSPECTOR)
     if not context.client.reads_reports:
         mark(listener, request_rules_of(context, gateway_port, gateway_port.name))
     return listener, chains.dependencies()

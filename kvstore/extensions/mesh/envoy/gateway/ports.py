@@ -22,7 +22,7 @@ from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import selected
 from kvstore.extensions.mesh.resources.common_types import Protocol
 from kvstore.extensions.mesh.resources.gateway import Gateway, Server, ServerTlsMode
-from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 
 _WELL_KNOWN_PORTS: Final = {80: False, 443: True}
 """The well-known ports, and whether each uses TLS."""
@@ -84,11 +84,9 @@ class GatewayPort:
     def tables(self) -> dict[str, list[BoundServer]]:
         """The HTTP servers by route configuration name. Each server that terminates TLS has its
         own, because a client certificate verified for one host is not valid for another."""
-        found: dict[str, list[BoundServer]] = {self.name: []}
-        for each in self.servers:
-            if each.is_http:
-                found.setdefault(self.table_of(each), []).append(each)
-        return found
+        return {self.name: []} | group_by_key(
+            (self.table_of(it), it) for it in self.servers if it.is_http
+        )
 
     def table_of(self, bound: BoundServer) -> str:
         """Returns the name of a server's route configuration."""
