@@ -45,8 +45,6 @@ from kvstore.extensions.mesh.policy.precedence import mutual_tls_of
 from kvstore.extensions.mesh.policy.workloads import labels_of
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.common_types import (
-    GATEWAY_SERVICE,
-    TLS_MODE,
     Labels,
     matches_labels,
 )
@@ -100,7 +98,7 @@ def assignment_of(
 def _add_instances(
     groups: _Groups, found: Backend, labels: Labels, context: TranslationContext
 ) -> None:
-    """Adds registered instances. There may be thousands, so the loop is optimized."""
+    """Adds registered instances."""
     policies = context.push.policies
     may_disable_tls = context.may_disable_mutual_tls(found.namespace)
     chosen = found.instances
@@ -112,26 +110,26 @@ def _add_instances(
         and not found.endpoints  # configured endpoints are always healthy
         and not any(EDS_HEALTH[each.status] in _USED and each.weight for each in chosen)
     )
-    port_at, group_of, health_of = found.port.at, groups.of, EDS_HEALTH
-    mark, mode = TLS_MODE
     addresses = {each.address for each in chosen}
     if len(addresses) < len(chosen) or ":" in "".join(addresses):
         chosen = _distinct(chosen, found.port)
     for each in chosen:
-        port = port_at(each)
-        if port:
-            weight = each.weight
-            health = health_of[each.status]
-            in_mesh = each.metadata.get(mark) == mode
-            if in_mesh and each.service == GATEWAY_SERVICE:
-                in_mesh = accepts_mutual_tls(each)
+        if port := found.port.at(each):
+            in_mesh = accepts_mutual_tls(each)
             if in_mesh and may_disable_tls:
                 known_at = found.port.application_port(each)
                 in_mesh = _takes_tls(policies, each.namespace, labels_of(each), known_at)
-            group = group_of(each.region, each.zone, labels_of(each) if groups.by_labels else None)
-            group.weight += weight or 1
+            group = groups.of(each.region, each.zone, labels_of(each) if groups.by_labels else None)
+            group.weight += each.weight or 1
             group.parts.append(
-                encoded(each.address, port, health, weight, in_mesh, promote_degraded)
+                encoded(
+                    each.address,
+                    port,
+                    EDS_HEALTH[each.status],
+                    each.weight,
+                    in_mesh,
+                    promote_degraded,
+                )
             )
 
 
