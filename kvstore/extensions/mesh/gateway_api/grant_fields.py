@@ -8,7 +8,6 @@ from kvstore.extensions.mesh.gateway_api.reference_fields import (
     ANY_TEXT,
     HOSTNAME,
     OBJECT_NAME,
-    ONE_LINE,
     PARAMETERS,
     PRECISE_HOSTNAME,
     parent,
@@ -158,7 +157,7 @@ _VALIDATION: Final = Message(
                             required=True,
                         ),
                         Field("hostname", HOSTNAME, "a host"),
-                        Field("uri", ONE_LINE, "`spiffe://…`"),
+                        Field("uri", TEXT, "`spiffe://…`"),
                     ),
                 )
             ),

@@ -14,7 +14,6 @@ from kvstore.extensions.mesh.gateway_api.filter_fields import (
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
     HOSTNAME,
     OBJECT_NAME,
-    ONE_LINE,
     PARENT,
     STREAM_BACKEND,
 )
@@ -111,7 +110,7 @@ _PATH: Final = Message(
             "default `PathPrefix`: `/api` matches `/api/x` but not `/apix`",
             "how",
         ),
-        Field("value", ONE_LINE, "the path"),
+        Field("value", TEXT, "the path"),
     ),
 )
 _ORDER: Final = {Match.EXACT: 0, Match.REGEX: 1, Match.PATH: 2, Match.PREFIX: 2}
