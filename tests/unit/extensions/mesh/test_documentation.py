@@ -25,6 +25,7 @@ SET_INDIRECTLY = {
     "StreamMatch": {"sni_hosts"},  # only TLS matches have these
     "Headers": {"host"},  # set through the request headers
     "AuthorizationPolicy": {"dry_run"},  # set through an annotation
+    "Route": {"annotations", "hostnames"},  # from the metadata; TCP and UDP have no hostnames
     "Redirect": {"replaces_port"},  # used only by the Gateway API
     "ClientTls": {"ca_credential_name"},  # used only by the Gateway API
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from types import SimpleNamespace
@@ -177,6 +178,28 @@ def test_dns_responses(name: str, kind: str, expected: Any) -> None:
             assert answer.rcode() == expected
 
     run_simulated(run())
+
+
+async def test_dns_over_tcp_answers_pipelined_and_split_queries() -> None:
+    async def find(requested: str) -> str:
+        return "240.240.0.1"
+
+    datagrams = socket.socket(type=socket.SOCK_DGRAM)
+    datagrams.bind(("127.0.0.1", 0))
+    streams = socket.create_server(("127.0.0.1", 0))
+    streams.setblocking(False)
+    resolver = Resolver(find, ())
+    await resolver.open(datagrams, streams)
+    reader, writer = await asyncio.open_connection(*streams.getsockname())
+    query = dns.message.make_query("payment", "A").to_wire(prepend_length=True)
+    for chunk in (query + query[:1], query[1:]):
+        writer.write(chunk)
+        length = int.from_bytes(await reader.readexactly(2), "big")
+        response = dns.message.from_wire(await reader.readexactly(length))
+        assert [each.to_text() for each in response.answer] == ["payment. 30 IN A 240.240.0.1"]
+    await resolver.close()
+    assert await reader.read() == b""
+    writer.close()
 
 
 # ---- files --------------------------------------------------------------------------------------
