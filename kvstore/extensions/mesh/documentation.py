@@ -15,7 +15,7 @@ from pathlib import Path
 from kvstore.extensions.mesh.gateway_api import schema as gateway_api
 from kvstore.extensions.mesh.lint.targets import UNSUPPORTED_FIELDS, UNSUPPORTED_KINDS, ClientType
 from kvstore.extensions.mesh.manifests.parser import SCHEMA
-from kvstore.extensions.mesh.resources.model import Kind
+from kvstore.extensions.mesh.resources.model import Kind, group_by_key
 from kvstore.extensions.mesh.schema.annotations import ANNOTATIONS, PREFIX
 from kvstore.extensions.mesh.schema.fields import (
     Field,
@@ -374,11 +374,10 @@ def limitations(kinds: Iterable[Kind]) -> Iterator[str]:
                 if "subsets." not in path and "portLevelSettings." not in path:
                     for field, text in _unsupported_field(path, effect):
                         effects.setdefault(field, {})[target] = text
-        together: dict[tuple[str, ...], list[str]] = {}
-        for field, by_client in effects.items():
-            together.setdefault(tuple(by_client.get(each, "") for each in ClientType), []).append(
-                field
-            )
+        together = group_by_key(
+            (tuple(by_client.get(each, "") for each in ClientType), field)
+            for field, by_client in effects.items()
+        )
         for cells, fields in together.items():
             yield table_row(f"{kind}: {', '.join(fields)}", *cells)
 

@@ -270,9 +270,7 @@ class InboundPolicies:
     def rules(self, *, sees_requests: bool, is_strict: bool = False) -> list[RbacRules]:
         """Returns the RBAC rules in evaluation order. `is_strict` means that callers need a
         certificate."""
-        denied = {}
-        if is_strict:
-            denied["plain"] = _PLAINTEXT
+        denied = {"plain": _PLAINTEXT} if is_strict else {}
         specs = (each.spec for each in self._resources if sees_requests)
         for at, rule in enumerate(ambiguous_requests(specs, self._ports)):
             denied[f"ambiguous-path[{at}]"] = _policy(rule, self._inbound, "")

@@ -53,7 +53,10 @@ def header_match(name: str, found: StringMatch) -> HeaderMatcher:
 
 def route_match(found: HttpMatch) -> RouteMatch:
     """Builds a route match. Conditions on the caller have already been evaluated."""
+    uri = found.uri or StringMatch(Match.PREFIX, "/")
+    ignores_case = found.ignore_uri_case and uri.how is not Match.REGEX
     match = RouteMatch(
+        case_sensitive=boolean(False) if ignores_case else None,
         headers=_headers(found),
         query_parameters=[
             QueryParameterMatcher(name=name, present_match=True)
@@ -62,7 +65,6 @@ def route_match(found: HttpMatch) -> RouteMatch:
             for name, value in sorted(found.query_params.items())
         ],
     )
-    uri = found.uri or StringMatch(Match.PREFIX, "/")
     match uri.how:
         case Match.EXACT:
             match.path = uri.text
@@ -72,8 +74,6 @@ def route_match(found: HttpMatch) -> RouteMatch:
             match.path_separated_prefix = uri.text
         case _:
             match.prefix = uri.text
-    if found.ignore_uri_case and uri.how is not Match.REGEX:
-        match.case_sensitive.CopyFrom(boolean(False))
     return match
 
 

@@ -104,15 +104,17 @@ def describe_http_match(match: HttpMatch) -> str:
 def _conditions(match: HttpMatch) -> Iterator[str]:
     if match.uri and not (match.uri.how is Match.PREFIX and match.uri.text in ("", "/")):
         yield f"path {_text(match.uri)}"
-    for name in ("method", "authority", "scheme"):
-        if matcher := getattr(match, name):
-            yield f"{'host' if name == 'authority' else name} {_text(matcher)}"
-    for name, matcher in match.headers.items():
-        yield f"{name} {_text(matcher)}"
-    for name, matcher in match.without_headers.items():
-        yield f"not: {name} {_text(matcher)}"
-    for name, matcher in match.query_params.items():
-        yield f"?{name} {_text(matcher)}"
+    for name, part in (
+        ("method", match.method),
+        ("host", match.authority),
+        ("scheme", match.scheme),
+    ):
+        if part:
+            yield f"{name} {_text(part)}"
+    by_prefix = {"": match.headers, "not: ": match.without_headers, "?": match.query_params}
+    for prefix, matchers in by_prefix.items():
+        for name, matcher in matchers.items():
+            yield f"{prefix}{name} {_text(matcher)}"
     for path, matcher in match.claims.items():
         yield f"claim {'.'.join(path)} {_text(matcher)}"
     for path, matcher in match.without_claims.items():

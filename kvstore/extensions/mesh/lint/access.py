@@ -13,6 +13,7 @@ from kvstore.extensions.mesh.lint.warning import LintWarning, describe_label_val
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import authorization_policies_of
+from kvstore.extensions.mesh.policy.workloads import Workload
 from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
@@ -100,6 +101,13 @@ def _namespace_of(resource: AnyResource) -> str:
     return "" if is_mesh_wide else resource.name.namespace
 
 
+def selected_workloads(
+    resource: MeshResource[AuthorizationPolicy], directory: HostDirectory
+) -> tuple[Workload, ...]:
+    """Returns the workloads to which a policy applies."""
+    return directory.matching(_namespace_of(resource), resource.spec.selector)
+
+
 def _unmatched_selector(resource: MeshResource[_SecurityPolicy], directory: HostDirectory) -> str:
     """Returns a warning if a policy selects no instance, or an empty string."""
     namespace, selector = _namespace_of(resource), resource.spec.selector
@@ -161,8 +169,7 @@ def _check_rule(
 def _has_no_http_port(
     resource: MeshResource[AuthorizationPolicy], directory: HostDirectory
 ) -> bool:
-    workloads = directory.matching(_namespace_of(resource), resource.spec.selector)
-    ports = {name for each in workloads for name in each.ports}
+    ports = {name for each in selected_workloads(resource, directory) for name in each.ports}
     return bool(ports) and not any(protocol_of(name).is_http for name in ports)
 
 

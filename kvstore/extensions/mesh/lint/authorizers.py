@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
+from kvstore.extensions.mesh.lint.access import selected_workloads
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
-from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.protocols import sends_greeting
@@ -55,10 +55,7 @@ def _unusable_provider(
         return f"unknown provider {name}, so matching requests are denied; {remedy}"
     if settings.authorizer(name, is_http=False):
         return ""
-    namespace = resource.name.namespace
-    found = directory.matching(
-        "" if namespace == ROOT_NAMESPACE else namespace, resource.spec.selector
-    )
+    found = selected_workloads(resource, directory)
     ports = {port for each in found for port in each.ports if not protocol_of(port).is_http}
     if not ports or all(each.ports for each in _operations(resource.spec)):
         return ""
@@ -73,11 +70,11 @@ def _greeting_ports(
     resource: MeshResource[AuthorizationPolicy], policies: Policies, directory: HostDirectory
 ) -> list[int]:
     """Returns the policy's TCP ports on which proxies connect before they call the provider."""
-    spec, namespace = resource.spec, resource.name.namespace
+    spec = resource.spec
     if spec.dry_run or not policies.settings.authorizer(spec.provider, is_http=False):
         return []
     ports: set[tuple[str, int]] = set()
-    for each in directory.matching("" if namespace == ROOT_NAMESPACE else namespace, spec.selector):
+    for each in selected_workloads(resource, directory):
         ports.update(it for it in each.ports.items() if protocol_of(it[0]) is Protocol.TCP)
         served = (it for it in policies.gateways if serves_listeners(each.labels, it))
         for gateway in served if each.labels.get("app") == "gateway" else ():

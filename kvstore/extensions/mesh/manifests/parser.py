@@ -241,16 +241,14 @@ def _read_into(
 ) -> None:
     reader = Reader(scope)
     resource, title = _resource(node, reader)
-    if resource is not None and resource.kind in LATER_KINDS:
-        problems += duplicate_warning(resources.get(resource.key), resource, source)
-        resources[resource.key] = resource
-    elif resource is not None and resource.key in resources:
+    if resource is not None and resource.key in resources and resource.kind not in LATER_KINDS:
         reader.problems.append(
             FieldProblem(
                 node.line, "", f"{resource} is defined twice in this file", is_warning=False
             )
         )
     elif resource is not None:
+        problems += duplicate_warning(resources.get(resource.key), resource, source)
         resources[resource.key] = resource
     problems.extend(
         Problem(source, each.line, each.field, each.text, each.is_warning, title)
