@@ -104,11 +104,8 @@ def describe_http_match(match: HttpMatch) -> str:
 def _conditions(match: HttpMatch) -> Iterator[str]:
     if match.uri and not (match.uri.how is Match.PREFIX and match.uri.text in ("", "/")):
         yield f"path {_text(match.uri)}"
-    for name, part in (
-        ("method", match.method),
-        ("host", match.authority),
-        ("scheme", match.scheme),
-    ):
+    parts = {"method": match.method, "host": match.authority, "scheme": match.scheme}
+    for name, part in parts.items():
         if part:
             yield f"{name} {_text(part)}"
     by_prefix = {"": match.headers, "not: ": match.without_headers, "?": match.query_params}

@@ -298,7 +298,7 @@ def test_inaccessible_runtime_directory_is_not_used(
         config = replace(ORDER, address="127.0.0.1", mesh=MeshConfig(envoy="true"))
         async with AsyncClient("127.0.0.1:1") as client:
             sidecar = Sidecar(config, client, stop_with_agent=True)
-            assert tmp_path in sidecar.admin._path.parents
+            assert tmp_path in sidecar._proxy.directory.parents
             sidecar._log_addresses(())
             await sidecar.close()
 

@@ -33,7 +33,7 @@ from kvstore.extensions.mesh.agent.transparent.rules import (
     rules,
     shared_rules,
 )
-from tests.support.event_loops import run_simulated
+from tests.support.event_loops import on_loop, run_simulated
 
 PAYMENT = Instance(service="payment", address="10.0.0.5", ports={"http": 8080, "tcp-admin": 9})
 ENTRY = b"""{"apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry",
@@ -180,6 +180,7 @@ def test_dns_responses(name: str, kind: str, expected: Any) -> None:
     run_simulated(run())
 
 
+@on_loop
 async def test_dns_over_tcp_answers_pipelined_and_split_queries() -> None:
     async def find(requested: str) -> str:
         return "240.240.0.1"
