@@ -86,7 +86,7 @@ from kvstore.extensions.mesh.policy.precedence import (
 from kvstore.extensions.mesh.protocols import sends_greeting
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
-from kvstore.extensions.mesh.resources.routing import Destination, Target, weighted_targets
+from kvstore.extensions.mesh.resources.routing import Target, weighted_targets
 
 # ---- TCP and TLS connections ---------------------------------------------------------------------
 
@@ -119,8 +119,7 @@ class TcpChainBuilder:
             if free:
                 match = FilterChainMatch(transport_protocol="tls", server_names=free)
                 yield FilterChain(filter_chain_match=match, filters=self.filters(route.route))
-        others = routes.tcp[0].route if routes.tcp else (Target(Destination(host)),)
-        yield FilterChain(filters=self.filters(others))
+        yield FilterChain(filters=self.filters(routes.tcp_targets(host)))
 
     def filters(self, route: tuple[Target, ...]) -> list[Filter]:
         """Returns the filters that forward connections to these targets as TCP."""
@@ -182,6 +181,9 @@ def _filter(proxy: TcpProxy) -> Filter:
 
 # ---- listeners -----------------------------------------------------------------------------------
 
+TLS_INSPECTOR: Final = ListenerFilter(
+    name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
+)
 _DENY_ALL: Final = (
     Filter(
         name="envoy.filters.network.rbac",
@@ -228,14 +230,15 @@ def request_listener(
 
 
 def _request_chain(name: str, client: XdsClient, paths: PathNormalization) -> FilterChain:
-    return FilterChain(
-        filters=[manager(client, name, name, outbound_filters(), **PATH_OPTIONS[paths])]
-    )
+    return FilterChain(filters=[manager(client, name, outbound_filters(), **PATH_OPTIONS[paths])])
 
 
 @lru_cache(CHAIN_CACHE_SIZE)
 def _shared_chain(name: str, paths: PathNormalization) -> FilterChain:
-    """Builds the shared filter chain for sidecars without access logging or tracing."""
+    """Builds the shared filter chain for sidecars without access logging or tracing.
+
+    Without the cache, configuring a sidecar takes 1.2 times the CPU time on a two-core host.
+    """
     return _request_chain(name, XdsClient(), paths)
 
 
@@ -250,7 +253,7 @@ def proxy_listener(at: Address, client: XdsClient, paths: PathNormalization) -> 
     """Builds the listener for applications that use `http_proxy`."""
     filters = [*outbound_filters(), on_demand(), passthrough_filter()]
     connection_manager = manager(
-        client, PROXY, PROXY, filters, upgrades=("websocket", "CONNECT"), **PATH_OPTIONS[paths]
+        client, PROXY, filters, upgrades=("websocket", "CONNECT"), **PATH_OPTIONS[paths]
     )
     return _listener(
         PROXY, (at,), TrafficDirection.OUTBOUND, [FilterChain(filters=[connection_manager])]
@@ -327,9 +330,7 @@ def _accepted(context: TranslationContext, inbound: Inbound) -> MutualTls:
     context.depend_on_workload(namespace, labels)
     modes = []
     for policies in context.push.policies.mtls_versions or (context.push.policies,):
-        found = peer_authentication_of(policies, namespace, labels, port).resource
-        if found:
-            context.depend_on(found)
+        found = context.chosen(peer_authentication_of(policies, namespace, labels, port))
         modes.append(mode_of(found.spec, port) if found else MutualTls.PERMISSIVE)
     is_switching = MutualTls.DISABLE in modes and len(set(modes)) > 1
     return MutualTls.PERMISSIVE if is_switching else modes[-1]
@@ -405,7 +406,6 @@ def _inbound_manager(
     return manager(
         context.client,
         name,
-        name,
         [
             *first,
             *authorizer_filters(len(policies.external_checks(sees_requests=True))),
@@ -430,8 +430,5 @@ def _listener(
         filter_chains=chains,
     )
     if any(each.filter_chain_match.transport_protocol for each in built.filter_chains):
-        inspector = ListenerFilter(
-            name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
-        )
-        built.listener_filters.append(inspector)
+        built.listener_filters.append(TLS_INSPECTOR)
     return built

@@ -163,12 +163,10 @@ class ConnectionAnalysis:
 
     def _connection(self, instance: _Callee) -> _Connection:
         port = instance.ports[1]
-        resource = peer_authentication_of(
-            self._policies, instance.namespace, instance.labels, port
-        ).resource
+        resource = self._context.chosen(
+            peer_authentication_of(self._policies, instance.namespace, instance.labels, port)
+        )
         accepted = mode_of(resource.spec, port) if resource else MutualTls.PERMISSIVE
-        if resource:
-            self._context.depend_on(resource)
         mode = self._tls.mode if self._tls else None
         if mode in (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL):
             return _Connection(False, True, f"TLS configured by a DestinationRule ({mode})")
@@ -248,6 +246,15 @@ def admission(
     may refer to the instance.
     """
     seen = Attributes(frozenset(ports), sees_requests, _principal(caller, domain) if caller else "")
+    return admission_of(resources, seen, settings)
+
+
+def admission_of(
+    resources: Iterable[MeshResource[AuthorizationPolicy]],
+    seen: Attributes,
+    settings: MeshSettings = NO_SETTINGS,
+) -> Admission:
+    """Like `admission`, for whatever is known about a connection."""
     denied: list[str] = []
     allowed: list[str] = []
     allowing: list[str] = []
@@ -256,7 +263,7 @@ def admission(
         if each.spec.dry_run or each.spec.action is Action.AUDIT:
             continue
         allows, name = each.spec.action is Action.ALLOW, each.spec.provider
-        is_delegated = bool(name and settings.authorizer(name, is_http=sees_requests))
+        is_delegated = bool(name and settings.authorizer(name, is_http=seen.is_http))
         verb = "allows" if allows else f"calls {name} for" if is_delegated else "denies"
         why = f" (provider {name} is unavailable)" if name and not is_delegated else ""
         if allows:

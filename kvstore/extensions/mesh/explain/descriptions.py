@@ -45,6 +45,8 @@ _MATCH_FORMATS: Final = {
     Match.PRESENT: "is present",
 }
 
+_WILDCARD_FORMATS: Final = {Match.PREFIX: "{}*", Match.SUFFIX: "*{}", Match.PRESENT: "*"}
+
 
 def format_duration_ms(ms: int) -> str:
     """Formats a duration as in a manifest: `1m30s`."""
@@ -102,15 +104,14 @@ def describe_http_match(match: HttpMatch) -> str:
 def _conditions(match: HttpMatch) -> Iterator[str]:
     if match.uri and not (match.uri.how is Match.PREFIX and match.uri.text in ("", "/")):
         yield f"path {_text(match.uri)}"
-    for name in ("method", "authority", "scheme"):
-        if matcher := getattr(match, name):
-            yield f"{'host' if name == 'authority' else name} {_text(matcher)}"
-    for name, matcher in match.headers.items():
-        yield f"{name} {_text(matcher)}"
-    for name, matcher in match.without_headers.items():
-        yield f"not: {name} {_text(matcher)}"
-    for name, matcher in match.query_params.items():
-        yield f"?{name} {_text(matcher)}"
+    parts = {"method": match.method, "host": match.authority, "scheme": match.scheme}
+    for name, part in parts.items():
+        if part:
+            yield f"{name} {_text(part)}"
+    by_prefix = {"": match.headers, "not: ": match.without_headers, "?": match.query_params}
+    for prefix, matchers in by_prefix.items():
+        for name, matcher in matchers.items():
+            yield f"{prefix}{name} {_text(matcher)}"
     for path, matcher in match.claims.items():
         yield f"claim {'.'.join(path)} {_text(matcher)}"
     for path, matcher in match.without_claims.items():
@@ -240,15 +241,7 @@ def _principal(found: StringMatch) -> str:
 
 def _pattern(found: StringMatch) -> str:
     """Formats a matcher with wildcards, as in a manifest."""
-    match found.how:
-        case Match.PREFIX:
-            return f"{found.text}*"
-        case Match.SUFFIX:
-            return f"*{found.text}"
-        case Match.PRESENT:
-            return "*"
-        case _:
-            return found.text
+    return _WILDCARD_FORMATS.get(found.how, "{}").format(found.text)
 
 
 def _operation(found: Operation) -> str:

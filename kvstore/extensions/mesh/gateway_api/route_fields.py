@@ -14,7 +14,6 @@ from kvstore.extensions.mesh.gateway_api.filter_fields import (
 from kvstore.extensions.mesh.gateway_api.reference_fields import (
     HOSTNAME,
     OBJECT_NAME,
-    ONE_LINE,
     PARENT,
     STREAM_BACKEND,
 )
@@ -29,6 +28,7 @@ from kvstore.extensions.mesh.schema.fields import (
     PresentFields,
     Reader,
     Scalar,
+    check_unique,
 )
 from kvstore.extensions.mesh.schema.formats import check_regex
 from kvstore.extensions.mesh.schema.scalars import (
@@ -110,7 +110,7 @@ _PATH: Final = Message(
             "default `PathPrefix`: `/api` matches `/api/x` but not `/apix`",
             "how",
         ),
-        Field("value", ONE_LINE, "the path"),
+        Field("value", TEXT, "the path"),
     ),
 )
 _ORDER: Final = {Match.EXACT: 0, Match.REGEX: 1, Match.PATH: 2, Match.PREFIX: 2}
@@ -369,22 +369,15 @@ _DATAGRAM_RULE: Final = Message(
 # ---- the resources ------------------------------------------------------------------------------
 
 
-def _route(
-    parent_refs: Any = (), hostnames: tuple[str, ...] = (), rules: tuple[Rule, ...] = ()
-) -> Route:
-    return Route(parent_refs, hostnames, rules)
-
-
 def _http_route(rules: tuple[Rule, ...] = (), **values: Any) -> Route:
-    return _route(rules=rules or (_http_rule(),), **values)
+    return Route(rules=rules or (_http_rule(),), **values)
 
 
 def _check_route(route: Route, present: PresentFields) -> None:
     if not route.parents:
         present.warn("parentRefs", "the route has no parent, so it has no effect")
     names = [rule.http.name for rule in route.rules if rule.http.name]
-    if duplicate := next((name for name in names if names.count(name) > 1), ""):
-        raise FieldError("rules", f"duplicate rule name {duplicate}")
+    check_unique("rules", names, "duplicate rule name {}")
     if route.hostnames and all(parent.to.kind == "Service" for parent in route.parents):
         present.warn(
             "hostnames",
@@ -393,7 +386,7 @@ def _check_route(route: Route, present: PresentFields) -> None:
 
 
 _COMMON: Final = (
-    Field("parentRefs", ListOf(PARENT), "Gateways, ListenerSets or Services"),
+    Field("parentRefs", ListOf(PARENT), "Gateways, ListenerSets or Services", "parents"),
     Field("useDefaultGateways", TEXT, "", unsupported=_DEFAULT_GATEWAYS),
 )
 _HOSTNAMES: Final = Field(
@@ -422,20 +415,20 @@ GRPC_ROUTE: Final = _message(
 TLS_ROUTE: Final = _message(
     "TLSRoute",
     "Routes TLS connections by SNI.",
-    _route,
+    Route,
     _HOSTNAMES,
     Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", required=True),
 )
 TCP_ROUTE: Final = _message(
     "TCPRoute",
     "Routes TCP connections.",
-    _route,
+    Route,
     Field("rules", ListOf(_STREAM_RULE, 1, 1), "exactly one", required=True),
 )
 UDP_ROUTE: Final = _message(
     "UDPRoute",
     "Routes UDP datagrams. A sender stays with its instance until it is idle for a minute. "
     "Supported only at gateways, on ports to which no AuthorizationPolicy applies.",
-    _route,
+    Route,
     Field("rules", ListOf(_DATAGRAM_RULE, 1, 1), "exactly one", required=True),
 )

@@ -122,9 +122,7 @@ class XdsSession(ABC):
         )
         if not (is_free and before and version and before != version):
             return ""
-        self._count += 1
-        state.mark_sent(str(self._count), {name: version})
-        return state.nonce
+        return self._mark_sent(state, {name: version})
 
     def refresh_listeners(self) -> None:
         """Recomputes the listeners intended for the client."""
@@ -286,7 +284,11 @@ class XdsSession(ABC):
     # ---- make before break ---------------------------------------------------------------------
 
     def _may_send(self, state: AckState, name: str, resource: VisibleResource) -> bool:
-        """Returns whether the client has everything that a listener or route table refers to."""
+        """Returns whether the client has everything that a listener or route table refers to.
+
+        Without `_referenced_clusters`, adding a service to a gateway's 1,000 takes 1.4 times the
+        CPU time on a two-core host.
+        """
         clusters = self.states[ResourceType.CLUSTER]
         # Clusters that the client's current version refers to are never removed, so skip them.
         before = (

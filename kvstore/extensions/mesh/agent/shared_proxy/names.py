@@ -11,7 +11,6 @@ demand. The prefix then comes from an internal header that Envoy adds and later 
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Any, Final
 
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
@@ -87,7 +86,6 @@ def rename(packed: Packed, prefix: str) -> bool:
     return True
 
 
-@lru_cache
 def _class_of(type_url: str) -> Any:
     """Returns a type's message class, or None for an unknown type, which contains no names."""
     try:
@@ -132,9 +130,7 @@ def _rename(message: Any, prefix: str) -> bool:
 
 def _add_cluster_header(manager: http.HttpConnectionManager, prefix: str) -> None:
     """Adds a header with the request's cluster name, overwriting any value from the client."""
-    mutation = HeaderMutation()
-    change = mutation.mutations.add().append
-    change.header.key, change.header.value = _CLUSTER_HEADER, f"{prefix}{SEPARATOR}%REQ({_HOST})%"
-    change.append_action = change.OVERWRITE_IF_EXISTS_OR_ADD
+    header = {"key": _CLUSTER_HEADER, "value": f"{prefix}{SEPARATOR}%REQ({_HOST})%"}
+    change = {"append": {"header": header, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}}
     extension = manager.early_header_mutation_extensions.add(name="called")
-    extension.typed_config.Pack(mutation)
+    extension.typed_config.Pack(HeaderMutation(mutations=[change]))
