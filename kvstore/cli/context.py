@@ -6,10 +6,10 @@ import gc
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, wraps
 from io import TextIOWrapper
-from typing import TYPE_CHECKING, Any, Self, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 import click
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from kvstore.client.call import Unary
 
 
-class Session:
+class Session(AbstractContextManager["Session"]):
     """The state of one client command invocation. It connects lazily."""
 
     def __init__(self, values: dict[str, Any], extra_formats: tuple[str, ...] = ()) -> None:
@@ -40,16 +40,12 @@ class Session:
                 f"unsupported output format {output_format!r}: use {formats}", BAD_FEATURE
             )
         self.output_format: str = output_format
-        self.hex: bool = values["hex"]
         self.timeout_s: float = values["command_timeout"]
 
     def reject_formats(self, *missing: str) -> None:
         """Raises CliError if --write-out selects one of these formats."""
         if self.output_format in missing:
             raise CliError(f"{self.output_format} not supported as output format", BAD_FEATURE)
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *failure: object) -> None:
         if self._direct is not None:
@@ -182,7 +178,7 @@ class Session:
     @cached_property
     def printer(self) -> Printer:
         """The printer for the --write-out format."""
-        return Printer(self.output_format, hex=self.hex)
+        return Printer(self.output_format, hex=self._values["hex"])
 
     def show_done(self, response: Any, message: str) -> None:
         """Prints `message` in the simple format, and the response in the other formats."""
@@ -226,26 +222,44 @@ def wrap_etcd_errors(prefix: str) -> Iterator[None]:
         raise CliError(f"{prefix} ({error.message})") from None
 
 
+def _counted(
+    args: tuple[str, ...], error_message: str, at_least: int, at_most: int | None
+) -> tuple[str, ...]:
+    if len(args) < at_least or (at_most is not None and len(args) > at_most):
+        raise bad_args(error_message)
+    return args
+
+
 def single_argument(args: tuple[str, ...], error_message: str) -> str:
     """Returns the only argument, or raises a usage error with etcdctl's message."""
-    if len(args) != 1:
-        raise bad_args(error_message)
-    return args[0]
+    return _counted(args, error_message, 1, 1)[0]
+
+
+def takes_arguments(
+    metavar: str, error_message: str, *, at_least: int = 0, at_most: int | None = None
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Declares a command's arguments, which the command receives by position.
+
+    Too few or too many arguments fail with etcdctl's `error_message` instead of click's.
+    """
+    return _arguments(metavar, lambda args: _counted(args, error_message, at_least, at_most))
 
 
 def takes_one_argument(
     metavar: str, error_message: str, parse: Callable[[str], object] = str
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Declares a command's only argument, which the command receives parsed and by position.
+    """Like `takes_arguments`, for exactly one argument, which the command receives parsed."""
+    return _arguments(metavar, lambda args: [parse(single_argument(args, error_message))])
 
-    Any other number of arguments fails with etcdctl's `error_message` instead of click's.
-    """
 
+def _arguments(
+    metavar: str, convert: Callable[[tuple[str, ...]], Collection[object]]
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @click.argument("args", nargs=-1, metavar=metavar, type=click.UNPROCESSED)
         @wraps(command)
         def run(args: tuple[str, ...], **options: Any) -> None:
-            command(parse(single_argument(args, error_message)), **options)
+            command(*convert(args), **options)
 
         return run
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session
-from kvstore.cli.exits import bad_args
+from kvstore.cli.context import Session, takes_arguments
 from kvstore.cli.options import ClientGroup
 from kvstore.errors import ROLE_EXISTS, ROOT_ROLE_MISSING, EtcdError
 
@@ -19,20 +18,14 @@ def auth() -> None:
     """Enable, disable or show the status of authentication."""
 
 
-def _no_arguments(args: tuple[str, ...], command: str) -> None:
-    if args:
-        raise bad_args(f"auth {command} command does not accept any arguments")
-
-
 @auth.command(examples=("kvstore auth enable",))
-@click.argument("args", nargs=-1, metavar="", type=click.UNPROCESSED)
+@takes_arguments("", "auth enable command does not accept any arguments", at_most=0)
 @click.pass_obj
-def enable(session: Session, /, args: tuple[str, ...]) -> None:
+def enable(session: Session, /) -> None:
     """Enable authentication for all clients.
 
     The user `root` must exist. It is granted the role `root` if it does not have it yet.
     """
-    _no_arguments(args, "enable")
     try:
         session.call(client.users.auth_enable())
     except EtcdError as error:
@@ -49,19 +42,17 @@ def enable(session: Session, /, args: tuple[str, ...]) -> None:
 
 
 @auth.command(examples=("kvstore --user=root auth disable",))
-@click.argument("args", nargs=-1, metavar="", type=click.UNPROCESSED)
+@takes_arguments("", "auth disable command does not accept any arguments", at_most=0)
 @click.pass_obj
-def disable(session: Session, /, args: tuple[str, ...]) -> None:
+def disable(session: Session, /) -> None:
     """Disable authentication, giving all clients full access. Users and roles are preserved."""
-    _no_arguments(args, "disable")
     session.call(client.users.auth_disable())
     click.echo("Authentication Disabled")
 
 
 @auth.command(examples=("kvstore auth status",))
-@click.argument("args", nargs=-1, metavar="", type=click.UNPROCESSED)
+@takes_arguments("", "auth status command does not accept any arguments", at_most=0)
 @click.pass_obj
-def status(session: Session, /, args: tuple[str, ...]) -> None:
+def status(session: Session, /) -> None:
     """Show whether authentication is enabled."""
-    _no_arguments(args, "status")
     session.printer.show("auth_status", session.call(client.users.auth_status()))

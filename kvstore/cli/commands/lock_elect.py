@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, as_bytes
+from kvstore.cli.context import Session, as_bytes, takes_arguments
 from kvstore.cli.exits import CliError, bad_args, termination_interrupts
 from kvstore.cli.options import CleanUpCommand
 
@@ -37,9 +37,13 @@ if TYPE_CHECKING:
     show_default=True,
     help="Session TTL in seconds; the lock is released this long after its holder fails.",
 )
-@click.argument("args", nargs=-1, metavar="LOCKNAME [COMMAND...]", type=click.UNPROCESSED)
+@takes_arguments(
+    "LOCKNAME [COMMAND...]",
+    "lock takes a lock name argument and an optional command to execute",
+    at_least=1,
+)
 @click.pass_obj
-def lock(session: Session, /, args: tuple[str, ...], ttl: int) -> None:
+def lock(session: Session, /, name: str, *command: str, ttl: int) -> None:
     """Acquire a distributed lock and hold it until interrupted, or until COMMAND exits.
 
     COMMAND receives the lock's key and revision in ETCD_LOCK_KEY and ETCD_LOCK_REV (also
@@ -47,10 +51,7 @@ def lock(session: Session, /, args: tuple[str, ...], ttl: int) -> None:
     KVSTORE_LOCK_TOKEN. Signals are forwarded to it. If the lock is lost, COMMAND gets SIGTERM, and
     SIGKILL 5 seconds later.
     """
-    if not args:
-        raise bad_args("lock takes a lock name argument and an optional command to execute")
     session.reject_formats("table")
-    name, *command = args
     code: int | None = 0
     with termination_interrupts():
         held = session.client.lock(as_bytes(name), ttl=ttl).acquire()
@@ -104,21 +105,26 @@ def _environment(key: bytes, revision: int, token: int) -> dict[bytes, bytes]:
     show_default=True,
     help="Session TTL in seconds; leadership is released this long after the leader fails.",
 )
-@click.argument("args", nargs=-1, metavar="ELECTION [PROPOSAL]", type=click.UNPROCESSED)
+@takes_arguments(
+    "ELECTION [PROPOSAL]",
+    "elect takes one election name argument and an optional proposal argument",
+    at_least=1,
+    at_most=2,
+)
 @click.pass_obj
-def elect(session: Session, /, args: tuple[str, ...], listen: bool, ttl: int) -> None:
+def elect(
+    session: Session, /, election: str, proposal: str | None = None, *, listen: bool, ttl: int
+) -> None:
     """Campaign with PROPOSAL and lead until interrupted, or observe an election."""
-    if not 1 <= len(args) <= 2:
-        raise bad_args("elect takes one election name argument and an optional proposal argument")
     session.reject_formats("table")
-    name = as_bytes(args[0])
+    name = as_bytes(election)
     with termination_interrupts():
         if listen:
             _observe(session, name)
             return
-        if len(args) == 1:
+        if proposal is None:
             raise bad_args("no proposal argument but -l not set")
-        leadership = session.client.election(name).campaign(as_bytes(args[1]), ttl=ttl)
+        leadership = session.client.election(name).campaign(as_bytes(proposal), ttl=ttl)
         try:
             session.printer.show(
                 "get", _own_key(session, leadership.key, "leadership lost on init")

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.context import Session, as_bytes, takes_one_argument
+from kvstore.cli.context import Session, as_bytes, takes_arguments, takes_one_argument
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import Decorator, TextGroup
 
@@ -74,20 +74,16 @@ def list_(session: Session, /) -> None:
 )
 @_prefix
 @_from_key
-@click.argument(
-    "args", nargs=-1, metavar="NAME read|write|readwrite KEY [END]", type=click.UNPROCESSED
+@takes_arguments(
+    "NAME read|write|readwrite KEY [END]",
+    "role grant command requires role name, permission type, and key [endkey] as its argument",
+    at_least=3,
 )
 @click.pass_obj
 def grant_permission(
-    session: Session, /, args: tuple[str, ...], prefix: bool, from_key: bool
+    session: Session, /, name: str, kind: str, *keys: str, prefix: bool, from_key: bool
 ) -> None:
     """Grant a role access to a key, or to the range from KEY up to END."""
-    if len(args) < 3:
-        raise bad_args(
-            "role grant command requires role name, permission type, and key [endkey] as its"
-            " argument"
-        )
-    name, kind, *keys = args
     if kind.lower() not in ("read", "write", "readwrite"):
         raise bad_args(f"invalid permission type: {kind}")
     call = client.users.role_grant_permission(
@@ -109,17 +105,16 @@ def grant_permission(
 )
 @_prefix
 @_from_key
-@click.argument("args", nargs=-1, metavar="NAME KEY [END]", type=click.UNPROCESSED)
+@takes_arguments(
+    "NAME KEY [END]",
+    "role revoke-permission command requires role name and key [endkey] as its argument",
+    at_least=2,
+)
 @click.pass_obj
 def revoke_permission(
-    session: Session, /, args: tuple[str, ...], prefix: bool, from_key: bool
+    session: Session, /, name: str, *keys: str, prefix: bool, from_key: bool
 ) -> None:
     """Revoke a permission. The key range must match the one that was granted."""
-    if len(args) < 2:
-        raise bad_args(
-            "role revoke-permission command requires role name and key [endkey] as its argument"
-        )
-    name, *keys = args
     call = client.users.role_revoke_permission(
         name, as_bytes(keys[0]), **_range(keys, prefix, from_key)
     )
@@ -133,7 +128,7 @@ def revoke_permission(
     )
 
 
-def _range(keys: list[str], prefix: bool, from_key: bool) -> dict[str, Any]:
+def _range(keys: tuple[str, ...], prefix: bool, from_key: bool) -> dict[str, Any]:
     """Returns the keyword arguments for a range that starts at the first key."""
     if prefix and from_key:
         raise bad_args("--from-key and --prefix flags are mutually exclusive")

@@ -19,8 +19,8 @@ import click
 
 from kvstore import client
 from kvstore.base.parsing.go_values import ESCAPE, BadValueError, unescape
-from kvstore.cli.context import Session, text_input
-from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
+from kvstore.cli.context import Session, takes_arguments, text_input
+from kvstore.cli.exits import INVALID_INPUT, CliError
 from kvstore.cli.options import TextCommand
 from kvstore.client.txn import (
     Compare,
@@ -50,9 +50,9 @@ from kvstore.client.txn import (
     ),
 )
 @click.option("-i", "--interactive", is_flag=True, help="Prompt for each section.")
-@click.argument("args", nargs=-1, metavar=" ", type=click.UNPROCESSED)
+@takes_arguments(" ", "txn command does not accept argument", at_most=0)
 @click.pass_obj
-def txn(session: Session, /, args: tuple[str, ...], interactive: bool) -> None:
+def txn(session: Session, /, interactive: bool) -> None:
     """Run several operations atomically, depending on a set of comparisons.
 
     Reads three sections from standard input, separated by empty lines: the comparisons, the
@@ -60,8 +60,6 @@ def txn(session: Session, /, args: tuple[str, ...], interactive: bool) -> None:
     like value("key") = "text" or version("key") > "0". The other targets are create, mod and lease,
     and the operators are =, !=, < and >. A request is get, put or del with its options.
     """
-    if args:
-        raise bad_args("txn command does not accept argument")
     request, lines = client.Txn(), text_input()
     request.when(*map(parse_compare, _section(lines, "compares:", interactive)))
     request.then(

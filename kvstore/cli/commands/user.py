@@ -8,7 +8,7 @@ import click
 
 from kvstore import client
 from kvstore.base.parsing.text_files import parse_credential
-from kvstore.cli.context import Session, takes_one_argument
+from kvstore.cli.context import Session, takes_arguments, takes_one_argument
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import ClientCommand, Decorator, TextGroup
 from kvstore.cli.passwords import prompt_new_password, wipe
@@ -146,25 +146,29 @@ def passwd(session: Session, /, name: str, interactive: bool) -> None:
 
 
 @user.command("grant-role", examples=("kvstore user grant-role al payment",))
-@click.argument("args", nargs=-1, metavar="NAME ROLE", type=click.UNPROCESSED)
+@takes_arguments(
+    "NAME ROLE",
+    "user grant command requires user name and role name as its argument",
+    at_least=2,
+    at_most=2,
+)
 @click.pass_obj
-def grant_role(session: Session, /, args: tuple[str, ...]) -> None:
+def grant_role(session: Session, /, name: str, role: str) -> None:
     """Grant a role to a user."""
-    if len(args) != 2:
-        raise bad_args("user grant command requires user name and role name as its argument")
-    name, role = args
     response = session.call(client.users.user_grant_role(name, role))
     session.show_done(response, f"Role {role} is granted to user {name}")
 
 
 @user.command("revoke-role", examples=("kvstore user revoke-role al payment",))
-@click.argument("args", nargs=-1, metavar="NAME ROLE", type=click.UNPROCESSED)
+@takes_arguments(
+    "NAME ROLE",
+    "user revoke-role requires user name and role name as its argument",
+    at_least=2,
+    at_most=2,
+)
 @click.pass_obj
-def revoke_role(session: Session, /, args: tuple[str, ...]) -> None:
+def revoke_role(session: Session, /, name: str, role: str) -> None:
     """Revoke a role from a user."""
-    if len(args) != 2:
-        raise bad_args("user revoke-role requires user name and role name as its argument")
-    name, role = args
     response = session.call(client.users.user_revoke_role(name, role))
     session.show_done(response, f"Role {role} is revoked from user {name}")
 
@@ -183,20 +187,23 @@ def token() -> None:
         "kvstore user token create proxy-2 proxy",
     )
 )
-@click.argument("args", nargs=-1, metavar="TOKEN [USER]", type=click.UNPROCESSED)
+@takes_arguments(
+    "TOKEN [USER]",
+    "user token create requires a token name and an optional user name",
+    at_least=1,
+    at_most=2,
+)
 @click.pass_obj
-def create(session: Session, /, args: tuple[str, ...]) -> None:
+def create(session: Session, /, name: str, user_name: str = "") -> None:
     """Create a token named TOKEN with the permissions of USER (default: the user named TOKEN).
 
     The secret is printed only once. The cluster stores only its hash.
     """
-    if not 1 <= len(args) <= 2:
-        raise bad_args("user token create requires a token name and an optional user name")
-    session.printer.show("token", session.call(client.users.token_create(*args)))
+    session.printer.show("token", session.call(client.users.token_create(name, user_name)))
     if session.output_format == "simple" and session.on_terminal:
         click.echo(
             "Save this token; it will not be shown again. Pass it in KVSTORE_TOKEN. To revoke it: "
-            f"kvstore user token revoke {args[0]}",
+            f"kvstore user token revoke {name}",
             err=True,
         )
 
