@@ -62,7 +62,6 @@ def _suggestion(name: str, candidates: Iterable[str]) -> str:
 
 
 _META = "kvstore.cli.globals"
-_GLOBAL_SECTION = "Global options"
 _SHORT_HELP_MAX = 200
 
 
@@ -121,17 +120,14 @@ class GlobalOption(click.Option):
 def _remember(ctx: click.Context, option: click.Parameter, value: Any) -> None:
     values: dict[str, Any] = ctx.meta.setdefault(_META, {})
     assert option.name is not None
-    if _is_on_command_line(ctx, option.name):
+    source = ctx.get_parameter_source(option.name)
+    if source is click.core.ParameterSource.COMMANDLINE:
         values[option.name] = value
         ctx.meta.setdefault(_META + ".typed", set()).add(option.name)
     elif option.name not in values:
         values[option.name] = value
-        if ctx.get_parameter_source(option.name) is click.core.ParameterSource.ENVIRONMENT:
+        if source is click.core.ParameterSource.ENVIRONMENT:
             ctx.meta.setdefault(_META + ".set", set()).add(option.name)
-
-
-def _is_on_command_line(ctx: click.Context, name: str) -> bool:
-    return ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
 
 
 def global_values(ctx: click.Context) -> dict[str, Any]:
@@ -325,8 +321,6 @@ def _normalize_flag(arg: str, options: Mapping[str, click.Option]) -> list[str]:
 class _GoFlags(click.Command):
     """A command that parses its arguments like Go's pflag."""
 
-    examples: tuple[str, ...] = ()
-
     def __init__(
         self,
         *arguments: Any,
@@ -360,14 +354,10 @@ class _GoFlags(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the command's own options before the global ones."""
-        own: list[tuple[str, str]] = []
-        shared: list[tuple[str, str]] = []
-        for option in self.get_params(ctx):
-            record = option.get_help_record(ctx) if isinstance(option, click.Option) else None
-            if record is not None:
-                (shared if isinstance(option, GlobalOption) else own).append(record)
-        for title, rows in (("Options", own), (_GLOBAL_SECTION, shared)):
-            if rows:
+        options = [each for each in self.get_params(ctx) if isinstance(each, click.Option)]
+        for title, is_global in (("Options", False), ("Global options", True)):
+            section = (each for each in options if isinstance(each, GlobalOption) == is_global)
+            if rows := [record for each in section if (record := each.get_help_record(ctx))]:
                 with formatter.section(title):
                     formatter.write_dl(rows)
 
@@ -432,6 +422,20 @@ class CleanUpCommand(ClientCommand):
     """A command that needs to clean up after Ctrl-C."""
 
     cleans_up = True
+
+
+class RunsCommand(ClientCommand):
+    """A command whose callback receives the arguments after `--` as `command`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        args, ctx.params["command"] = split_command(args)
+        return super().parse_args(ctx, args)
+
+
+def split_command(args: list[str]) -> tuple[list[str], list[str]]:
+    """Returns the arguments before and after the first `--`."""
+    end = args.index("--") if "--" in args else len(args)
+    return args[:end], args[end + 1 :]
 
 
 class ClientGroup(_GoFlags, click.Group):

@@ -16,10 +16,8 @@ from kvstore import client
 from kvstore.cli.context import Session, as_bytes, text_input
 from kvstore.cli.exits import ERROR, INTERRUPTED, INVALID_INPUT, CliError, bad_args, print_error
 from kvstore.cli.go_format import quoted
-from kvstore.cli.options import TextCommand
+from kvstore.cli.options import RunsCommand, TextCommand, split_command
 from kvstore.errors import EtcdError
-
-_SEPARATOR = "kvstore.cli.watch.command"
 
 
 class _WatchSpec(NamedTuple):
@@ -32,15 +30,8 @@ class _WatchSpec(NamedTuple):
     """The command to run for each event, or an empty list."""
 
 
-class _WatchCommand(TextCommand):
-    """A command that treats all arguments after `--` as the command to run."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if "--" in args:
-            position = args.index("--")
-            ctx.meta[_SEPARATOR] = args[position + 1 :]
-            args = args[:position]
-        return super().parse_args(ctx, args)
+class _WatchCommand(RunsCommand, TextCommand):
+    """Takes a command after `--`, and has no table output."""
 
 
 _OPTIONS = (
@@ -77,11 +68,12 @@ _LINE = click.Command(
     "--exec", "shell", metavar="CMD", help="Run CMD for each event (alternative to `-- COMMAND`)."
 )
 @click.argument("args", nargs=-1, metavar="KEY [RANGE_END] [-- COMMAND...]", type=click.UNPROCESSED)
-@click.pass_context
+@click.pass_obj
 def watch(
-    ctx: click.Context,
+    session: Session,
     /,
     args: tuple[str, ...],
+    command: list[str],
     interactive: bool,
     shell: str | None,
     **options: Any,
@@ -92,8 +84,7 @@ def watch(
     ETCD_WATCH_KEY and ETCD_WATCH_VALUE (Go-quoted) in its environment. They are also set with the
     prefix KVSTORE_WATCH_.
     """
-    session: Session = ctx.obj
-    command = ctx.meta.get(_SEPARATOR) or (shlex.split(shell) if shell else [])
+    command = command or (shlex.split(shell) if shell else [])
     if interactive:
         _read_watches(session, command)
         return
@@ -257,8 +248,7 @@ def _from_line(words: list[str], command: list[str]) -> _WatchSpec:
             INVALID_INPUT,
         )
     if "--" in words:
-        position = words.index("--")
-        words, command = words[:position], words[position + 1 :]
+        words, command = split_command(words)
     try:
         parsed = _LINE.make_context("watch", words[1:])
     except click.UsageError as error:

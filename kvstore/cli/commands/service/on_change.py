@@ -21,25 +21,18 @@ from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import DURATION, RenamedOption, ServiceCommand
+from kvstore.cli.options import DURATION, RenamedOption, RunsCommand, ServiceCommand
 from kvstore.cli.service_output.arguments import caller_options, namespace_option, selection
 from kvstore.client.registry.values import Health
 
-_COMMAND = "kvstore.cli.on-change"
 
-
-class _TakesCommand(ServiceCommand):
-    """A command that treats all arguments after `--` as the command to run."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        end = args.index("--") if "--" in args else len(args)
-        ctx.meta[_COMMAND] = tuple(args[end + 1 :])
-        return super().parse_args(ctx, args[:end])
+class _OnChangeCommand(RunsCommand, ServiceCommand):
+    """Takes a command after `--`, and supports the output formats of `service`."""
 
 
 @service.command(
     "on-change",
-    cls=_TakesCommand,
+    cls=_OnChangeCommand,
     examples=(
         "kvstore service on-change payment -- ./notify.sh",
         "kvstore service on-change payment --template p.conf.j2 --out p.conf -- nginx -s reload",
@@ -81,11 +74,12 @@ class _TakesCommand(ServiceCommand):
 @click.option("--once", is_flag=True, help="Run once and exit with the command's exit code.")
 @LOG_LEVEL
 @click.argument("services", nargs=-1, metavar="SERVICE... [-- COMMAND...]")
-@click.pass_context
+@click.pass_obj
 def on_change(
-    ctx: click.Context,
+    session: Session,
     /,
     services: tuple[str, ...],
+    command: list[str],
     namespace: str,
     templates: tuple[Path, ...],
     outs: tuple[Path, ...],
@@ -101,8 +95,6 @@ def on_change(
     addresses in variables such as PAYMENT_ADDRESSES. With templates, it runs only if an output file
     changed. A failed command is retried. While the cluster is unreachable, nothing changes.
     """
-    session: Session = ctx.obj
-    command = ctx.meta[_COMMAND]
     if not services:
         raise bad_args("no service specified")
     if not (command or templates):
@@ -124,7 +116,7 @@ def on_change(
         raise bad_args(f"{error}; put the command after --") from None
     settings = Settings(
         service_names,
-        command,
+        tuple(command),
         tuple(zip(templates, outs or [None] * len(templates), strict=True)),
         selection(options, Health.HEALTHY),
         debounce,
