@@ -102,7 +102,7 @@ def message_fields(message: Any) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
-        nested: Callable[[Any], Any] = message_fields if field.message_type else _identity
+        nested: Callable[[Any], Any] = message_fields if field.message_type else lambda it: it
         if field.containing_oneof is not None:
             if message.WhichOneof(field.containing_oneof.name) == field.name:
                 fields[field.containing_oneof.name.title()] = {_camel(field.name): nested(value)}
@@ -122,10 +122,6 @@ def is_repeated(field: Any) -> bool:
     # Newer protobuf versions have only `is_repeated`; older ones have only `label`.
     flag = getattr(field, "is_repeated", None)
     return bool(field.label == field.LABEL_REPEATED if flag is None else flag)
-
-
-def _identity(value: Any) -> Any:
-    return value
 
 
 def _camel(name: str) -> str:

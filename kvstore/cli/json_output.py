@@ -71,10 +71,9 @@ def _health(response: Any) -> list[dict[str, Any]]:
 
 
 def _per_endpoint(name: str) -> Callable[[Any], list[dict[str, Any]]]:
-    def convert(response: Any) -> list[dict[str, Any]]:
-        return [{"Endpoint": endpoint, name: message_fields(each)} for endpoint, each in response]
-
-    return convert
+    return lambda response: [
+        {"Endpoint": endpoint, name: message_fields(each)} for endpoint, each in response
+    ]
 
 
 def _member_replace(response: Any) -> dict[str, Any]:

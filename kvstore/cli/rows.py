@@ -121,10 +121,7 @@ def _tokens(response: Any) -> Rows:
 
 
 def _table_writer(table: Table) -> Callable[..., Iterator[str]]:
-    def write(response: Any, _printer: Any) -> Iterator[str]:
-        return ascii_table(*table(response))
-
-    return write
+    return lambda response, _printer: ascii_table(*table(response))
 
 
 TABLES: Mapping[str, Callable[..., Iterator[str]]] = MappingProxyType(

@@ -75,11 +75,7 @@ def _watch(response: Any, printer: _Style) -> Iterator[bytes]:
 
 def _line(template: str) -> Callable[..., Lines]:
     """Returns a writer that formats a template with the response (field 0) and its details."""
-
-    def write(response: Any, _printer: _Style, **details: Any) -> Lines:
-        return (template.format(response, **details),)
-
-    return write
+    return lambda response, _printer, **details: (template.format(response, **details),)
 
 
 def _time_to_live(response: Any, _printer: _Style, *, keys: bool) -> Lines:
@@ -175,11 +171,7 @@ def _health(response: Any, _printer: _Style) -> Iterator[str]:
 
 
 def _joined(table: rows.Table) -> Callable[..., Lines]:
-    def write(response: Any, _printer: _Style) -> Iterator[str]:
-        for row in table(response)[1]:
-            yield ", ".join(row)
-
-    return write
+    return lambda response, _printer: map(", ".join, table(response)[1])
 
 
 WRITERS: Mapping[str, Callable[..., Lines]] = MappingProxyType(

@@ -249,11 +249,11 @@ def _describe(info: dict[str, Any]) -> Iterator[str]:
     }
     title, rows = kinds.get(info["kind"], _describe_crl)(info)
     yield f"{info['file']}: {title}"
-    for name, value in rows:
-        yield f"  {name:<10} {value}"
+    yield from (f"  {name:<10} {value}" for name, value in rows if value is not None)
 
 
-_Rows = list[tuple[str, str]]
+_Rows = list[tuple[str, str | None]]
+"""Names and values. A row whose value is None is omitted."""
 
 
 def _describe_certificate(info: dict[str, Any]) -> tuple[str, _Rows]:
@@ -265,58 +265,44 @@ def _describe_certificate(info: dict[str, Any]) -> tuple[str, _Rows]:
     signer = "itself" if info["selfSigned"] else info["signedBy"]
     if not info["selfSigned"]:
         signer += f" ({info['signerFile'] or 'issuer certificate not found; not verified'})"
-    rows = [("name", info["name"])]
-    if info["hosts"]:
-        rows.append(("hosts", ", ".join(info["hosts"])))
-    rows += [
+    return title, [
+        ("name", info["name"]),
+        ("hosts", ", ".join(info["hosts"]) if info["hosts"] else None),
         ("from", _format_time(info["notBefore"])),
-        ("until", f"{_format_time(info['notAfter'])} ({_format_days_left(info['daysLeft'])})"),
+        ("until", _format_expiry(info)),
         ("signed by", signer),
         ("key", f"{info['keyFile']} matches" if info["keyFile"] else "no matching key found"),
         ("key type", info["keyType"]),
         ("serial", info["serial"]),
         ("SHA-256", info["sha256"]),
     ]
-    return title, rows
 
 
 def _describe_key(info: dict[str, Any]) -> tuple[str, _Rows]:
     if info["locked"]:
         return "password-protected private key (servers cannot use it)", []
-    certificate_file = info["certificateFile"]
-    rows = [
+    warning = f"readable by other users; run: chmod 600 {_shell_quote(Path(info['file']))}"
+    return "private key", [
         ("key type", info["keyType"]),
-        ("matches", certificate_file or "no matching certificate found"),
+        ("matches", info["certificateFile"] or "no matching certificate found"),
+        ("warning", warning if info["readableByOthers"] else None),
     ]
-    if info["readableByOthers"]:
-        rows.append(
-            (
-                "warning",
-                f"readable by other users; run: chmod 600 {_shell_quote(Path(info['file']))}",
-            )
-        )
-    return "private key", rows
 
 
 def _describe_crl(info: dict[str, Any]) -> tuple[str, _Rows]:
-    rows = [
+    return "certificate revocation list (CRL)", [
         ("signed by", f"{info['signedBy']} ({info['signerFile'] or 'not verified'})"),
         ("from", _format_time(info["notBefore"])),
+        ("next CRL", _format_expiry(info) if info["notAfter"] else None),
+        *(("revoked", each) for each in info["serials"]),
     ]
-    if info["notAfter"]:
-        rows.append(
-            (
-                "next CRL",
-                f"{_format_time(info['notAfter'])} ({_format_days_left(info['daysLeft'])})",
-            )
-        )
-    rows += [("revoked", each) for each in info["serials"]]
-    return "certificate revocation list (CRL)", rows
 
 
 def _format_time(text: str) -> str:
     return f"{text[:10]} {text[11:16]} UTC"
 
 
-def _format_days_left(days: int) -> str:
-    return f"{days} days left" if days >= 0 else f"expired {-days} days ago"
+def _format_expiry(info: dict[str, Any]) -> str:
+    days = info["daysLeft"]
+    left = f"{days} days left" if days >= 0 else f"expired {-days} days ago"
+    return f"{_format_time(info['notAfter'])} ({left})"

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from typing import Any, TypeVar
 
 import click
@@ -48,19 +47,8 @@ def call_registry(
     """
     check_format(session, protobuf=True)
     timeout_s = session.timeout_s + wait_s if wait_s else None
-    with _namespace_hint():
-        message = (session.call_once if once else session.call)(operation, timeout_s=timeout_s)
-    if session.output_format == "protobuf":
-        session.printer.show("", message)
-        raise click.exceptions.Exit
-    return operation.convert(message)
-
-
-@contextmanager
-def _namespace_hint() -> Iterator[None]:
-    """Adds a hint to the error for an unknown namespace."""
     try:
-        yield
+        message = (session.call_once if once else session.call)(operation, timeout_s=timeout_s)
     except EtcdError as error:
         missing = re.search(_NO_NAMESPACE, error.message)
         if missing is None:
@@ -68,6 +56,10 @@ def _namespace_hint() -> Iterator[None]:
         raise CliError(
             f"{missing[0]}; create it with `kvstore service namespace create {missing[1]}`"
         ) from None
+    if session.output_format == "protobuf":
+        session.printer.show("", message)
+        raise click.exceptions.Exit
+    return operation.convert(message)
 
 
 def show_json(value: Any) -> None:

@@ -10,7 +10,7 @@ import sys
 import termios
 import tty
 from collections.abc import Sequence
-from typing import Any, Self
+from typing import Self
 
 from kvstore.cli.service_output.frame import Size
 from kvstore.cli.service_output.top_state import parse_keys
@@ -28,8 +28,6 @@ class Terminal:
         self._input = sys.stdin.fileno()
         self._wake_read, self._wake_write = os.pipe()
         os.set_blocking(self._wake_write, False)
-        self._saved_attributes: Any = None
-        self._saved_sigwinch: Any = None
 
     def __enter__(self) -> Self:
         self._saved_attributes = termios.tcgetattr(self._input)

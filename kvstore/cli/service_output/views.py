@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.cli.service_output.columns import DIM, Cell
 from kvstore.cli.service_output.times import age, clock, format_time
-from kvstore.client.registry.instances import Instance, InstancesResult, Reason, RegistryHeader
+from kvstore.client.registry.instances import Instance, InstancesResult, Reason
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName, Status
 
 if TYPE_CHECKING:
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from kvstore.client.registry.values import (
         CheckResult,
         InstanceEvent,
-        InvalidEntry,
         SelfPreservationState,
         Settings,
     )
@@ -155,8 +154,7 @@ def instance_notes(
         yield "no instance is healthy; showing all instances"
     if result.guard is not None:
         yield self_preservation_note(name, result.guard)
-    yield from _invalid_entry_notes(result.strays)
-    yield from _header_notes(result.header)
+    yield from _data_warnings(result)
 
 
 def _no_instances_note(name: ServiceName, *, selected: bool) -> str:
@@ -176,8 +174,7 @@ def service_notes(result: ServicesResult) -> Iterator[str]:
     for each in result.services:
         if each.guard is not None:
             yield self_preservation_note(each.name, each.guard)
-    yield from _invalid_entry_notes(result.strays)
-    yield from _header_notes(result.header)
+    yield from _data_warnings(result)
 
 
 def self_preservation_note(name: ServiceName, state: SelfPreservationState) -> str:
@@ -191,13 +188,10 @@ def self_preservation_note(name: ServiceName, state: SelfPreservationState) -> s
     )
 
 
-def _invalid_entry_notes(entries: Sequence[InvalidEntry]) -> Iterator[str]:
-    for entry in entries:
+def _data_warnings(result: InstancesResult | ServicesResult) -> Iterator[str]:
+    for entry in result.strays:
         yield f"key {entry.key} is not a valid instance: {entry.problem}"
-
-
-def _header_notes(header: RegistryHeader) -> Iterator[str]:
-    if header.no_leader:
+    if result.header.no_leader:
         yield "the member has no leader; this data may be stale"
 
 
@@ -224,6 +218,9 @@ def details(instance: Instance, now_ms: int) -> TableView:
     """Returns a table of one instance's fields."""
     ports = ", ".join(f"{name} {number}" for name, number in instance.ports.items())
     grace = "" if instance.grace_s is None else f", grace period {instance.grace_s}s"
+    metadata: list[list[Cell | str]] = [
+        ["metadata", f"{name}={text}"] for name, text in instance.metadata.items()
+    ]
     rows: list[list[Cell | str]] = [
         ["instance", f"{instance.service}/{instance.id} in namespace {instance.namespace}"],
         ["status", status_cell(instance)],
@@ -236,7 +233,7 @@ def details(instance: Instance, now_ms: int) -> TableView:
         ["version", instance.version],
         ["weight", str(instance.weight)],
         ["tags", ",".join(instance.tags)],
-        *_rows("metadata", (f"{name}={text}" for name, text in instance.metadata.items())),
+        *metadata,
         ["heartbeat", f"TTL {instance.ttl_s}s{grace}" if instance.ttl_s else "none"],
         *(row for each in instance.check_results for row in _check_rows(each)),
         ["registered", format_time(instance.registered_at_ms)],
@@ -244,11 +241,6 @@ def details(instance: Instance, now_ms: int) -> TableView:
         ["revision", str(instance.mod_revision)],
     ]
     return TableView(("field", "value"), rows)
-
-
-def _rows(field: str, values: Iterable[str]) -> Iterator[list[Cell | str]]:
-    for value in values:
-        yield [field, value]
 
 
 def _check_rows(result: CheckResult) -> Iterator[list[Cell | str]]:
@@ -321,11 +313,7 @@ def explanation(result: Explanation, now_ms: int) -> Iterator[Cell]:
 def settings(values: Settings, *, stored: bool) -> TableView:
     """Returns a table of a service's settings. Unset values use the server's default."""
     rows: list[list[Cell | str]] = [
-        [
-            "self-preservation",
-            _setting(values.guard_enabled, on="on", off="off"),
-            "whether it is enabled",
-        ],
+        ["self-preservation", _setting(values.guard_enabled), "whether it is enabled"],
         ["percent", _setting(values.guard_percent), "activates above this percentage of instances"],
         ["min-instances", _setting(values.guard_at_least), "minimum number of instances"],
         ["window", _setting(values.guard_window_s, "s"), "window for counting missed heartbeats"],
@@ -334,11 +322,11 @@ def settings(values: Settings, *, stored: bool) -> TableView:
     return TableView(("setting", "value" if stored else "default", "meaning"), rows)
 
 
-def _setting(value: bool | int | None, unit: str = "", *, on: str = "", off: str = "") -> str:
+def _setting(value: bool | int | None, unit: str = "") -> str:
     if value is None:
         return "default"
     if isinstance(value, bool):
-        return on if value else off
+        return "on" if value else "off"
     return f"{value}{unit}"
 
 

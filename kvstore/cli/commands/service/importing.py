@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from kvstore.agent.importer.source import Source, SourceError
 from kvstore.agent.waits import run_until_stopped
 from kvstore.base.extension import declared
 from kvstore.cli.commands.service.group import service
@@ -21,7 +22,6 @@ from kvstore.cli.service_output.present import now_ms, print_notes
 
 if TYPE_CHECKING:
     from kvstore.agent.importer.importer import Importer
-    from kvstore.agent.importer.source import Source
     from kvstore.cli.service_output.import_report import ImportReporter
 
 
@@ -122,7 +122,6 @@ def _check(url: str, kind: str | None, options: dict[str, Any]) -> None:
 async def _run(session: Session, kind: SourceKind | None, options: dict[str, Any]) -> None:
     with importing_grpc():
         from kvstore.agent.importer.importer import Importer
-    from kvstore.agent.importer.source import SourceError
     from kvstore.cli.service_output.import_report import ImportReporter
 
     dry_run = options["dry_run"]

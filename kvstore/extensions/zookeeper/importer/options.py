@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from kvstore.agent.importer.interface import Source, SourceError
 from kvstore.base.extras import missing_extra
 from kvstore.base.parsing.text_files import read_text
 from kvstore.cli.import_sources import SourceKind
@@ -17,7 +18,6 @@ from kvstore.cli.interface import BAD_CONNECTION, BAD_FEATURE, CliError, bad_arg
 from kvstore.cli.passwords import split_user
 
 if TYPE_CHECKING:
-    from kvstore.agent.importer.interface import Source
     from kvstore.cli.service_output.import_report import ImportReporter
     from kvstore.client.aio import AsyncClient
     from kvstore.extensions.zookeeper.importer.client import (
@@ -174,7 +174,6 @@ async def zookeeper_client(
     ensemble: Ensemble, credentials: ZooKeeperCredentials
 ) -> AsyncIterator[ZooKeeperClient]:
     """Provides a client, closes it afterwards, and converts its errors to CliError."""
-    from kvstore.agent.importer.interface import SourceError
     from kvstore.extensions.zookeeper.importer.client import ZooKeeperClient
 
     try:
