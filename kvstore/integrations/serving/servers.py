@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple
 
 __all__ = (
     "Server",
@@ -27,73 +27,47 @@ __all__ = (
 )
 
 
-class Server(Protocol):
+class Server(NamedTuple):
     """The server object of this worker process."""
 
     graceful_signals: tuple[signal.Signals, ...]
     """The signals that start a graceful shutdown."""
-
-    def ready(self) -> bool:
-        """Returns whether the application has started and the sockets are listening."""
-
-    def stopping(self) -> bool:
-        """Returns whether this worker has begun to exit."""
-
-    def sockets(self) -> list[Any]:
-        """Returns the listening sockets."""
+    ready: Callable[[], bool]
+    """Returns whether the application has started and the sockets are listening."""
+    stopping: Callable[[], bool]
+    """Returns whether this worker has begun to exit."""
+    sockets: Callable[[], list[Any]]
+    """Returns the listening sockets."""
 
 
-class _Uvicorn:
-    graceful_signals: tuple[signal.Signals, ...] = (signal.SIGTERM, signal.SIGINT)
-
-    def __init__(self, server: Any) -> None:
-        self._server = server
-
-    def ready(self) -> bool:
-        return bool(self._server.started)
-
-    def stopping(self) -> bool:
-        return bool(self._server.should_exit)
-
-    def sockets(self) -> list[Any]:
-        return [each for listener in self._server.servers for each in listener.sockets]
+def _uvicorn(server: Any) -> Server:
+    return Server(
+        graceful_signals=(signal.SIGTERM, signal.SIGINT),
+        ready=lambda: bool(server.started),
+        stopping=lambda: bool(server.should_exit),
+        sockets=lambda: [each for listener in server.servers for each in listener.sockets],
+    )
 
 
-class _Gunicorn:
-    graceful_signals: tuple[signal.Signals, ...] = (signal.SIGTERM,)
-
-    def __init__(self, worker: Any) -> None:
-        self._worker = worker
-
-    def ready(self) -> bool:
-        return bool(self._worker.booted)
-
-    def stopping(self) -> bool:
-        return not self._worker.alive
-
-    def sockets(self) -> list[Any]:
-        return list(self._worker.sockets)
+def _gunicorn(worker: Any) -> Server:
+    return Server(
+        graceful_signals=(signal.SIGTERM,),
+        ready=lambda: bool(worker.booted),
+        stopping=lambda: not worker.alive,
+        sockets=lambda: list(worker.sockets),
+    )
 
 
-class _Daphne:
-    graceful_signals: tuple[signal.Signals, ...] = (signal.SIGTERM, signal.SIGINT)
-
-    def __init__(self, reactor: Any) -> None:
-        self._reactor = reactor
-        self._sockets = [
-            each.socket
-            for each in reactor.getReaders()
-            if _is_a(each, "twisted.internet.tcp", "Port")
-        ]
-
-    def ready(self) -> bool:
-        return bool(self._sockets)  # Daphne listens before it starts the reactor
-
-    def stopping(self) -> bool:
-        return not self._reactor.running
-
-    def sockets(self) -> list[Any]:
-        return self._sockets
+def _daphne(reactor: Any) -> Server:
+    sockets = [
+        each.socket for each in reactor.getReaders() if _is_a(each, "twisted.internet.tcp", "Port")
+    ]
+    return Server(
+        graceful_signals=(signal.SIGTERM, signal.SIGINT),
+        ready=lambda: bool(sockets),  # Daphne listens before it starts the reactor
+        stopping=lambda: not reactor.running,
+        sockets=lambda: sockets,
+    )
 
 
 def sigterm_owner() -> Any:
@@ -109,11 +83,11 @@ def find_server() -> Server | None:
     """Returns the server, if this process is a worker."""
     owner = sigterm_owner()
     if _is_a(owner, "uvicorn.server", "Server"):
-        return _Uvicorn(owner)
+        return _uvicorn(owner)
     if _is_a(owner, "gunicorn.workers.base", "Worker"):
-        return _Gunicorn(owner)
+        return _gunicorn(owner)
     if owner is not None and owner is _daphne_reactor():
-        return _Daphne(owner)
+        return _daphne(owner)
     return None
 
 
