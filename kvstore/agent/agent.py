@@ -125,9 +125,11 @@ class _Service:
         self.health.start(scheduler, self._shared)
         if self.proxy:
             self.proxy.report_issuers(partial(self.health.set_result, ISSUERS, CheckStatus.UP))
-            tasks.append(
-                asyncio.create_task(self.proxy.monitor(self._report_status, self._update_metadata))
+            monitoring = self.proxy.monitor(
+                partial(self.health.set_result, self.proxy.check_name),
+                lambda registered: self.registration.set_metadata(registered.metadata),
             )
+            tasks.append(asyncio.create_task(monitoring))
         return tasks
 
     def stop_checks(self) -> None:
@@ -135,21 +137,9 @@ class _Service:
         if self._scheduler:
             self.health.stop(self._scheduler, self._shared)
 
-    def _report_status(self, status: CheckStatus, text: str) -> None:
-        assert self.proxy is not None
-        self.health.set_result(self.proxy.check_name, status, text)
-
-    def _update_metadata(self, registered: ServiceConfig) -> None:
-        self.registration.set_metadata(registered.metadata)
-
     @property
     def check_names(self) -> set[str]:
         return {*self.config.external_checks, *(each.title for each in self.config.checks)}
-
-    @property
-    def has_exited(self) -> bool:
-        """Whether the process has exited, in which case there is nothing to drain."""
-        return self.process is not None and not self.process.running
 
 
 class Agent:
@@ -210,9 +200,7 @@ class Agent:
             if not self._stop.is_set():
                 await opening
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, opening, return_exceptions=True)
+            await cancel_and_wait(*tasks, opening)
         return not self._stop.is_set()
 
     def _make_processes(self) -> None:
@@ -431,7 +419,7 @@ class Agent:
         grace_s = service.config.maintenance_grace_s
         if grace_s and await service.registration.keep_if_out_of_service(grace_s):
             return
-        if service.has_exited and process is not None:
+        if process is not None and not process.running:  # there is nothing to drain
             await service.registration.deregister(f"{process.name} {process.exit_description}", 0.0)
             return
         drain_s = service.config.drain_s

@@ -20,6 +20,7 @@ from kvstore.agent.importer.plan import (
     plan_removal,
 )
 from kvstore.agent.importer.source import Source, SourceError, SourceSnapshot
+from kvstore.base.backoff import exponential_s
 from kvstore.client.aio import AsyncClient
 from kvstore.client.txn import Delete, ModRevision, Put
 from kvstore.errors import EtcdError
@@ -167,15 +168,14 @@ async def run_rounds(
     outage starts and once when it is over.
     """
     clock = asyncio.get_running_loop().time
-    backoff_s = limits.BACKOFF_MIN_S
-    last_error = ""
+    failures = 0
     while True:
         started_at = clock()
         try:
             await run_round()
-            if last_error:
+            if failures:
                 on_problem("both registries are reachable again")
-            last_error, backoff_s = "", limits.BACKOFF_MIN_S
+            failures = 0
             delay_s = (clock() - started_at) * limits.ROUND_DELAY_FACTOR
             await asyncio.sleep(
                 min(max(limits.ROUND_DELAY_MIN_S, delay_s), limits.ROUND_DELAY_MAX_S)
@@ -186,8 +186,7 @@ async def run_rounds(
             message = f"{error}; keeping all imported {items}"
         except EtcdError as error:
             message = f"the destination registry is unavailable: {error}"
-        if not last_error:
+        if not failures:
             on_problem(message)
-        last_error = message
-        await asyncio.sleep(backoff_s)
-        backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
+        failures += 1
+        await asyncio.sleep(exponential_s(failures, limits.BACKOFF_MIN_S, limits.BACKOFF_MAX_S))

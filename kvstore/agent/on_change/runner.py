@@ -165,9 +165,7 @@ class OnChangeRunner:
         """Calls `_act`, logging errors instead of raising them."""
         try:
             return await self._act()
-        except StartError as error:
-            _LOG.error("%s", error.message)
-        except (BadTemplateError, OSError) as error:
+        except (StartError, BadTemplateError, OSError) as error:
             _LOG.error("%s", error)
         return 1
 
