@@ -102,7 +102,6 @@ class Attempts:
     """The retry state of one call."""
 
     __slots__ = (
-        "_deadline",
         "_effect",
         "_endpoints",
         "_failures",
@@ -110,6 +109,7 @@ class Attempts:
         "_min_attempt_s",
         "_random",
         "_single",
+        "deadline",
     )
 
     def __init__(
@@ -127,7 +127,7 @@ class Attempts:
         `single` disables retries, for a call to a specific endpoint. `waits_s` is as in `Unary`.
         """
         self._effect = effect
-        self._deadline = deadline
+        self.deadline = deadline
         self._endpoints = endpoints
         self._random = random
         self._single = single
@@ -135,14 +135,9 @@ class Attempts:
         self._failures = 0
         self._maybe_applied = False
 
-    @property
-    def deadline(self) -> float:
-        """The deadline of the call, which may be infinite."""
-        return self._deadline
-
     def timeout_s(self, now: float) -> float | None:
         """Returns the timeout of the next attempt, or None if there is no deadline."""
-        remaining_s = self._deadline - now
+        remaining_s = self.deadline - now
         if math.isinf(remaining_s):
             return None
         halve = self._effect is not Effect.WRITE and self._endpoints > 1 and not self._single
@@ -161,7 +156,7 @@ class Attempts:
             backoff = 0.0
             if self._failures % self._endpoints == 0:
                 backoff = backoff_s(self._failures // self._endpoints, self._random)
-            if now + backoff < self._deadline:
+            if now + backoff < self.deadline:
                 return backoff
         if self._maybe_applied:
             error.mark_unknown()

@@ -9,8 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from types import TracebackType
-from typing import Any, BinaryIO, Self, TypeAlias
+from typing import Any, BinaryIO, TypeAlias
 
 from kvstore.base.atomic_files import create_new, replacing, sync_directory, sync_file
 from kvstore.client.call import Method
@@ -72,7 +71,7 @@ class SnapshotCheck:
         return SnapshotInfo(self.received_bytes, self._version, self._tail.hex(), self._warning)
 
 
-class SnapshotTarget:
+class SnapshotTarget(ExitStack):
     """Writes a snapshot. A regular file is replaced only once the snapshot is complete and synced.
 
     Pipes and devices, such as /dev/stdout, are written directly instead of being replaced. For a
@@ -80,7 +79,7 @@ class SnapshotTarget:
     """
 
     def __init__(self, target: Target) -> None:
-        self._closing = ExitStack()
+        super().__init__()
         self._is_temporary = False
         if isinstance(target, (str, Path)):
             path = Path(target)
@@ -90,7 +89,7 @@ class SnapshotTarget:
             opened = (
                 _replace(Path(os.path.realpath(path))) if self._is_temporary else path.open("wb")
             )
-            target = self._closing.enter_context(opened)
+            target = self.enter_context(opened)
         self._file = target
 
     def write(self, blob: bytes) -> None:
@@ -100,17 +99,6 @@ class SnapshotTarget:
         """Syncs the data early, so that the caller can run this slow step off the event loop."""
         if self._is_temporary:
             sync_file(self._file)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._closing.__exit__(kind, error, trace)
 
 
 @contextmanager

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from queue import SimpleQueue
-from typing import Any, Self
+from typing import Any
 
 import grpc
 
@@ -104,9 +104,6 @@ class Stream(Iterator[Any]):
         # grpcio references the callbacks of an active call, and through them the call. This
         # prevents its finalization if the reader is never resumed.
         call.add_done_callback(lambda _call: None)
-
-    def __iter__(self) -> Self:
-        return self
 
     def __next__(self) -> Any:
         call = self._call

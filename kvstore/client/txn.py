@@ -296,12 +296,7 @@ def _operation(operation: Op | Txn) -> pb.RequestOp:
 
 
 def _reads_only(request: pb.TxnRequest) -> bool:
-    for branch in (request.success, request.failure):
-        for op in branch:
-            kind = op.WhichOneof("request")
-            if kind == "request_txn":
-                if not _reads_only(op.request_txn):
-                    return False
-            elif kind != "request_range":
-                return False
-    return True
+    return all(
+        op.HasField("request_range") or (op.HasField("request_txn") and _reads_only(op.request_txn))
+        for op in (*request.success, *request.failure)
+    )

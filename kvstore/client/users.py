@@ -98,14 +98,12 @@ def user_list() -> Unary[tuple[str, ...]]:
 
 def user_grant_role(name: str, role: str) -> Unary[None]:
     """Grants `role` to the user `name`."""
-    request = pb.AuthUserGrantRoleRequest(user=name, role=role)
-    return _change(request)
+    return _change(pb.AuthUserGrantRoleRequest(user=name, role=role))
 
 
 def user_revoke_role(name: str, role: str) -> Unary[None]:
     """Revokes `role` from the user `name`."""
-    request = pb.AuthUserRevokeRoleRequest(name=name, role=role)
-    return _change(request)
+    return _change(pb.AuthUserRevokeRoleRequest(name=name, role=role))
 
 
 def role_add(name: str) -> Unary[None]:

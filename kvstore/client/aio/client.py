@@ -104,14 +104,13 @@ class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection])
     @property
     def registry(self) -> AsyncRegistry:
         """The client for the service registry."""
-        with self._connection.lock:
-            if self._registry is None:
-                # Imported lazily: the registry accounts for a fifth of the import time, and many
-                # applications do not use it.
-                from kvstore.client.registry.aio import AsyncRegistry
+        if self._registry is None:
+            # Imported lazily: the registry accounts for a fifth of the import time, and many
+            # applications do not use it.
+            from kvstore.client.registry.aio import AsyncRegistry
 
-                self._registry = AsyncRegistry(self._connection)
-            return self._registry
+            self._registry = self._connection.singleton(AsyncRegistry)
+        return self._registry
 
     async def close(self) -> None:
         """Cancels watches, stops renewing leases, and closes all connections.

@@ -41,9 +41,6 @@ class AsyncUpdates(AutoStarted, ABC, Generic[T]):
         self._final_error: KvError | None = None
         self._last_error: KvError | None = None
 
-    async def _on_exit(self) -> None:
-        await self.cancel()
-
     def __aiter__(self) -> AsyncIterator[T]:
         return self
 
@@ -85,6 +82,8 @@ class AsyncUpdates(AutoStarted, ABC, Generic[T]):
         """Cancels the watch and stops iteration. Calling this again has no effect."""
         self._stop()
         await self._reader.join()
+
+    _on_exit = cancel
 
     @abstractmethod
     def _start(self) -> None:

@@ -103,14 +103,13 @@ class Client(ContextManagerBase, Recipes, ClientBase[Connection]):
     @property
     def registry(self) -> Registry:
         """The client for the service registry."""
-        with self._connection.lock:
-            if self._registry is None:
-                # Imported lazily: the registry accounts for a fifth of the import time, and many
-                # applications do not use it.
-                from kvstore.client.registry.blocking import Registry
+        if self._registry is None:
+            # Imported lazily: the registry accounts for a fifth of the import time, and many
+            # applications do not use it.
+            from kvstore.client.registry.blocking import Registry
 
-                self._registry = Registry(self._connection)
-            return self._registry
+            self._registry = self._connection.singleton(Registry)
+        return self._registry
 
     def close(self) -> None:
         """Cancels watches, stops renewing leases, and closes all connections.

@@ -37,9 +37,6 @@ class Updates(AutoStarted, ABC, Generic[T]):
         self._final_error: KvError | None = None
         self._last_error: KvError | None = None
 
-    def _on_exit(self) -> None:
-        self.cancel()
-
     def __iter__(self) -> Iterator[T]:
         return self
 
@@ -81,6 +78,8 @@ class Updates(AutoStarted, ABC, Generic[T]):
         """Cancels the watch and stops iteration. Calling this again has no effect."""
         self._stop()
         self._reader.join()
+
+    _on_exit = cancel
 
     @abstractmethod
     def _start(self) -> None:

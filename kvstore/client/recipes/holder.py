@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Generic, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -75,17 +76,13 @@ _Delete: TypeAlias = Callable[[], RecipeGenerator[None]]
 
 def _sleep_until(until: float, lease: HeldLease) -> RecipeGenerator[None]:
     """Sleeps until the time `until`. Raises LeaseLostError if the lease is lost first."""
-    try:
+    with suppress(LockTimeoutError):
         yield Bounded(Sleep(), Limits(until, (LeaseStop(lease),)))
-    except LockTimeoutError:
-        pass
 
 
 def _wait_for_cleanup(finished: Wakeup, limits: Limits) -> RecipeGenerator[None]:
-    try:
+    with suppress(_CleanupFinishedError):
         yield Bounded(Sleep(), limits.joined(Limits(stops=(finished,))))
-    except _CleanupFinishedError:
-        pass
 
 
 class HolderRecipe:

@@ -7,6 +7,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Self
 
 from kvstore.client.registry.deadlines import timeout_s
@@ -16,15 +17,13 @@ from kvstore.client.transport.forks import reset_in_child
 __all__ = ("Bulkhead", "BulkheadPermit")
 
 
+@dataclass(slots=True, eq=False)
 class _Waiter:
     """A queued call."""
 
-    __slots__ = ("called", "wake")
-
-    def __init__(self, wake: Callable[[], object]) -> None:
-        self.wake = wake
-        self.called = False
-        """Whether the call has been given a slot."""
+    wake: Callable[[], object]
+    called: bool = False
+    """Whether the call has been given a slot."""
 
 
 class Bulkhead:

@@ -223,16 +223,14 @@ def set_status(
     if sum(options_set) != 1:
         raise ValueError("exactly one of reported, override, release and check must be set")
     request = pb.SetStatusRequest(
-        name=convert.instance_name_to_pb(namespace, service, id), reason=reason, owner=_owner(owner)
+        name=convert.instance_name_to_pb(namespace, service, id),
+        reported=None if reported is None else convert.status_to_pb(reported),
+        override=None if override is None else convert.status_to_pb(override),
+        release=release or None,  # type: ignore[arg-type]  # False would select it in the oneof
+        check=None if check is None else convert.check_result_to_pb(check),
+        reason=reason,
+        owner=_owner(owner),
     )
-    if reported is not None:
-        request.reported = convert.status_to_pb(reported)
-    elif override is not None:
-        request.override = convert.status_to_pb(override)
-    elif check is not None:
-        request.check.CopyFrom(convert.check_result_to_pb(check))
-    else:
-        request.release = True
     return Unary.of(
         request,
         Effect.REPEATABLE,

@@ -292,24 +292,12 @@ class DueWork(NamedTuple, Generic[R]):
     """The timeout of the heartbeat RPC."""
 
 
-class Schedule(Generic[R]):
+class Schedule(set[R]):
     """Schedules all registrations of a client, so that their heartbeats can be batched."""
 
     def __init__(self) -> None:
-        self._registrations: set[R] = set()
+        super().__init__()
         self._wake_at = inf
-
-    def __len__(self) -> int:
-        return len(self._registrations)
-
-    def __iter__(self) -> Iterator[R]:
-        return iter(list(self._registrations))
-
-    def add(self, registration: R) -> None:
-        self._registrations.add(registration)
-
-    def drop(self, registration: R) -> None:
-        self._registrations.discard(registration)
 
     def due(self, now: float, registrations: int = sys.maxsize) -> DueWork[R]:
         """Returns the work that is due at `now`, with at most `registrations` registrations.
@@ -319,7 +307,7 @@ class Schedule(Generic[R]):
         lost: list[R] = []
         beats: list[R] = []
         soon: list[R] = []
-        for each in self._registrations:
+        for each in self:
             if each.state is RegistrationState.REGISTERING:
                 if each._due <= now and not each._in_flight and len(lost) < registrations:
                     each._in_flight = True
@@ -342,7 +330,5 @@ class Schedule(Generic[R]):
 
     def next_wake(self) -> float | None:
         """Returns the time when work is next due, or None if nothing is scheduled."""
-        self._wake_at = min(
-            (each._due for each in self._registrations if not each._in_flight), default=inf
-        )
+        self._wake_at = min((each._due for each in self if not each._in_flight), default=inf)
         return None if self._wake_at == inf else self._wake_at

@@ -289,7 +289,7 @@ class ResolverBase:
 
     # Updates from the reader.
 
-    def _apply_update(self, update: Update) -> Change:
+    def _apply_update(self, update: Update) -> None:
         """Applies an update to the cache and notifies the callbacks."""
         if self._last_error is not None:
             logger.info("instances of %s/%s are up to date again", self.namespace, self.service)
@@ -304,7 +304,6 @@ class ResolverBase:
                     callback(change)
                 except Exception:
                     logger.exception("on_change callback of %s failed", self.service)
-        return change
 
     def _mark_stale(self, error: KvError) -> None:
         """Marks the cache as stale until the watch reconnects."""
@@ -381,7 +380,6 @@ class CallPlan:
     """The retry state of one call: selects instances and computes backoffs. Never blocks."""
 
     __slots__ = (
-        "_deadline",
         "_failures",
         "_idempotent",
         "_key",
@@ -393,6 +391,7 @@ class CallPlan:
         "_stalls",
         "_tried",
         "_untried",
+        "deadline",
     )
 
     def __init__(
@@ -407,7 +406,8 @@ class CallPlan:
         self._resolver = resolver
         self._key = key
         self._retry = retry
-        self._deadline = deadline
+        self.deadline = deadline
+        """The deadline of the entire call."""
         self._idempotent = idempotent
         self._retry_if = retry_if
         self._failures = 0
@@ -419,11 +419,6 @@ class CallPlan:
         self._untried = ""
         """The ID of the latest attempt's instance, if that was the call's first attempt on it."""
 
-    @property
-    def deadline(self) -> float:
-        """The deadline of the entire call."""
-        return self._deadline
-
     def begin(self) -> Attempt:
         """Starts an attempt, preferring an untried instance. Raises NoInstanceError."""
         now, retry = self._resolver._options.clock(), self._retry
@@ -432,13 +427,13 @@ class CallPlan:
             self._key,
             self._tried,
             retryable=self._idempotent and retry.attempts > 1,
-            remaining_s=self._deadline - now,
+            remaining_s=self.deadline - now,
         )
         self._untried = "" if instance.id in self._tried else instance.id
         self._tried.add(instance.id)
         self._resolver.began(instance)
         limit_s = probe_s if retry.attempt_s is None else min(probe_s, retry.attempt_s)
-        return Attempt(instance, min(self._deadline, now + limit_s), now)
+        return Attempt(instance, min(self.deadline, now + limit_s), now)
 
     def done(self, attempt: Attempt, error: BaseException | None = None) -> None:
         """Records the result of an attempt.
@@ -483,6 +478,6 @@ class CallPlan:
         # Neither an attempt that was not sent nor one that moves to a live instance adds load.
         free = failover and (failure is Failure.NOT_SENT or not others <= unresponsive)
         backoff = self._retry.pause_s(1 if unlimited else self._failures, options.random)
-        if options.clock() + backoff >= self._deadline:
+        if options.clock() + backoff >= self.deadline:
             return None
         return backoff if (free and options.free_failover) or options.budget.spend() else None

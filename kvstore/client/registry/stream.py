@@ -155,13 +155,10 @@ class Cursor:
         """Returns whether the stream's error is transient, rather than a rejection."""
         if error.code is Code.OUT_OF_RANGE:
             self._member_behind(error.endpoint, error.message)
-            transient = True
-        else:
-            transient = is_transient(error)
         if self._behind >= BEHIND_ROUNDS * endpoints:
             self.revision = 0
             self._behind = 0
-        return transient
+        return error.code is Code.OUT_OF_RANGE or is_transient(error)
 
     def _member_behind(self, endpoint: str, detail: str) -> UnavailableError:
         self._behind += 1

@@ -15,8 +15,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, Self
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
+from typing import Any
 
 import grpc
 
@@ -156,7 +156,7 @@ def _failure(code: Any, details: str | None) -> BaseException | None:
     return None if code is grpc.StatusCode.OK else StreamClosedError(code, details or "")
 
 
-class ServiceChannel(_ServiceChannel):
+class ServiceChannel(_ServiceChannel, AbstractContextManager["ServiceChannel"]):
     """A thread-safe, blocking gRPC channel to a service. Close it when done."""
 
     _pool_of = ChannelPool
@@ -174,14 +174,11 @@ class ServiceChannel(_ServiceChannel):
         """Closes all connections, canceling calls in flight."""
         self._pool.close()
 
-    def __enter__(self) -> Self:
-        return self
-
     def __exit__(self, *failure: object) -> None:
         self.close()
 
 
-class AsyncServiceChannel(_ServiceChannel):
+class AsyncServiceChannel(_ServiceChannel, AbstractAsyncContextManager["AsyncServiceChannel"]):
     """An asyncio gRPC channel to a service. Close it when done."""
 
     _pool_of = AsyncChannelPool
@@ -208,9 +205,6 @@ class AsyncServiceChannel(_ServiceChannel):
     async def close(self) -> None:
         """Closes all connections, canceling calls in flight."""
         await self._pool.close()
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *failure: object) -> None:
         await self.close()

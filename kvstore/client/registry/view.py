@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from kvstore.client.registry.results import Update
@@ -85,17 +84,8 @@ def apply_update(view: View, update: Update, selection: Selection) -> Change:
         sorted(after.values(), key=lambda i: (i.zone != selection.prefer_zone, i.name))
     )
     new = replace(new, instances=instances, candidates=_candidates(instances, selection))
-    return _change(new, before, after, left)
-
-
-def _change(
-    view: View,
-    before: Mapping[InstanceName, Instance],
-    after: Mapping[InstanceName, Instance],
-    left: Mapping[InstanceName, Instance],
-) -> Change:
     return Change(
-        view,
+        new,
         joined=tuple(each for name, each in after.items() if name not in before),
         changed=tuple(each for name, each in after.items() if before.get(name, each) != each),
         left=tuple(left.get(name, each) for name, each in before.items() if name not in after),

@@ -34,23 +34,19 @@ class Tls:
         """Loads the files. Raises OSError if one is unreadable, or ValueError if it is invalid."""
         if (cert is None) != (key is None):
             raise ValueError("TLS: cert and key must be given together")
-        self._sources = (ca, cert, key)
+        self.sources = (ca, cert, key)
+        """The original `ca`, `cert` and `key` arguments."""
         self.server_name = server_name
         self.verify = verify
         self._credentials: Any = None
         self._stamps = self._stat_files()
-        self.ca, self.cert, self.key = map(_content, self._sources)
+        self.ca, self.cert, self.key = map(_content, self.sources)
         self._check()
 
     @property
     def given(self) -> bool:
         """Whether a CA, certificate or key is set, so that endpoints without a scheme use TLS."""
-        return any(self._sources)
-
-    @property
-    def sources(self) -> tuple[Pem, Pem, Pem]:
-        """The original `ca`, `cert` and `key` arguments."""
-        return self._sources
+        return any(self.sources)
 
     @property
     def credentials(self) -> Any:
@@ -75,7 +71,7 @@ class Tls:
         self._stamps = stamps
         before = self.ca, self.cert, self.key
         try:
-            self.ca, self.cert, self.key = map(_content, self._sources)
+            self.ca, self.cert, self.key = map(_content, self.sources)
             self._check()
         except (OSError, ValueError):
             self.ca, self.cert, self.key = before
@@ -85,7 +81,7 @@ class Tls:
 
     def name(self, which: str) -> str:
         """Returns the name of the `ca`, `cert` or `key` setting for error messages."""
-        source = self._sources[("ca", "cert", "key").index(which)]
+        source = self.sources[("ca", "cert", "key").index(which)]
         return os.fspath(source) if isinstance(source, str | Path) else f"passed as {which}="
 
     def _check(self) -> None:
@@ -97,7 +93,7 @@ class Tls:
 
     def _stat_files(self) -> _FileStamps:
         stamps = []
-        for source in self._sources:
+        for source in self.sources:
             if isinstance(source, str | Path):
                 try:
                     stat = os.stat(source)

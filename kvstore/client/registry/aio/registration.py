@@ -89,12 +89,11 @@ class AsyncRegistration(AutoStarted, RegistrationBase):
         if self._state is RegistrationState.ENDED:
             raise ClientClosedError(f"{self._desired.name} was deregistered")
         self._set_reported_status(status)
-        name = self._desired
         async with self._calls:
             call = operations.set_status(
-                name.service,
-                name.id,
-                namespace=name.namespace,
+                self._desired.service,
+                self._desired.id,
+                namespace=self._desired.namespace,
                 reported=status,
                 reason=reason,
                 owner=self._owner,
@@ -126,13 +125,12 @@ class AsyncRegistration(AutoStarted, RegistrationBase):
             The result. If `wait` was set, its `acknowledged` field shows the outcome of the wait.
         """
         self.release()
-        name = self._desired
         async with nullcontext() if self._connection.threads_gone else self._calls:
             return await self._connection.call(
                 operations.deregister(
-                    name.service,
-                    name.id,
-                    namespace=name.namespace,
+                    self._desired.service,
+                    self._desired.id,
+                    namespace=self._desired.namespace,
                     wait=wait,
                     owner=self._owner,
                     reason=reason,
@@ -261,7 +259,7 @@ class AsyncHeartbeater:
     def drop(self, registration: AsyncRegistration) -> None:
         """Stops sending heartbeats for a registration."""
         with self._changed:
-            self._schedule.drop(registration)
+            self._schedule.discard(registration)
             self._changed.fire()
         self._sigterm.discard(registration)
 
@@ -291,7 +289,7 @@ class AsyncHeartbeater:
     async def _next(self) -> DueWork[AsyncRegistration] | None:
         """Waits for heartbeats or registrations to be due. Returns None when the loop should
         exit."""
-        while not self._closed and len(self._schedule):
+        while not self._closed and self._schedule:
             now = self._connection.clock()
             work = self._schedule.due(now)
             if work.heartbeats or work.registrations:

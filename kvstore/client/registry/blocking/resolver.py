@@ -59,11 +59,11 @@ class Resolver(AutoStarted, ResolverBase):
         cursor = Cursor(
             namespace=namespace, service=service, selection=selection, subscriber=subscriber
         )
-        self._reader = Reader(connection, cursor, self)
-        self._policies: Reader | None = None
+        self._readers = [Reader(connection, cursor, self)]
+        """The reader of the instances, followed by that of the mesh policy if it applies."""
         if caller is not None:
             policy = PolicyCursor(namespace, service, caller)
-            self._policies = Reader(connection, policy, _PolicySink(self))
+            self._readers.append(Reader(connection, policy, _PolicySink(self)))
 
     def wait_ready(self, timeout: float | None = None) -> Self:
         """Waits until the first list of instances has arrived.
@@ -190,9 +190,8 @@ class Resolver(AutoStarted, ResolverBase):
         """Stops updating. The cached instances remain available and are marked stale.
         Idempotent."""
         self._stop()
-        self._reader.join()
-        if self._policies:
-            self._policies.join()
+        for reader in self._readers:
+            reader.join()
 
     def _on_enter(self) -> None:
         self._start()
@@ -205,19 +204,17 @@ class Resolver(AutoStarted, ResolverBase):
             self._connection.check_loop()
 
     def _start(self) -> None:
-        if not self._reader.started and not self._closed:
-            self._reader.start()
-            if self._policies:
-                self._policies.start()
+        if not self._readers[0].started and not self._closed:
+            for reader in self._readers:
+                reader.start()
             self._connection.closing.subscribe(self._stop)
 
     def _stop(self) -> None:
         if self._connection.threads_gone:
             return
         self._closed = True
-        self._reader.stop()
-        if self._policies:
-            self._policies.stop()
+        for reader in self._readers:
+            reader.stop()
         self._view = self._view.as_stale()
         self._changed.fire()
         self._connection.closing.unsubscribe(self._stop)
