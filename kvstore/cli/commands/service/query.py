@@ -23,7 +23,6 @@ from kvstore.cli.service_output.present import (
     call_registry,
     now_ms,
     print_notes,
-    print_result,
     show,
     show_json,
     show_lines,
@@ -54,8 +53,10 @@ def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
     result = call_registry(
         session, operations.list_services(namespace=namespace or "", prefix=prefix), once=True
     )
-    notes = views.service_notes(result)
-    print_result(session, json_output.summaries(result), views.services(result), *notes)
+    if session.output_format == "json":
+        show_json(json_output.summaries(result))
+    else:
+        show(session, views.services(result), views.service_notes(result))
 
 
 @service.command(
@@ -91,9 +92,10 @@ def get(
     remarks = views.instance_notes(
         ServiceName(namespace, service), result, selected=requested != Selection(health=Health.ALL)
     )
-    print_result(
-        session, json_output.instances(result), views.instances(result, now_ms()), *remarks
-    )
+    if session.output_format == "json":
+        show_json(json_output.instances(result))
+    else:
+        show(session, views.instances(result, now_ms()), remarks)
 
 
 @service.command(
