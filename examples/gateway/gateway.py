@@ -32,7 +32,7 @@ from examples.demo.demo import (
 )
 from kvstore.agent.exits import StartError
 from kvstore.client import Client
-from kvstore.extensions.mesh.agent.envoy.process import find_envoy
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 
 HERE = Path(__file__).resolve().parent
 HOST = "payment.lb.kv.local"

@@ -27,7 +27,7 @@ from pathlib import Path
 from examples.demo.demo import Demo, fail, free_port, show, title, wait_until, working_directory
 from kvstore.agent.exits import StartError
 from kvstore.client import Client
-from kvstore.extensions.mesh.agent.envoy.process import find_envoy
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 
 HERE = Path(__file__).resolve().parent
 CERTIFICATE_TTL_S = 60

@@ -16,7 +16,7 @@ from kvstore.cli.check import check
 from kvstore.cli.context import Session, as_bytes
 from kvstore.cli.exits import BAD_FEATURE, ERROR, INVALID_INPUT, CliError
 from kvstore.cli.options import DURATION, CleanUpCommand
-from kvstore.cli.printers import progress_bar
+from kvstore.cli.progress import progress_bar
 from kvstore.errors import EtcdError
 
 

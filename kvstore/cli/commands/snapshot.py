@@ -62,7 +62,7 @@ def save(session: Session, /, file: str, **options: Any) -> None:
 
 def _download(session: Session, target: Path | BinaryIO) -> str:
     """Writes a snapshot to the target. Returns the member's warning, if any."""
-    from kvstore.cli.printers import progress_bar
+    from kvstore.cli.progress import progress_bar
 
     with progress_bar("Saving", sizes=True) as update:
         return session.client.snapshot(

@@ -28,7 +28,8 @@ from typing import IO, Any, Final
 from kvstore.extensions.backups.destination import Destination, open_destination
 from kvstore.extensions.backups.manifest import Manifest
 from kvstore.extensions.backups.objects import CHUNK_BYTES, BackupError, UnreadableObjectError
-from kvstore.extensions.backups.selection import expired, latest_of
+from kvstore.extensions.backups.retention import expired
+from kvstore.extensions.backups.selection import latest_of
 
 _NICE: Final = 10
 _CLEANUP_S: Final = 3.0

@@ -8,7 +8,7 @@ from kvstore.base.extension import CommandEntry, Extension
 
 EXTENSION = Extension(
     __name__,
-    component="service:configure",
+    component="component:configure",
     always_on=True,
     rpcs={"kvstore.diagnostics.v1.Diagnostics": {"local_admin": "Report"}},
     commands={

@@ -10,14 +10,11 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvstore.base.audit_events import AuditRules, service_rules
-from kvstore.base.extension import installed, prefix_flags
-from kvstore.base.sanitize import without_credentials
 from kvstore.base.versions import build_id
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
 from kvstore.frontends.grpc.interface import Call, GrpcService, Interceptors, MethodTable, rpc
 from kvstore.pb import diagnostics_pb2 as pb
-from kvstore.server.interface import Component, ComponentContext, Settings
 from kvstore.store.node.interface import BACKUP_STATUS, Node
 from kvstore.store.statemachine import AuthMethod, Principal
 
@@ -146,49 +143,3 @@ class DiagnosticsService(GrpcService):
             lambda view: view.history_sizes(position) if is_history else view.key_sizes(position),
             linearizable=False,
         )
-
-
-# ---- component ----------------------------------------------------------------------------------
-# Registers the Diagnostics service, and passes it the server flags without secrets.
-
-
-_PUBLIC_TEXT: Final = frozenset(
-    {
-        *("name", "datacenter", "metrics", "log-level", "feature-gates", "initial-cluster-state"),
-        *("auto-compaction-mode", "auto-compaction-retention"),
-        *("tls-min-version", "tls-max-version", "cipher-suites"),
-        *("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"),
-        *("listen-peer-urls", "listen-dns"),
-        *("advertise-client-urls", "initial-advertise-peer-urls"),
-        *(name for each in installed() for name in each.listeners),
-        *prefix_flags(),
-    }
-)
-"""The text flags whose values are reported. Any other, including a future one, is redacted."""
-
-
-def redacted_flags(settings: Settings) -> dict[str, str]:
-    """Returns the flags that have a value, as text."""
-    flags = {}
-    for name, value in settings.values.items():
-        if not isinstance(value, str | tuple):
-            flags[name] = str(value).lower()
-        elif value and name in _PUBLIC_TEXT:
-            items = (value,) if isinstance(value, str) else value
-            flags[name] = ",".join(map(without_credentials, items))
-        elif value and name in settings.explicit:
-            flags[name] = "<redacted>"
-    return flags
-
-
-def configure(settings: Settings, _notes: list[str]) -> Component:
-    """Returns the component, which is always enabled."""
-
-    def component(context: ComponentContext) -> None:
-        api = context.api
-        service = api.parts.add(DiagnosticsService(context.node, api.interceptors, api.table))
-        service.flags = redacted_flags(settings)
-        service.register(api.table)
-        api.table.waiting.add(f"{service.path}Report")
-
-    return component

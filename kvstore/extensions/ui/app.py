@@ -13,17 +13,17 @@ from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
 
-from kvstore.base.audit_notes import note_kind
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.cluster import ClusterHandlers, MemberStats
 from kvstore.extensions.ui.events import EventHandlers
 from kvstore.extensions.ui.keys import KeyHandlers
+from kvstore.extensions.ui.login import LoginHandlers
 from kvstore.extensions.ui.openapi import OpenApiHandlers
 from kvstore.extensions.ui.overview import OverviewHandlers
 from kvstore.extensions.ui.registration import RegistrationHandlers
-from kvstore.extensions.ui.request import BASE, ApiRequest, ApiRoute, reject
-from kvstore.extensions.ui.response import UiApiError, respond, to_api_error
+from kvstore.extensions.ui.request import BASE, ApiRequest, ApiRoute
+from kvstore.extensions.ui.response import UiApiError, to_api_error
 from kvstore.extensions.ui.routes import EXTENSION_HANDLERS, ROUTES
 from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.extensions.ui.services import HistoryHandlers, ServiceHandlers
@@ -34,7 +34,6 @@ from kvstore.frontends.http.interface import (
     AuthenticatedApi,
     AuthenticatedRequest,
     BodyTooLargeError,
-    LoginCache,
     Route,
     ServerContext,
 )
@@ -177,45 +176,3 @@ def _paths() -> list[tuple[re.Pattern[str], dict[str, ApiRoute]]]:
 def _pattern(path: str) -> re.Pattern[str]:
     names = re.sub(r"\{(\w+)\}", r"(?P<\1>[^/]+)", path).replace("(?P<key>[^/]+)", "(?P<key>.+)")
     return re.compile(f"{BASE}{names}/?" if "<key>" not in names else f"{BASE}{names}")
-
-
-# ---- login --------------------------------------------------------------------------------------
-# Login and logout for the web UI. The token is stored in an HttpOnly cookie.
-
-
-class LoginHandlers:
-    """Serves /login and /logout. A token is valid on every member."""
-
-    def __init__(self, logins: LoginCache, cluster_id: int) -> None:
-        self._logins = logins
-        # Browsers send cookies to every port of a host, so the name includes the cluster ID.
-        self._cookie = f"kvstore-{cluster_id:x}"
-
-    def token(self, request: web.Request) -> str:
-        """Returns the token in the request's cookie, or "" if there is none."""
-        return request.cookies.get(self._cookie, "")
-
-    async def login(self, req: ApiRequest) -> web.StreamResponse:
-        """POST /login"""
-        fields = await req.string_fields("user", "password")
-        if not fields.get("user"):
-            reject("user is required", 'Send {"user": "…", "password": "…"}.')
-        note_kind(None)  # the Authenticate RPC records the login
-        token = await self._logins.log_in(fields["user"], fields.get("password", ""), req.caller)
-        response = respond({"user": fields["user"], "token": token})
-        response.set_cookie(
-            self._cookie,
-            token,
-            path="/",
-            httponly=True,
-            samesite="Strict",
-            secure=req.request.secure,
-        )
-        return response
-
-    async def logout(self, req: ApiRequest) -> web.StreamResponse:
-        """POST /logout"""
-        note_kind(None)  # it only deletes the cookie
-        response = respond({})
-        response.del_cookie(self._cookie, path="/", httponly=True, samesite="Strict")
-        return response

@@ -6,7 +6,7 @@ import contextlib
 import importlib
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Collection
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -14,11 +14,9 @@ from typing import Final
 from kvstore.base.async_interface import SMALL_BYTES, load
 from kvstore.base.extension import prefix_flags
 from kvstore.base.parsing.text_files import read_text
-from kvstore.errors import Code, EtcdError
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import jaas_users
-from kvstore.frontends.grpc.interface import Call, GrpcService, rpc
-from kvstore.pb import zookeeper_pb2 as pb
+from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.server.interface import (
     Component,
     ComponentContext,
@@ -27,13 +25,10 @@ from kvstore.server.interface import (
     reject_if,
     tls_wrapper,
 )
-from kvstore.store.statemachine import RAISE_REVISION, CommandKind
 
 _FLAG: Final = "listen-zookeeper"
 _PATH: Final = re.compile(r"(/(?!\.\.?(/|$))[^/\x00-\x1f\x7f-\x9f\ud800-\uf8ff]+)+")
 _TIMEOUT_MAX_S: Final = 24 * 3600
-_REVISION_MAX: Final = 2**52
-"""Metrics and JavaScript clients represent revisions exactly only up to twice this."""
 _REQUEST_BYTES_MAX: Final = 15 * 1024 * 1024
 """With its ACL, a node of this size stays within the state machine's `WRITE_BYTES_MAX`."""
 _ENTRY_OVERHEAD_BYTES: Final = 256 * 1024
@@ -236,41 +231,3 @@ async def _serving(
         for bound, url in context.sockets[_FLAG]:
             listener.listen(bound, tls_wrapper(url, tls))
         yield
-
-
-class ZooKeeperService(GrpcService):
-    """Implements kvstore.zookeeper.v1.ZooKeeper."""
-
-    path = "/kvstore.zookeeper.v1.ZooKeeper/"
-
-    importer: Callable[[pb.ImportNodesRequest], Awaitable[pb.ImportNodesResponse]] | None = None
-    """Set once the member serves ZooKeeper clients."""
-
-    @rpc("ImportNodes")
-    async def import_nodes(
-        self, request: pb.ImportNodesRequest, _call: Call
-    ) -> pb.ImportNodesResponse:
-        """Writes nodes with the metadata that they have in another ensemble."""
-        if self.importer is None:
-            raise EtcdError(
-                Code.UNAVAILABLE, "kvstore: cannot import nodes: the member is starting; retry"
-            )
-        return await self.importer(request)
-
-    @rpc("RaiseRevision")
-    async def raise_revision(
-        self, request: pb.RaiseRevisionRequest, call: Call
-    ) -> pb.RaiseRevisionResponse:
-        """Makes new zxids exceed those of another ensemble."""
-        node, revision = self._node, request.revision
-        if not 0 < revision <= _REVISION_MAX:
-            raise EtcdError(
-                Code.INVALID_ARGUMENT,
-                f"kvstore: cannot raise the revision to {revision}: use 1 to {_REVISION_MAX}",
-            )
-        if revision <= node.revision:
-            return pb.RaiseRevisionResponse(revision=node.revision)
-        await node.maintenance.features.demand(RAISE_REVISION)
-        payload = revision.to_bytes(8)
-        result = await node.write_async(CommandKind.RAISE_REVISION, payload, call.principal)
-        return pb.RaiseRevisionResponse(revision=result.revision)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, users
-from kvstore.extensions.mesh.agent.envoy.process import find_envoy
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from tests.support import token_kinds
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.ports import free_ports

@@ -16,8 +16,9 @@ from kvstore.base.metrics import Metrics
 from kvstore.errors import EMPTY_KEY
 from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter
 from kvstore.frontends.grpc.http2 import frames
-from kvstore.frontends.grpc.http2.client_socket import Dispatcher, ServerState
+from kvstore.frontends.grpc.http2.client_socket import ServerState
 from kvstore.frontends.grpc.http2.deadlines import Deadlines
+from kvstore.frontends.grpc.http2.dispatch import Dispatcher
 from kvstore.frontends.grpc.http2.errors import Http2Error
 from kvstore.frontends.grpc.http2.headers import HeaderDecoder
 from kvstore.frontends.http.app import make_app

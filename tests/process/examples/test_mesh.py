@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.exits import StartError
-from kvstore.extensions.mesh.agent.envoy.process import find_envoy
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from tests.support.builds import ROOT
 from tests.support.tools import require
 

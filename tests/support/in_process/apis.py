@@ -4,7 +4,7 @@ from kvstore.extensions.consul.component import ConsulService
 from kvstore.extensions.doctor.service import DiagnosticsService
 from kvstore.extensions.mesh.component import add_services
 from kvstore.extensions.mesh.services.identity import IdentityConfig
-from kvstore.extensions.zookeeper.component import ZooKeeperService
+from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.frontends.grpc.services import method_table
 
 

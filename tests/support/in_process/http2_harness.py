@@ -7,9 +7,9 @@ from itertools import pairwise
 
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.http2 import frames, limits
-from kvstore.frontends.grpc.http2.client_socket import Dispatcher
 from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.deadlines import Deadlines
+from kvstore.frontends.grpc.http2.dispatch import Dispatcher
 from kvstore.frontends.grpc.http2.frames import FrameSplitter
 from tests.unit.frontends.grpc.http2.server import Methods
 

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from kvstore.agent.exits import StartError
-from kvstore.extensions.mesh.agent.envoy.process import find_envoy
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from tests.support.certificates import CertificateAuthority
 from tests.support.time_limits import until, within_s
 

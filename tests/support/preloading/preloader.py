@@ -55,7 +55,7 @@ MODULES = (
     "kvstore.extensions.consul.component",
     "kvstore.extensions.consul.declarations",
     "kvstore.extensions.consul.dns",
-    "kvstore.extensions.doctor.service",
+    "kvstore.extensions.doctor.component",
     "kvstore.extensions.eureka.app",
     "kvstore.extensions.mesh.component",
     "kvstore.extensions.mesh.config_cache",

@@ -13,19 +13,13 @@ import logging
 import re
 import time
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from kvstore.base.tasks import poll_until
-from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, UnaryMethod
 from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.connection import Connection
-from kvstore.frontends.grpc.http2.deadlines import Deadlines
-from kvstore.frontends.grpc.http2.http1_bridge import Http1BridgeStream
-from kvstore.frontends.grpc.http2.output import Stream
-from kvstore.frontends.grpc.http2.requests import Request, RequestReader
-from kvstore.frontends.grpc.http2.sessions import BidiCall
-from kvstore.frontends.grpc.http2.single_request import CallContext, StreamCall, UnaryCall
+from kvstore.frontends.grpc.http2.dispatch import Dispatcher
 
 log = logging.getLogger(__name__)
 
@@ -404,39 +398,3 @@ def peer_name(transport: asyncio.Transport) -> str:
         return "unix:"
     host, port = name[:2]
     return f"ipv6:[{host}]:{port}" if ":" in host else f"ipv4:{host}:{port}"
-
-
-# ---- dispatch -----------------------------------------------------------------------------------
-# Routes a request to the right kind of stream based on its headers.
-
-
-class Dispatcher:
-    """Opens streams for all connections of a server, using one method table.
-
-    `http1` is the protocol factory for non-gRPC requests. If it is None, they are rejected.
-    """
-
-    def __init__(
-        self,
-        table: MethodTable,
-        max_message_bytes: int,
-        deadlines: Deadlines,
-        http1: Callable[[], Any] | None = None,
-    ) -> None:
-        self._http1 = http1
-        self._context = CallContext(table, max_message_bytes, deadlines)
-        services = {method.service for method in table}
-        self.read_request = RequestReader(table.get, services.__contains__, http1 is not None).read
-
-    def open(
-        self, connection: Connection, stream_id: int, request: Request, timeout_s: float | None
-    ) -> Stream:
-        """Creates the stream that serves `request`."""
-        kind = type(request.method)
-        if kind is UnaryMethod:
-            return UnaryCall(self._context, connection, stream_id, request, timeout_s)
-        if kind is BidiMethod:
-            return BidiCall(self._context, connection, stream_id, request, timeout_s)
-        if kind is Method and self._http1 is not None:
-            return Http1BridgeStream(connection, stream_id, request.head, timeout_s, self._http1)
-        return StreamCall(self._context, connection, stream_id, request, timeout_s)

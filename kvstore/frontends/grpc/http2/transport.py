@@ -13,8 +13,9 @@ from kvstore.frontends.grpc import limits as api_limits
 from kvstore.frontends.grpc.address import bind
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.http2 import limits
-from kvstore.frontends.grpc.http2.client_socket import Dispatcher, ProtocolFactory, ServerState
+from kvstore.frontends.grpc.http2.client_socket import ProtocolFactory, ServerState
 from kvstore.frontends.grpc.http2.deadlines import Deadlines
+from kvstore.frontends.grpc.http2.dispatch import Dispatcher
 
 
 class Http2Transport:

@@ -86,9 +86,9 @@ def test_only_known_http_handlers_opt_out() -> None:
     assert found == {
         *("sessions.endpoints.renew", "eureka.registration.renew", "ui.registration.heartbeat"),
         *("catalog.endpoints._heartbeat", "catalog.endpoints._register"),  # of local agents
-        *("kv.store._note", "ui.app.logout"),  # these store nothing
+        *("kv.store._note", "ui.login.logout"),  # these store nothing
         "acl.endpoints._authorize",  # a read that uses POST
-        *("etcd_json.api._respond", "ui.app.login"),  # their RPCs are recorded
+        *("etcd_json.api._respond", "ui.login.login"),  # their RPCs are recorded
     }
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.extensions.backups.component import configure_backups
 from kvstore.extensions.backups.manifest import Manifest
+from kvstore.extensions.backups.retention import expired
 from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest, next_member
-from kvstore.extensions.backups.selection import expired
 from kvstore.server.settings import UsageError, read_settings
 
 IDLE = MemberStatus(interval_s=3600.0)

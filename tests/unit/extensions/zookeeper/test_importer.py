@@ -19,7 +19,7 @@ from click.testing import CliRunner
 from kvstore.agent.importer.source import SourceError
 from kvstore.cli.main import cli
 from kvstore.client import AsyncClient
-from kvstore.extensions.zookeeper.component import ZooKeeperService
+from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,

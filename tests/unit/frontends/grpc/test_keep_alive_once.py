@@ -13,9 +13,9 @@ import pytest
 
 from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, Code
 from kvstore.frontends.grpc.http2 import frames, limits
-from kvstore.frontends.grpc.http2.client_socket import Dispatcher
 from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.deadlines import Deadlines
+from kvstore.frontends.grpc.http2.dispatch import Dispatcher
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.responses import PREFIX, PREFIX_BYTES
 from kvstore.frontends.grpc.http2.sessions import BidiCall

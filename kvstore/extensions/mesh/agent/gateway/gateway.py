@@ -24,9 +24,9 @@ from kvstore.agent.interface import limits as agent_limits
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from kvstore.extensions.mesh.agent.envoy.check import EnvoyCheck, ReportState
 from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
-from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import UpdateRegistration
 from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
 from kvstore.extensions.mesh.agent.gateway.addresses import reserve

@@ -19,9 +19,10 @@ from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError, SendRequest, admin_request
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from kvstore.extensions.mesh.agent.envoy.bootstrap import KEYS_SOCKET, bootstrap, socket_cluster
 from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY, Members
-from kvstore.extensions.mesh.agent.envoy.process import Envoy, find_envoy
+from kvstore.extensions.mesh.agent.envoy.process import Envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import BootstrapBuilder, ProxiedInstance
 from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
 from kvstore.extensions.mesh.agent.shared_proxy.names import SEPARATOR, prefixed

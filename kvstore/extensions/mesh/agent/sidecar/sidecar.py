@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.agent.interface import MeshConfig, OpenPort, ServiceConfig
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from kvstore.extensions.mesh.agent.envoy.check import ReportState
 from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
-from kvstore.extensions.mesh.agent.envoy.process import find_envoy
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import (
     ProxiedInstance,
     UpdateRegistration,

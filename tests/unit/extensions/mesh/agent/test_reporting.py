@@ -12,7 +12,7 @@ from kvstore.agent.config import ServiceConfig
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.aio import AsyncClient
-from kvstore.extensions.mesh.agent.envoy.proxied_instance import run_reporter
+from kvstore.extensions.mesh.agent.envoy.reporting import run_reporter
 from kvstore.extensions.mesh.traffic_stats import (
     REPORTS_PREFIX,
     WATCHERS_PREFIX,
@@ -75,9 +75,7 @@ def agent_logs(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_agents_report_only_while_a_viewer_is_connected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(
-        "kvstore.extensions.mesh.agent.envoy.proxied_instance.STATS_INTERVAL_S", 0.05
-    )
+    monkeypatch.setattr("kvstore.extensions.mesh.agent.envoy.reporting.STATS_INTERVAL_S", 0.05)
     caplog.set_level(logging.INFO, "kvstore.extensions.mesh.agent")
     with member_thread(tmp_path) as member:
         with Client(member.address, timeout=30) as client:

@@ -28,9 +28,10 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, listening_ip
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
+from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
 from kvstore.extensions.mesh.agent.envoy.check import EnvoyCheck
 from kvstore.extensions.mesh.agent.envoy.members import Members
-from kvstore.extensions.mesh.agent.envoy.process import EnvoyLog, StreamFailure, find_envoy
+from kvstore.extensions.mesh.agent.envoy.process import EnvoyLog, StreamFailure
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import (
     Inbound,
     Outbound,

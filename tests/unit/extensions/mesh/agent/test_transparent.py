@@ -18,7 +18,7 @@ from kvstore.client.errors import PermissionDeniedError, UnavailableError
 from kvstore.client.registry.values import Instance
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream
-from kvstore.extensions.mesh.agent.transparent import interception, network_commands
+from kvstore.extensions.mesh.agent.transparent import network_commands, shared_namespace
 from kvstore.extensions.mesh.agent.transparent.hosts import Hosts, UnknownServiceError
 from kvstore.extensions.mesh.agent.transparent.resolver import Resolver
 from kvstore.extensions.mesh.agent.transparent.resolver_files import (
@@ -234,10 +234,10 @@ def test_transparent_requires_stop_with_agent() -> None:
 
 
 def test_host_network_is_never_modified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interception, "_HOST_ONLY_SYSCTL", tmp_path)
+    monkeypatch.setattr(shared_namespace, "_HOST_ONLY_SYSCTL", tmp_path)
 
     async def run() -> None:
-        network = interception.SharedNetwork(tmp_path, ())
+        network = shared_namespace.SharedNetwork(tmp_path, ())
         with pytest.raises(StartError, match="pass a COMMAND"):
             await network.open({8080: 18080})
         await network.close()

@@ -1,0 +1,85 @@
+"""Eureka read endpoints: all applications, deltas and single instances."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from http import HTTPStatus
+
+from aiohttp import web
+
+from kvstore.extensions.eureka.lists import ListBody, ListCache
+from kvstore.extensions.eureka.model import to_eureka
+from kvstore.extensions.eureka.request import EurekaRequest, instance_name
+from kvstore.extensions.eureka.response import respond
+from kvstore.frontends.http.api_base import ApiError, gzip_body
+from kvstore.frontends.http.interface import (
+    offer,
+)
+from kvstore.model.interface import DEFAULT_NAMESPACE, id_of
+from kvstore.registry.interface import ANY_SERVICE, CacheSection, Catalog, CatalogEntry, may_read
+
+
+class ReadEndpoints:
+    """Handlers of the read endpoints."""
+
+    def __init__(self, catalog: Catalog, lists: ListCache) -> None:
+        self._catalog = catalog
+        self._lists = lists
+        self._cache: CacheSection[bytes] = catalog.responses.section("eureka")
+
+    async def all_applications(self, req: EurekaRequest) -> web.StreamResponse:
+        """GET apps"""
+        return _respond(req, await self._lists.all_applications(req.variant))
+
+    async def delta(self, req: EurekaRequest) -> web.StreamResponse:
+        """GET apps/delta"""
+        return _respond(req, await self._lists.delta(req.variant))
+
+    async def application(self, req: EurekaRequest, app: str) -> web.StreamResponse:
+        """GET apps/APP"""
+        body = await self._lists.application(app, req.variant)
+        if body is None:
+            raise ApiError(HTTPStatus.NOT_FOUND, f"application {app.upper()} not found")
+        return _respond(req, body)
+
+    async def instance(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
+        """GET apps/APP/ID"""
+        name = instance_name(app, id_)
+        return await self._one(req, self._catalog.entry(name), id_, name.of)
+
+    async def instance_by_id(self, req: EurekaRequest, id_: str) -> web.StreamResponse:
+        """GET instances/ID"""
+        instance_id = id_of(id_)
+        for of, service in self._catalog.services.items():
+            if of.namespace == DEFAULT_NAMESPACE and instance_id in service.entries:
+                return await self._one(req, service.entries[instance_id], id_, ANY_SERVICE)
+        return await self._one(req, None, id_, ANY_SERVICE)
+
+    async def _one(
+        self, req: EurekaRequest, entry: CatalogEntry | None, id_: str, dependency: Hashable
+    ) -> web.StreamResponse:
+        """`dependency` is the data that was searched for `entry`."""
+        if entry is None or entry.instance is None or not may_read(req.permissions, entry.name.of):
+            raise ApiError(HTTPStatus.NOT_FOUND, f"instance {id_} not found")
+        output_format, gzip, _ = req.variant
+        key = entry.name, dependency, output_format, gzip
+        body = self._cache.get(key)
+        if body is None:
+            start, end = output_format.instance_envelope
+            body = start + output_format.instance(to_eureka(entry.instance)) + end
+            body = gzip_body(body) if gzip else body
+            self._cache.put(key, body, len(body), (dependency,))
+        return _respond(req, ListBody(body, self._cache.validator(key, body)))
+
+    async def at_vip(
+        self, req: EurekaRequest, vip: str, *, secure: bool = False
+    ) -> web.StreamResponse:
+        """GET vips/VIP, or GET svips/VIP if `secure` is set"""
+        return _respond(req, await self._lists.at_address(vip, req.variant, secure=secure))
+
+
+def _respond(req: EurekaRequest, body: ListBody) -> web.StreamResponse:
+    """Builds the response for a body that is already in the client's format and encoding."""
+    output_format, gzip, _ = req.variant
+    offer(req.request, body.is_current)
+    return respond(output_format, body.data, gzip=gzip)

@@ -1,0 +1,52 @@
+"""The service that `kvstore import-zookeeper` calls."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from kvstore.errors import Code, EtcdError
+from kvstore.frontends.grpc.interface import Call, GrpcService, rpc
+from kvstore.pb import zookeeper_pb2 as pb
+from kvstore.store.statemachine import RAISE_REVISION, CommandKind
+
+_REVISION_MAX: Final = 2**52
+"""Metrics and JavaScript clients represent revisions exactly only up to twice this."""
+
+
+class ZooKeeperService(GrpcService):
+    """Implements kvstore.zookeeper.v1.ZooKeeper."""
+
+    path = "/kvstore.zookeeper.v1.ZooKeeper/"
+
+    importer: Callable[[pb.ImportNodesRequest], Awaitable[pb.ImportNodesResponse]] | None = None
+    """Set once the member serves ZooKeeper clients."""
+
+    @rpc("ImportNodes")
+    async def import_nodes(
+        self, request: pb.ImportNodesRequest, _call: Call
+    ) -> pb.ImportNodesResponse:
+        """Writes nodes with the metadata that they have in another ensemble."""
+        if self.importer is None:
+            raise EtcdError(
+                Code.UNAVAILABLE, "kvstore: cannot import nodes: the member is starting; retry"
+            )
+        return await self.importer(request)
+
+    @rpc("RaiseRevision")
+    async def raise_revision(
+        self, request: pb.RaiseRevisionRequest, call: Call
+    ) -> pb.RaiseRevisionResponse:
+        """Makes new zxids exceed those of another ensemble."""
+        node, revision = self._node, request.revision
+        if not 0 < revision <= _REVISION_MAX:
+            raise EtcdError(
+                Code.INVALID_ARGUMENT,
+                f"kvstore: cannot raise the revision to {revision}: use 1 to {_REVISION_MAX}",
+            )
+        if revision <= node.revision:
+            return pb.RaiseRevisionResponse(revision=node.revision)
+        await node.maintenance.features.demand(RAISE_REVISION)
+        payload = revision.to_bytes(8)
+        result = await node.write_async(CommandKind.RAISE_REVISION, payload, call.principal)
+        return pb.RaiseRevisionResponse(revision=result.revision)
