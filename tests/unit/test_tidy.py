@@ -463,10 +463,10 @@ PURE_MODULES = {
     "kvstore/model/checks": "limits spec thresholds",
     "kvstore/registry": "lifecycle",
     "kvstore/registry/health": "liveness self_preservation",
-    "kvstore/frontends/dns": "answers consul_zone limits records settings wire",
+    "kvstore/frontends/dns": "answers limits records settings wire",
     "kvstore/extensions/zookeeper": "jute messages",
     "kvstore/extensions/eureka": "model",
-    "kvstore/extensions/consul": "limits dns/answers model/instance_data model/services "
+    "kvstore/extensions/consul": "limits dns/answers dns/zone model/instance_data model/services "
     "model/prepared_queries",
     "kvstore/extensions/consul/catalog": "nodes rows",
     "kvstore/extensions/consul/checks": "definitions states",

@@ -2,7 +2,7 @@
 
 Start with the routes in `app`, and with `catalog.view`, which presents the catalog as Consul's
 nodes, services and checks. `model` defines how Consul's records are stored. `federation` queries
-other datacenters, and `dns` adds them, nodes and prepared queries to the DNS server. `component`
+other datacenters, and `dns` adds Consul's zone to the DNS server. `component`
 validates the flags. `importer` and `config_files` read an existing Consul deployment, and
 `local_agent` replaces the Consul agent on a host.
 """

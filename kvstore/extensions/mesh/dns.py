@@ -42,7 +42,7 @@ def serving_names(server: DnsServer, context: ComponentContext) -> nullcontext[N
     """Adds these names to the main zone of a DNS server."""
     main, responder = server.settings.main, server.responder
     responder.zones[main.wire] = ZoneWithProxies(
-        main.wire, main.kind, context.registry.catalog, responder.authorized_catalog
+        main.wire, context.registry.catalog, responder.authorized_catalog
     )
     return nullcontext()
 

@@ -227,7 +227,7 @@ class AnswerBuilder:
     def _of_service(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
         found = self.page(answer, self.select(parsed), kind)
         if not found.instances:
-            return self._is_tag_suffix(parsed)
+            return False
         answer.service = parsed.service
         if parsed.target is NameKind.PROTOCOL:
             return True
@@ -240,20 +240,6 @@ class AnswerBuilder:
             lines = [records.txt(owner, found.ttl_s, describe(each)) for each in found.instances]
             answer.groups.append(_distinct(lines))
         return True
-
-    def _is_tag_suffix(self, parsed: ParsedName) -> bool:
-        """Returns whether this name is an empty non-terminal. For example, `2.web` exists if `v1.2`
-        is a tag."""
-        if parsed.target is not NameKind.SERVICE or not parsed.detail or parsed.service is None:
-            return False
-        service = self.services.service(parsed.service)
-        end = f".{parsed.detail}"
-        return service is not None and any(
-            tag.lower().endswith(end)
-            for instance in service.instances()
-            if instance.routable
-            for tag in instance.tags
-        )
 
     def select(self, parsed: ParsedName) -> InstanceSelection:
         """Returns the routable instances that a name selects."""

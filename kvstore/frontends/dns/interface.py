@@ -19,12 +19,7 @@ from kvstore.frontends.dns.answers import (
     is_draining,
 )
 from kvstore.frontends.dns.authorization import AuthorizedCatalog
-from kvstore.frontends.dns.consul_zone import ConsulZone
-from kvstore.frontends.dns.dependencies import (
-    CombinedDependency,
-    NamedNodesDependency,
-    NodesDependency,
-)
+from kvstore.frontends.dns.dependencies import CombinedDependency, Dependency
 from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX, NAME_BYTES_MAX
 from kvstore.frontends.dns.name_sources import Deferred
 from kvstore.frontends.dns.names import (
@@ -36,6 +31,7 @@ from kvstore.frontends.dns.names import (
     packed_address,
     wire_name,
 )
+from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.reverse import Run
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import DnsSettings
@@ -49,8 +45,8 @@ __all__ = (
     "AuthorizedCatalog",
     "CNAME",
     "CombinedDependency",
-    "ConsulZone",
     "Deferred",
+    "Dependency",
     "DnsAnswer",
     "DnsServer",
     "DnsSettings",
@@ -60,9 +56,8 @@ __all__ = (
     "NAME_BYTES_MAX",
     "NEAR",
     "NameKind",
-    "NamedNodesDependency",
-    "NodesDependency",
     "ParsedName",
+    "Responder",
     "Run",
     "SRV",
     "Services",

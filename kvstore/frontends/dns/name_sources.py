@@ -1,11 +1,11 @@
 """The sources of prepared queries and other datacenters, which an extension provides.
 
-The server parses these names itself. Without a source, they do not exist.
+The extension's zone parses these names.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from kvstore.frontends.dns.answers import DnsAnswer, Instances
@@ -34,10 +34,6 @@ class QuerySource(Protocol):
 
 class RemoteSource(Protocol):
     """The services of other datacenters. A result of None means that no data is available."""
-
-    @property
-    def datacenters(self) -> Collection[str]:
-        """Their lowercase names."""
 
     def answer(
         self, parsed: ParsedName, owner: bytes, kind: int, page_seed: int

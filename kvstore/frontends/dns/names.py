@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -56,7 +56,7 @@ class Zone:
 
     wire: bytes
     """The zone's name in wire format."""
-    kind: ZoneKind
+    kind: ZoneKind = field(default=ZoneKind.SERVICES, kw_only=True)
 
     lists_portless: ClassVar = False
     """Whether an instance without a port has an SRV record, with port 0."""

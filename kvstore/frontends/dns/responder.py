@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from random import getrandbits
 from time import monotonic
 from typing import Any, Final, NamedTuple
@@ -16,13 +16,7 @@ from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.dns.aliases import follow_aliases
 from kvstore.frontends.dns.answers import AnswerBuilder, DnsAnswer
 from kvstore.frontends.dns.authorization import AuthorizedCatalog
-from kvstore.frontends.dns.dependencies import (
-    CombinedDependency,
-    Dependency,
-    NamedNodesDependency,
-    NodesDependency,
-    named_nodes,
-)
+from kvstore.frontends.dns.dependencies import CombinedDependency, Dependency
 from kvstore.frontends.dns.limits import (
     CACHE_BYTES_MAX,
     CACHE_NAMES_MAX,
@@ -47,7 +41,7 @@ from kvstore.frontends.dns.wire import (
     read_query,
     read_simple,
 )
-from kvstore.model.names import NODES_PREFIX, ServiceName
+from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
 from kvstore.store.node.users import AuthState
 
@@ -88,7 +82,7 @@ class Responder:
         self.authorized_catalog = AuthorizedCatalog(catalog, settings.user)
         self.use_builder(AnswerBuilder)
         self.zones = dict(settings.zones)
-        """The zones by name in wire format. An extension may replace one before the first query."""
+        """The zones by name in wire format. Extensions change them before the first query."""
         self._cache = ResponseCache()
         self._negative_cache = ResponseCache()
         """Separate cache for negative responses, so that a flood of nonexistent names cannot evict
@@ -100,7 +94,7 @@ class Responder:
         cache miss builds the page that was missing."""
         self._waiting: dict[ServiceName, list[Callable[[], None]]] = {}
         self._waiters = 0
-        self._remote: RemoteSource | None = None
+        self.remote: RemoteSource | None = None
         self.queries: QuerySource | None = None
         self.ttl_tracker = TtlTracker()
         self.on_denied: Callable[[str, ServiceName | None], None] | None = None
@@ -112,12 +106,6 @@ class Responder:
         self._answers = builder(
             self._settings, self.authorized_catalog, self._reverse.find, getrandbits
         )
-
-    def enable_remote(self, remote: RemoteSource) -> None:
-        """Enables lookups in other datacenters. Call it before the first query."""
-        if zone := self._settings.consul:
-            self.zones[zone.wire] = replace(zone, others=frozenset(remote.datacenters))
-        self._remote = remote
 
     def start(self) -> None:
         """Subscribes to the catalog."""
@@ -197,11 +185,7 @@ class Responder:
         if basis is None:
             return self._catalog.revision
         if isinstance(basis, CombinedDependency):
-            revisions: list[int] = []
-            if isinstance(basis, NamedNodesDependency):
-                revisions.append(basis.version(self._catalog))
-            elif isinstance(basis, NodesDependency):
-                revisions.append(self._catalog.table(NODES_PREFIX).version)
+            revisions = [basis.version(self._catalog)]
             for each in basis.rest:
                 revision = self._revision(each)
                 revisions += revision if isinstance(revision, tuple) else (revision,)
@@ -329,7 +313,7 @@ class Responder:
 
     def _answer(self, parsed: ParsedName, name: bytes, kind: int) -> DnsAnswer | Deferred | None:
         """Returns a local or remote answer, or None if no data is available."""
-        remote, page_seed = self._remote, self._page_seed
+        remote, page_seed = self.remote, self._page_seed
         service = parsed.service
         if remote is not None and parsed.datacenter and parsed.target is NameKind.QUERY:
             return remote.answer(parsed, name, kind, page_seed)
@@ -402,8 +386,6 @@ class Responder:
 
 OVERHEAD_BYTES = 1_000
 """Approximate memory overhead of a cache entry."""
-NODE_BYTES = 20
-"""Approximate memory for each node that an entry depends on."""
 
 Revision = int | tuple[int, ...]
 """The revisions of everything that a response depends on."""
@@ -429,7 +411,8 @@ class ResponseCache(BoundedCache[bytes, CacheEntry]):
 
 
 def _size(entry: CacheEntry) -> int:
-    return OVERHEAD_BYTES + 3 * entry.encoded.size + NODE_BYTES * named_nodes(entry.basis)
+    basis_bytes = entry.basis.size_bytes() if isinstance(entry.basis, CombinedDependency) else 0
+    return OVERHEAD_BYTES + 3 * entry.encoded.size + basis_bytes
 
 
 # ---- cached answers ------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from kvstore.frontends.dns.consul_zone import ConsulZone
 from kvstore.frontends.dns.limits import ZONE_BYTES_MAX
 from kvstore.frontends.dns.names import Zone, ZoneKind, host_wire
 
@@ -19,8 +18,8 @@ class BadZoneError(ValueError):
 
 
 _REVERSE_ZONES = (
-    Zone(b"\x07in-addr\x04arpa\0", ZoneKind.REVERSE_V4),
-    Zone(b"\x03ip6\x04arpa\0", ZoneKind.REVERSE_V6),
+    Zone(b"\x07in-addr\x04arpa\0", kind=ZoneKind.REVERSE_V4),
+    Zone(b"\x03ip6\x04arpa\0", kind=ZoneKind.REVERSE_V6),
 )
 
 
@@ -32,8 +31,10 @@ class DnsSettings:
     """Zones by name in wire format."""
     main: Zone
     """The zone in which every service has a name."""
-    consul: ConsulZone | None
-    """The zone with Consul-style names, if any."""
+    consul_domain: bytes
+    """The zone reserved for the Consul extension, in wire format. Empty if there is none."""
+    datacenter: str
+    """The lowercase name of the local datacenter in that zone."""
     ttl_s: int
     """Maximum TTL of an answer."""
     own_zone: str = ""
@@ -61,23 +62,20 @@ def make_settings(
     sets_tc: bool = True,
 ) -> DnsSettings:
     """Validates the DNS flags. Raises `BadZoneError`."""
-    main = Zone(_zone_wire(zone), ZoneKind.SERVICES)
+    main = Zone(_zone_wire(zone))
     zones = {each.wire: each for each in (*_REVERSE_ZONES, main)}
-    consul = None
-    if consul_domain:
-        own = datacenter.lower()
-        if not _DATACENTER.fullmatch(own):
-            raise BadZoneError(f"invalid datacenter {datacenter!r}: must be a single DNS label")
-        consul = ConsulZone(_zone_wire(consul_domain), ZoneKind.SERVICES, own)
-        if consul.wire in zones:
-            raise BadZoneError(
-                f"the zone and the Consul domain are both {zone!r}; choose another Consul domain, "
-                "or none"
-            )
-        zones[consul.wire] = consul
+    own = datacenter.lower()
+    if consul_domain and not _DATACENTER.fullmatch(own):
+        raise BadZoneError(f"invalid datacenter {datacenter!r}: must be a single DNS label")
+    reserved = _zone_wire(consul_domain) if consul_domain else b""
+    if reserved in zones:
+        raise BadZoneError(
+            f"the zone and the Consul domain are both {zone!r}; choose another Consul domain, "
+            "or none"
+        )
     if not 0 <= ttl_s <= TTL_S_MAX:
         raise BadZoneError(f"invalid TTL {ttl_s} s: must be between 0 s and {TTL_S_MAX} s")
-    return DnsSettings(zones, main, consul, ttl_s, own_zone, own_addresses, user, sets_tc)
+    return DnsSettings(zones, main, reserved, own, ttl_s, own_zone, own_addresses, user, sets_tc)
 
 
 def _zone_wire(zone: str) -> bytes:

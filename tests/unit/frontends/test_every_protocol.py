@@ -20,6 +20,7 @@ import dns.rdatatype
 import pytest
 
 from kvstore.extensions.consul.app import make_app as consul
+from kvstore.extensions.consul.dns import add_zone
 from kvstore.extensions.consul.model.instance_data import consul_status
 from kvstore.extensions.eureka.app import make_app as eureka
 from kvstore.extensions.eureka.model import eureka_status
@@ -233,6 +234,7 @@ async def serving(directory: Path) -> AsyncIterator[Protocols]:
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
         settings = make_settings("kv.local", ttl_s=5, consul_domain="consul")
         names = DnsServer(settings, opened.world.registries["a"].catalog)
+        add_zone(names.responder, settings)
         await names.start(bound.udp, bound.tcp)
         try:
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"

@@ -284,7 +284,7 @@ def test_dns_is_disabled_without_listen_dns() -> None:
     ]
     settings = made.settings
     assert settings.main.wire == b"\4corp\7example\0"
-    assert (settings.ttl_s, settings.own_zone, len(settings.zones)) == (30, "north", 3)
+    assert (settings.ttl_s, settings.own_zone, settings.consul_domain) == (30, "north", b"")
     assert not settings.sets_tc
     assert settings.own_addresses == (b"\x7f\0\0\1", bytes(15) + b"\1"), (
         "wildcard addresses are excluded"

@@ -71,6 +71,11 @@ def test_extensions_that_are_off_load_only_their_declarations(tmp_path: Path) ->
         assert loaded <= declarations
 
 
+def resolve(member: dict[str, Any], name: str) -> dns.message.Message:
+    host, _, port = member["dns"][0].partition(":")
+    return dns.query.udp(dns.message.make_query(name, "A"), host, 10, int(port))
+
+
 def test_dns_works_without_the_extensions(tmp_path: Path) -> None:
     (tmp_path / "kvstore").mkdir()
     for path in Path(kvstore.__file__).parent.iterdir():
@@ -78,16 +83,22 @@ def test_dns_works_without_the_extensions(tmp_path: Path) -> None:
             (tmp_path / "kvstore" / path.name).symlink_to(path)
     with serving(tmp_path, "--listen-dns=127.0.0.1:0") as member:
         assert "kvstore.extensions" not in member["modules"]
-        host, _, port = member["dns"][0].partition(":")
-
-        def resolve(name: str) -> dns.message.Message:
-            return dns.query.udp(dns.message.make_query(name, "A"), host, 10, int(port))
-
         with (
             Client(member["endpoint"]) as client,
             client.registry.register("web", address="10.0.0.1", port=80, drain=0),
         ):
-            for name in ("web.default.svc.kv.local", "web.service.consul"):
-                assert [str(each) for each in resolve(name).answer[0]] == ["10.0.0.1"]
-            for name in ("web.query.consul", "web.service.dc2.consul", "n1.node.consul"):
-                assert resolve(name).rcode() == dns.rcode.NXDOMAIN
+            answer = resolve(member, "web.default.svc.kv.local").answer[0]
+            assert [str(each) for each in answer] == ["10.0.0.1"]
+            assert resolve(member, "web.service.consul").rcode() == dns.rcode.REFUSED
+
+
+def test_consul_names_resolve_without_any_consul_flag(tmp_path: Path) -> None:
+    with (
+        serving(tmp_path, "--listen-dns=127.0.0.1:0") as member,
+        Client(member["endpoint"]) as client,
+        client.registry.register("web", address="10.0.0.1", port=80, drain=0),
+    ):
+        for name in ("web.service.consul", "0a000001.addr.dc1.consul"):
+            assert [str(each) for each in resolve(member, name).answer[0]] == ["10.0.0.1"]
+        for name in ("web.service.dc2.consul", "n1.node.consul"):
+            assert resolve(member, name).rcode() == dns.rcode.NXDOMAIN

@@ -12,6 +12,8 @@ from sys import intern
 from typing import Any, Final
 
 from kvstore.base.parsing.go_values import json_object
+from kvstore.extensions.consul.dns.node_dependencies import NamedNodesDependency
+from kvstore.extensions.consul.dns.zone import ConsulZone
 from kvstore.extensions.consul.model.instance_data import (
     consul_data,
     consul_status,
@@ -27,13 +29,10 @@ from kvstore.frontends.dns.interface import (
     NEAR,
     A,
     AnswerBuilder,
-    ConsulZone,
     DnsAnswer,
     InstanceSelection,
-    NamedNodesDependency,
     NameKind,
     ParsedName,
-    Zone,
     add_alias,
     add_records,
     host_wire,
@@ -53,7 +52,21 @@ class ConsulAnswerBuilder(AnswerBuilder):
 
     def fill(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
         fill = self._fill_node if parsed.target is NameKind.NODE else super().fill
-        return fill(answer, parsed, owner, kind)
+        return fill(answer, parsed, owner, kind) or self._is_tag_suffix(parsed)
+
+    def _is_tag_suffix(self, parsed: ParsedName) -> bool:
+        """Returns whether this name is an empty non-terminal. For example, `2.web` exists if `v1.2`
+        is a tag."""
+        if parsed.target is not NameKind.SERVICE or not parsed.detail or parsed.service is None:
+            return False
+        service = self.services.service(parsed.service)
+        end = f".{parsed.detail}"
+        return service is not None and any(
+            tag.lower().endswith(end)
+            for instance in service.instances()
+            if instance.routable
+            for tag in instance.tags
+        )
 
     def select(self, parsed: ParsedName) -> InstanceSelection:
         """A prepared query uses its own health criteria."""
@@ -109,13 +122,13 @@ class ConsulAnswerBuilder(AnswerBuilder):
     ) -> bytes:
         """Prefers the node's name if `address` is taken from the node."""
         is_of_node = consul_data(instance).get("own") is False or address != instance.address
-        node = node_name(parsed.zone, node_of(instance)) if is_of_node else None
+        names_node = is_of_node and isinstance(parsed.zone, ConsulZone)
+        node = self._node_name(node_of(instance)) if names_node else None
         return node or super().srv_target(parsed, instance, address, packed)
 
     def at_address(self, packed: bytes) -> tuple[list[bytes], Iterable[Instance]]:
         """As in Consul, a node hides the services at its address, and health does not matter."""
-        zone = self.settings.consul
-        nodes = [wire for each in self._nodes_at(packed) if (wire := node_name(zone, each))]
+        nodes = [wire for each in self._nodes_at(packed) if (wire := self._node_name(each))]
         return nodes, [
             each
             for each in self.candidates(packed)
@@ -124,10 +137,11 @@ class ConsulAnswerBuilder(AnswerBuilder):
 
     def instance_name(self, instance: Instance, packed: bytes) -> bytes:
         """A service registered through the Consul API gets a name in the Consul domain."""
-        consul = self.settings.consul
-        if consul is not None and consul_data(instance):
-            labels = (instance.service, "service", consul.datacenter)
-            return wire_name([label.encode() for label in labels])[:-1] + consul.wire
+        if self.settings.consul_domain and consul_data(instance):
+            labels = (instance.service, "service", self.settings.datacenter)
+            return (
+                wire_name([label.encode() for label in labels])[:-1] + self.settings.consul_domain
+            )
         return super().instance_name(instance, packed)
 
     def _fill_node(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
@@ -157,6 +171,14 @@ class ConsulAnswerBuilder(AnswerBuilder):
         """Returns the record of a node, given its lowercase name."""
         key, value = self.services.records(NODES_PREFIX).get(name, (b"", b"{}"))
         return json_object(value) if self.services.may_read_key(key) else {}
+
+    def _node_name(self, node: str) -> bytes | None:
+        """Returns a node's DNS name, or None if it has none or is named after its address."""
+        name = host_wire(f"{node}.node.{self.settings.datacenter}")
+        if not self.settings.consul_domain or not name or packed_address(node) is not None:
+            return None
+        full_name = name[:-1] + self.settings.consul_domain
+        return full_name.lower() if len(full_name) <= NAME_BYTES_MAX else None
 
     def _nodes_at(self, address: bytes) -> list[str]:
         """Returns the lowercase names of the nodes that have this binary address."""
@@ -190,12 +212,3 @@ def node_address(node: Mapping[str, Any], kind: int) -> str:
     """Returns the address in a stored node for a query type, preferring a tagged address."""
     address = _tagged_address(node.get("tagged"), kind) or node.get("address")
     return address if isinstance(address, str) else ""
-
-
-def node_name(zone: Zone | None, node: str) -> bytes | None:
-    """Returns a node's DNS name, or None if it has none or is named after its address."""
-    name = isinstance(zone, ConsulZone) and host_wire(f"{node}.node.{zone.datacenter}")
-    if not zone or not name or packed_address(node) is not None:
-        return None
-    full_name = name[:-1] + zone.wire
-    return full_name.lower() if len(full_name) <= NAME_BYTES_MAX else None

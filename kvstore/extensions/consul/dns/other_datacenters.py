@@ -22,12 +22,12 @@ from dns.rcode import Rcode
 from kvstore.extensions.consul.dns.answers import ConsulAnswerBuilder
 from kvstore.extensions.consul.dns.prepared_queries import QueryExecution
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache, RemoteService
+from kvstore.extensions.consul.dns.zone import ConsulZone
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.limits import REMOTE_STALE_TTL_S
 from kvstore.frontends.dns.interface import (
     CombinedDependency,
-    ConsulZone,
     Deferred,
     DnsAnswer,
     DnsSettings,
@@ -77,7 +77,6 @@ class RemoteAnswerBuilder:
         self._stale_settings = replace(settings, ttl_s=min(settings.ttl_s, REMOTE_STALE_TTL_S))
         self._federation = datacenters
         self._cache = cache
-        self.datacenters = cache.remotes.keys()
         self._may_read = may_read
 
     def answer(

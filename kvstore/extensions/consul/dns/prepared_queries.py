@@ -12,6 +12,7 @@ from typing import Any, Final
 from kvstore.base.parsing.go_values import json_object
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.checks.states import checks_of
+from kvstore.extensions.consul.dns.node_dependencies import NodesDependency
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.key_cache import sync_keys
@@ -31,7 +32,6 @@ from kvstore.extensions.consul.model.services import service_of
 from kvstore.frontends.dns.interface import (
     CombinedDependency,
     DnsAnswer,
-    NodesDependency,
     ParsedName,
 )
 from kvstore.frontends.http.interface import address_of

@@ -9,7 +9,7 @@ from typing import Any
 import dns.message
 import dns.rrset
 
-from kvstore.extensions.consul.dns.answers import ConsulAnswerBuilder
+from kvstore.extensions.consul.dns import add_zone
 from kvstore.extensions.mesh.dns import serving_names
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.name_sources import Deferred
@@ -145,7 +145,7 @@ class ResponderHarness:
             more.get("zone", "kv.local"), **{k: more[k] for k in more if k != "zone"}
         )
         self.responder = Responder(created, catalog, self.jobs.append, self.counts)  # type: ignore[arg-type]
-        self.responder.use_builder(ConsulAnswerBuilder)
+        add_zone(self.responder, created)
         server: Any = SimpleNamespace(settings=created, responder=self.responder)
         context: Any = SimpleNamespace(registry=SimpleNamespace(catalog=catalog))
         serving_names(server, context)

@@ -150,10 +150,9 @@ def test_settings() -> None:
         ZoneKind.REVERSE_V4,
         ZoneKind.REVERSE_V6,
         ZoneKind.SERVICES,
-        ZoneKind.SERVICES,
     ]
-    assert created.zones[b"\6consul\0"] is created.consul
-    assert len(make_settings("kv", ttl_s=0).zones) == 3
+    assert (created.consul_domain, created.datacenter) == (b"\6consul\0", "dc1")
+    assert not make_settings("kv", ttl_s=0).consul_domain
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import pytest
 from aiohttp import web
 
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.dns import add_zone
 from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
@@ -40,7 +41,8 @@ OURS = "payment.default.svc.kv.local"
 
 def enable_remote(responder: Responder, datacenters: Datacenters, cache: RemoteCache) -> None:
     may_read = responder.authorized_catalog.may_read
-    responder.enable_remote(RemoteAnswerBuilder(responder._settings, datacenters, cache, may_read))
+    responder.remote = RemoteAnswerBuilder(responder._settings, datacenters, cache, may_read)
+    add_zone(responder, responder._settings, cache.remotes)
 
 
 class RemoteHarness(ResponderHarness):

@@ -1,13 +1,10 @@
 """Parses the names under --dns-consul-domain.
 
-    [<tag>.]<service>.service[.<dc>].<domain>    a service, optionally filtered by tag
-    _<service>._<tag>[.service][.<dc>].<domain>  the same (RFC 2782; _tcp means any tag)
-    <hex>.addr[.<dc>].<domain>                   an address, such as 0a000106
-    <node>.node[.<dc>].<domain>                  a node, by name or address
-    <query>.query[.<dc>].<domain>                a prepared query
-
-Local services and addresses resolve without any extension. The other names exist only if an
-extension answers them.
+[<tag>.]<service>.service[.<dc>].<domain>    a service, optionally filtered by tag
+_<service>._<tag>[.service][.<dc>].<domain>  the same (RFC 2782; _tcp means any tag)
+<hex>.addr[.<dc>].<domain>                   an address, such as 0a000106
+<node>.node[.<dc>].<domain>                  a node, by name or address
+<query>.query[.<dc>].<domain>                a prepared query
 """
 
 from __future__ import annotations
@@ -16,9 +13,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.frontends.dns.names import NameKind, ParsedName, Zone, wire_name
-from kvstore.model.foreign_names import label_of
-from kvstore.model.names import DEFAULT_NAMESPACE, ServiceName
+from kvstore.frontends.dns.interface import NameKind, ParsedName, Zone, wire_name
+from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, label_of
 
 _KINDS: Final = ("service", "addr", "node", "query")
 _ANY_TAG: Final = frozenset(("tcp", "udp"))
