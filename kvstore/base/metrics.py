@@ -8,7 +8,7 @@ are read at scrape time by the collectors in `frontends.http.collectors` and
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, zip_longest
 
 from prometheus_client import (
@@ -27,6 +27,20 @@ from prometheus_client.registry import Collector
 def exponential(start: float, factor: float, count: int) -> tuple[float, ...]:
     """Returns `count` exponential bucket bounds, as etcd declares them."""
     return tuple(start * factor**i for i in range(count))
+
+
+def by_label(
+    kind: type[CounterMetricFamily | GaugeMetricFamily],
+    name: str,
+    text: str,
+    label: str,
+    values: Mapping[str, float],
+) -> Metric:
+    """Returns a metric with one label, and one sample for each item of `values`."""
+    family = kind(name, text, labels=[label])
+    for label_value, value in values.items():
+        family.add_metric([label_value], value)
+    return family
 
 
 class FastHistogram:
@@ -89,10 +103,8 @@ class _LabeledCounters(dict[str, FastCounter]):
         return self.setdefault(value, FastCounter())
 
     def family(self, name: str, text: str, label: str) -> Metric:
-        family = CounterMetricFamily(name, text, labels=[label])
-        for value, counter in list(self.items()):
-            family.add_metric([value], counter.value)
-        return family
+        values = {value: counter.value for value, counter in list(self.items())}
+        return by_label(CounterMetricFamily, name, text, label, values)
 
 
 class Metrics(Collector):

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.base.metrics import by_label
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog, Delta
 from kvstore.registry.lifecycle import is_failure
@@ -31,10 +32,6 @@ class CatalogCollector(Collector):
         """When each service lost its last instance to a failure, oldest first. The catalog drops
         such a service, which would otherwise end its alert while the outage continues."""
         catalog.subscribe(self._catalog_changed)
-
-    def describe(self) -> list[Metric]:
-        """Keeps the registry from collecting at registration."""
-        return []
 
     def collect(self) -> Iterator[Metric]:
         """Yields the catalog's gauges."""
@@ -65,17 +62,20 @@ class CatalogCollector(Collector):
 
     def _cache_metrics(self) -> Iterator[Metric]:
         cache = self._catalog.responses
-        hits = CounterMetricFamily(
-            "kvstore_response_cache_hits", "Reads served from the response cache.", labels=["api"]
+        yield by_label(
+            CounterMetricFamily,
+            "kvstore_response_cache_hits",
+            "Reads served from the response cache.",
+            "api",
+            {name: section.hits for name, section in cache.sections.items()},
         )
-        misses = CounterMetricFamily(
-            "kvstore_response_cache_misses", "Responses that had to be built.", labels=["api"]
+        yield by_label(
+            CounterMetricFamily,
+            "kvstore_response_cache_misses",
+            "Responses that had to be built.",
+            "api",
+            {name: section.misses for name, section in cache.sections.items()},
         )
-        for name, section in cache.sections.items():
-            hits.add_metric([name], section.hits)
-            misses.add_metric([name], section.misses)
-        yield hits
-        yield misses
         yield CounterMetricFamily(
             "kvstore_response_cache_evictions",
             "Valid responses removed because the response cache was full.",

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.base.metrics import by_label
 from kvstore.base.network.name_lookups import connect_async
 from kvstore.security.credentials import Credentials
 from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
@@ -121,27 +122,28 @@ class Security(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yields the TLS metrics."""
-        expiry = GaugeMetricFamily(
+        yield by_label(
+            GaugeMetricFamily,
             "kvstore_certificate_expiry_timestamp_seconds",
             "Earliest expiry time of this member's client-side or peer-side certificates.",
-            labels=["side"],
+            "side",
+            {
+                name: credentials.snapshot.expires_at.timestamp()
+                for name, credentials in self._sides.items()
+                if credentials.snapshot is not None
+            },
         )
-        broken = GaugeMetricFamily(
+        yield by_label(
+            GaugeMetricFamily,
             "kvstore_certificate_files_broken",
             "1 if the current certificate files for this side are unusable, otherwise 0.",
-            labels=["side"],
+            "side",
+            {name: float(bool(each.load_error)) for name, each in self._sides.items()},
         )
-        for name, credentials in self._sides.items():
-            if credentials.snapshot is not None:
-                expiry.add_metric([name], credentials.snapshot.expires_at.timestamp())
-            broken.add_metric([name], float(bool(credentials.load_error)))
-        rejected = CounterMetricFamily(
+        yield by_label(
+            CounterMetricFamily,
             "kvstore_tls_refused_connections",
             "Connections rejected during TLS setup, before any request.",
-            labels=["port"],
+            "port",
+            self._shared.rejected,
         )
-        for kind, count in self._shared.rejected.items():
-            rejected.add_metric([kind], count)
-        yield expiry
-        yield broken
-        yield rejected

@@ -90,7 +90,7 @@ async def _serving(settings: DnsSettings, context: ComponentContext) -> AsyncIte
     server.watch_users(authenticator)
     if authenticator.audit_log:
         server.audit(authenticator.audit_log)
-    context.metrics.registry.register(server.collector())
+    context.metrics.registry.register(server)
     async with AsyncExitStack() as stack:
         for names in declared_names:
             await stack.enter_async_context(names(server, context))

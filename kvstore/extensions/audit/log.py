@@ -16,6 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from kvstore.base.audit_events import CHANGE, DENIED, FAILED, ITEMS_MAX, LOGIN, Actor, Fields
+from kvstore.base.metrics import by_label
 from kvstore.extensions.audit.file import AuditFile
 from kvstore.extensions.audit.flags import AuditSettings
 from kvstore.model.interface import SERVICES_PREFIX
@@ -123,12 +124,13 @@ class AuditLog(Collector):
             "Size of the audit events that have not been written yet.",
             self._queued_bytes - writer.written_bytes,
         )
-        dropped = CounterMetricFamily(
-            "kvstore_audit_dropped_events", "Audit events that were dropped.", labels=["reason"]
+        yield by_label(
+            CounterMetricFamily,
+            "kvstore_audit_dropped_events",
+            "Audit events that were dropped.",
+            "reason",
+            self._dropped,
         )
-        for reason, count in self._dropped.items():
-            dropped.add_metric([reason], count)
-        yield dropped
 
     def head(self, kind: str, actor: Actor, operation: str, result: str) -> str:
         """Encodes the fields that every event has."""

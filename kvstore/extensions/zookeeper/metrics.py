@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.base.metrics import by_label
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 
 _DROP_REASONS = ("malformed", "too_large", "timeout", "overload", "denied", "error")
@@ -77,11 +78,10 @@ class ZooKeeperMetrics(Collector):
             "ZooKeeper responses and watch events sent.",
             self.sent,
         )
-        dropped = CounterMetricFamily(
+        yield by_label(
+            CounterMetricFamily,
             "kvstore_zookeeper_dropped_connections",
             "ZooKeeper connections that this member closed because of a problem.",
-            labels=["reason"],
+            "reason",
+            self.dropped,
         )
-        for reason, count in self.dropped.items():
-            dropped.add_metric([reason], count)
-        yield dropped

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from kvstore.base.audit_events import DENIED, AuditSink
 from kvstore.frontends.dns.authorization import UserSource
-from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters
+from kvstore.frontends.dns.metrics import DnsCounters, dns_metrics
 from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.tcp import TcpEndpoint
@@ -20,7 +21,7 @@ from kvstore.registry.catalog import Catalog
 from kvstore.store.node.writes.busy_polling import cpu_quota
 
 
-class DnsServer:
+class DnsServer(Collector):
     """Serves DNS from a catalog, with or without a leader. Must be created on a running event
     loop."""
 
@@ -69,12 +70,12 @@ class DnsServer:
         self.worker.stop()
         self.responder.stop()
 
-    def collector(self) -> Collector:
-        """Returns the server's Prometheus collector."""
-        return DnsCollector(
+    def collect(self) -> Iterator[Metric]:
+        """Returns the server's Prometheus metrics."""
+        return dns_metrics(
             self.counts,
-            lambda: self.responder.cached,
-            lambda: self.scheduler.spent_s,
-            lambda: len(self._tcp.connections),
-            lambda: [each.socket.fileno() for each in self._udp],
+            self.responder.cached,
+            self.scheduler.spent_s,
+            len(self._tcp.connections),
+            [each.socket.fileno() for each in self._udp],
         )

@@ -14,7 +14,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from kvstore.base.metrics import Metrics
+from kvstore.base.metrics import Metrics, by_label
 from kvstore.base.network.listeners import connection_counts
 from kvstore.errors import DISK_STALLED
 from kvstore.frontends.http.fast_path import served_by_port
@@ -137,9 +137,6 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
 class _LazyCollector(Collector):
     """A collector that is not scraped when it is registered."""
 
-    def describe(self) -> list[Metric]:
-        return []
-
 
 class NodeCollector(_LazyCollector):
     """Exports the member's state, using etcd's metric names where they exist."""
@@ -158,10 +155,9 @@ class NodeCollector(_LazyCollector):
         ):
             yield CounterMetricFamily(name, text, value=count)
         text = "Total number of repairs of this member's files, including those before a restart."
-        repairs = CounterMetricFamily("kvstore_repairs", text, labels=["kind"])
-        for kind, count in node.status.repairs.totals.items():
-            repairs.add_metric([kind], count)
-        yield repairs
+        yield by_label(
+            CounterMetricFamily, "kvstore_repairs", text, "kind", node.status.repairs.totals
+        )
         if (keys := node.status.keys.read()) is not None:
             yield GaugeMetricFamily(
                 "etcd_debugging_mvcc_keys_total", "Total number of keys.", value=keys
@@ -255,27 +251,27 @@ class PortsCollector(_LazyCollector):
     """Exports client connections and fast path responses by listener type, and unsent responses."""
 
     def collect(self) -> Iterator[Metric]:
-        connected = GaugeMetricFamily(
+        yield by_label(
+            GaugeMetricFamily,
             "kvstore_port_connections",
             "Open client connections, by listener type.",
-            labels=["port"],
+            "port",
+            {each.port: each.connected for each in connection_counts()},
         )
-        rejected = CounterMetricFamily(
+        yield by_label(
+            CounterMetricFamily,
             "kvstore_port_refused_connections",
             "Connections rejected because too many files were open, by listener type.",
-            labels=["port"],
+            "port",
+            {each.port: each.refused for each in connection_counts()},
         )
-        for each in connection_counts():
-            connected.add_metric([each.port], each.connected)
-            rejected.add_metric([each.port], each.refused)
-        served = CounterMetricFamily(
+        yield by_label(
+            CounterMetricFamily,
             "kvstore_http_fast_path_responses",
             "HTTP responses sent from a recording instead of by a handler, by listener type.",
-            labels=["port"],
+            "port",
+            dict(sorted(served_by_port().items())),
         )
-        for port, count in sorted(served_by_port().items()):
-            served.add_metric([port], count)
-        yield from (connected, rejected, served)
         yield GaugeMetricFamily(
             "kvstore_http_unsent_bytes",
             "Memory held by HTTP responses that clients have not read yet.",

@@ -36,6 +36,7 @@ from urllib.parse import quote
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.base.metrics import by_label
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.dns.prepared_queries import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
@@ -148,14 +149,13 @@ class RemoteCache(Collector):
         return {each.name: self._watched[each.name] for each in self.remotes.values()}
 
     def collect(self) -> Iterator[Metric]:
-        family = GaugeMetricFamily(
+        yield by_label(
+            GaugeMetricFamily,
             "kvstore_dns_mirrored_services",
             "Number of watched services in other datacenters.",
-            labels=["datacenter"],
+            "datacenter",
+            self.watched,
         )
-        for datacenter, services in self.watched.items():
-            family.add_metric([datacenter], services)
-        yield family
 
     def lookup(
         self, remote: RemoteDatacenter, name: ServiceName, *, is_query: bool = False

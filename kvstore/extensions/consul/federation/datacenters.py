@@ -105,10 +105,6 @@ class Datacenters(Collector):
 
     # ---- metrics ---------------------------------------------------------------------------
 
-    def describe(self) -> list[Metric]:
-        """Returns no metrics, so that registering the collector does not call `collect`."""
-        return []
-
     def collect(self) -> Iterator[Metric]:
         requests = CounterMetricFamily(
             "kvstore_datacenter_requests",

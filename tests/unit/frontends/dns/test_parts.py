@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import socket
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 
 from kvstore.frontends.dns.answers import DnsAnswer
 from kvstore.frontends.dns.limits import UNPARSED_MAX, WAITING_MAX
-from kvstore.frontends.dns.metrics import DnsCollector, DnsCounters, kernel_drops
+from kvstore.frontends.dns.metrics import DnsCounters, dns_metrics, kernel_drops
 from kvstore.frontends.dns.name_sources import Deferred
 from kvstore.frontends.dns.names import (
     ZoneKind,
@@ -183,9 +185,8 @@ def test_counters_are_exported() -> None:
     desk.query("example.org")
     desk.counts.observe_latency(0.000_03)
     desk.counts.drops["send"] += 1
-    registry = CollectorRegistry()
-    registry.register(DnsCollector(desk.counts, lambda: 7, lambda: 1.5, lambda: 2, list))
-    text = generate_latest(registry).decode()
+    collector: Any = SimpleNamespace(collect=lambda: dns_metrics(desk.counts, 7, 1.5, 2, []))
+    text = generate_latest(collector).decode()
     for line in (
         'kvstore_dns_queries_total{type="A"} 3.0',
         'kvstore_dns_queries_total{type="AAAA"} 1.0',

@@ -258,7 +258,7 @@ async def test_flood_cannot_exceed_its_share_of_a_busy_event_loop() -> None:
                 await asyncio.sleep(0)
         drops = [
             sample.value
-            for family in client.server.collector().collect()
+            for family in client.server.collect()
             for sample in family.samples
             if sample.labels == {"reason": "kernel"}
         ]
