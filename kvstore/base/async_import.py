@@ -8,12 +8,13 @@ import importlib
 _loaded: set[str] = set()
 
 
-async def load(module: str) -> None:
-    """Imports `module` in a thread, so that a later `import` statement returns immediately.
+async def load(*modules: str) -> None:
+    """Imports `modules` in a thread, so that a later `import` statement returns immediately.
 
-    Call this even if the module may already be loaded: an `import` statement blocks while another
+    Call this even if a module may already be loaded: an `import` statement blocks while another
     thread is importing the module.
     """
-    if module not in _loaded:
-        await asyncio.to_thread(importlib.import_module, module)
-        _loaded.add(module)
+    for module in modules:
+        if module not in _loaded:
+            await asyncio.to_thread(importlib.import_module, module)
+            _loaded.add(module)

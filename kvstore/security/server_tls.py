@@ -12,6 +12,7 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.metrics import by_label
 from kvstore.base.network.name_lookups import connect_async
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.security.credentials import Credentials
 from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
 from kvstore.security.handshake_errors import describe_error
@@ -95,9 +96,7 @@ class Security(Collector):
 
     async def close(self) -> None:
         """Cancels handshakes in progress. Established connections stay open."""
-        if self._expiry_task is not None:
-            self._expiry_task.cancel()
-            await asyncio.wait((self._expiry_task,))
+        await cancel_and_wait(self._expiry_task)
         self._shared.close()
 
     def clients(self, kind: str) -> TlsAcceptor:

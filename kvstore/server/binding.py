@@ -7,12 +7,12 @@ import errno
 import logging
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 
 from kvstore.base.network.listeners import FILES_MIN, FILES_RECOMMENDED, raise_file_limit
-from kvstore.base.network.sockets import bind_tcp, bind_unix
+from kvstore.base.network.sockets import bind_tcp, bind_unix, join_host_port
 from kvstore.frontends.grpc.http2.client_socket import ProtocolFactory
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.exits import ExitCode, ServerStopError
@@ -133,10 +133,8 @@ def bind_dns(addresses: Sequence[ListenUrl]) -> DnsSockets:
     with ExitStack() as stack:
         for address in addresses:
             udp, tcp = _bind_both(address)
-            for each in (*udp, *tcp):
-                stack.enter_context(each)
-            bound.udp += udp
-            bound.tcp += tcp
+            bound.udp += map(stack.enter_context, udp)
+            bound.tcp += map(stack.enter_context, tcp)
         stack.pop_all()
     return bound
 
@@ -149,8 +147,7 @@ def _bind_both(address: ListenUrl) -> tuple[list[socket.socket], list[socket.soc
             return bind_datagrams(tcp, address, _DNS_FLAG), tcp
         except ServerStopError:
             for each in tcp:
-                with suppress(OSError):
-                    each.close()
+                each.close()
             attempts -= 1
             if not attempts:
                 raise
@@ -159,10 +156,7 @@ def _bind_both(address: ListenUrl) -> tuple[list[socket.socket], list[socket.soc
 def socket_address(bound: socket.socket) -> str:
     """Returns the human-readable address of a bound socket."""
     name = bound.getsockname()
-    if isinstance(name, str):
-        return f"unix:{name}"
-    host, port = name[:2]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"unix:{name}" if isinstance(name, str) else join_host_port(*name[:2])
 
 
 @contextmanager

@@ -116,8 +116,8 @@ def build_config(settings: Settings) -> ServerConfig:
     # Client listeners: gRPC, HTTP, DNS, and those of the extensions.
     client_urls = _listen_urls(settings, "listen-client-urls")
     reject_if(not client_urls, "--listen-client-urls must contain at least one URL")
-    node = _node_config(settings, notes)
     peer_urls = _listen_urls(settings, "listen-peer-urls")
+    node = _node_config(settings, notes)
     explicit_http_urls = _listen_urls(settings, "listen-client-http-urls")
     metrics_urls = _listen_urls(settings, "listen-metrics-urls")
     extension_urls = {
@@ -220,7 +220,6 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
     # Listen and advertise URLs.
     heartbeat_ms, election_ms = _timing(settings)
     listen_peer_urls = settings.list("listen-peer-urls")
-    _listen_urls(settings, "listen-peer-urls")
     reject_if(not listen_peer_urls, "--listen-peer-urls must contain at least one URL")
     advertise_peer = _advertised(settings, "initial-advertise-peer-urls", notes)
     advertise_client = _advertised(settings, "advertise-client-urls", notes)

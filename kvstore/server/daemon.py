@@ -44,7 +44,7 @@ from kvstore.server.shutdown import (
     report_stop,
     until,
 )
-from kvstore.server.startup import GrpcServer, start_grpc_server
+from kvstore.server.startup import start_grpc_server
 from kvstore.server.systemd import Supervisor
 from kvstore.server.watchdog import Watchdog
 from kvstore.store.node.config import NodeConfig
@@ -54,6 +54,7 @@ from kvstore.store.peers.network import TLS_REQUIRED_FRAME, TcpNetwork
 from kvstore.store.storage.errors import StorageError
 
 if TYPE_CHECKING:
+    from kvstore.frontends.grpc.http2.transport import Http2Transport
     from kvstore.security.secret_encryption import SecretCipher
     from kvstore.security.server_tls import Security
 
@@ -220,13 +221,11 @@ class _Server:
             resetting = root_password.reset(node, request, config.logins.bcrypt_cost)
             self._components.callback(asyncio.create_task(resetting).cancel)
 
-        http = HttpServers(
-            config, node, self._metrics, api, context.http_context, context.middlewares
-        )
+        http = HttpServers(config, context)
         self._components.callback(http.cancel_requests)
         self._process.push_async_callback(http.stop)
         http1 = http.connect if config.http_on_client_urls else None
-        grpc = await start_grpc_server(
+        grpc, grpc_addresses = await start_grpc_server(
             config.grpc, config.client_urls, api.table, http1, self._tls_acceptor("grpc")
         )
         self._client_port.push_async_callback(self._drain, grpc)
@@ -234,14 +233,14 @@ class _Server:
             await self._streams.enter_async_context(each)
         for each in context.while_serving:
             await self._serving.enter_async_context(each)
-        http.open(ports.http, ports.metrics, self._tls_acceptor("http"))
+        opening = http.open(ports)
         await startup.wait_for_learner(node)
-        await http.wait_ready()
+        await asyncio.wait((opening,))
 
         # Exclude the long-lived objects created during startup from garbage collection.
         gc.collect()
         gc.freeze()
-        addresses = {"addresses": grpc.addresses, **ports.addresses()}
+        addresses = {"addresses": grpc_addresses, **ports.addresses()}
         _LOG.info(READY_LINE, extra={**addresses, "has_leader": bool(node.leader_id)})
         return True
 
@@ -304,7 +303,7 @@ class _Server:
 
         return context
 
-    async def _drain(self, grpc: GrpcServer) -> None:
+    async def _drain(self, grpc: Http2Transport) -> None:
         # Reject the writes that still have no leader while their clients are still connected.
         reject_timer = asyncio.get_running_loop().call_later(
             self._grace_s / 2, self.node.cluster.reject_leaderless_writes

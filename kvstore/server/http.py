@@ -16,20 +16,19 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from kvstore.base.async_import import load
 from kvstore.base.extension import declared
-from kvstore.base.metrics import Metrics
 from kvstore.base.network.listeners import BACKLOG
-from kvstore.base.tasks import in_background
+from kvstore.base.tasks import cancel_and_wait, in_background
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
-from kvstore.server.binding import Listener, tls_wrapper
+from kvstore.server.binding import Listener, Ports, tls_wrapper
 from kvstore.server.component import ComponentContext
 from kvstore.server.config import ServerConfig
 from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
-    from aiohttp.typedefs import Handler, Middleware
+    from aiohttp.typedefs import Handler
     from aiohttp.web import Request
 
     from kvstore.frontends.etcd_json.api import EtcdJsonApi
@@ -59,49 +58,25 @@ class Routes(Protocol):
 class HttpServers:
     """The main HTTP server and the metrics-only server."""
 
-    def __init__(
-        self,
-        config: ServerConfig,
-        node: Node,
-        metrics: Metrics,
-        api: GrpcApi,
-        context: Callable[[], ServerContext],
-        middlewares: Sequence[Middleware] = (),
-    ) -> None:
-        """`context` is called after aiohttp has been loaded."""
+    def __init__(self, config: ServerConfig, context: ComponentContext) -> None:
         self._config = config
-        self._middlewares = middlewares
         self._context = context
-        self._node = node
-        self._metrics = metrics
-        self._api = api
         self._servers: list[HttpServer] = []
         self._routes: list[Routes] = []
         self._connect: Callable[[], asyncio.Protocol] | None = None
         self._waiting: list[_EarlyConnection] = []
         self._opening: asyncio.Task[None] | None = None
 
-    def open(
-        self,
-        listeners: Sequence[Listener],
-        metrics_listeners: Sequence[Listener],
-        tls: TlsWrapper | None = None,
-    ) -> None:
-        """Starts listening on the bound sockets, and loads the handlers in the background.
+    def open(self, ports: Ports) -> asyncio.Task[None]:
+        """Starts listening on the bound sockets, and returns the task that loads the handlers.
 
-        `tls` applies to the sockets of https URLs.
+        The task ends when all endpoints respond, or when it has logged a failure.
         """
-        for listener, _ in (*listeners, *metrics_listeners):
+        for listener, _ in (*ports.http, *ports.metrics):
             listener.listen(BACKLOG)
-        self._opening = asyncio.get_running_loop().create_task(
-            self._open(listeners, metrics_listeners, tls)
-        )
+        self._opening = asyncio.create_task(self._open(ports))
         self._opening.add_done_callback(_log_failure)
-
-    async def wait_ready(self) -> None:
-        """Waits until all endpoints respond, or until the failure to start them has been logged."""
-        if self._opening is not None:
-            await asyncio.wait((self._opening,))
+        return self._opening
 
     def connect(self) -> asyncio.Protocol:
         """Returns the protocol for an HTTP/1 connection accepted on a client port."""
@@ -110,15 +85,9 @@ class HttpServers:
         self._waiting.append(waiting := _EarlyConnection())
         return waiting
 
-    async def _open(
-        self,
-        listeners: Sequence[Listener],
-        metrics_listeners: Sequence[Listener],
-        tls: TlsWrapper | None,
-    ) -> None:
-        await load("kvstore.frontends.http.server")
-        await load("kvstore.frontends.http.app")
-        context = self._context()
+    async def _open(self, ports: Ports) -> None:
+        await load("kvstore.frontends.http.server", "kvstore.frontends.http.app")
+        context = self._context.http_context()
         if self._config.json_api:
             await load("kvstore.frontends.etcd_json.api")
             self._routes.append(self._make_json(context))
@@ -129,15 +98,15 @@ class HttpServers:
         for waiting in self._waiting:
             waiting.hand_over(self._connect)
         self._waiting.clear()
-        await _serve(main_server, listeners, tls)
+        await _serve(main_server, ports.http, self._context.tls_acceptor("http"))
         await metrics_server.prepare()
-        await _serve(metrics_server, metrics_listeners, tls)
+        await _serve(metrics_server, ports.metrics, self._context.tls_acceptor("http"))
 
     def _make_json(self, context: ServerContext) -> EtcdJsonApi:
         from kvstore.frontends.etcd_json.api import EtcdJsonApi
         from kvstore.frontends.http.cross_origin import OriginPolicy
 
-        config, identities = self._config, self._api.authenticator
+        config, identities = self._config, self._context.api.authenticator
         origin_policy = OriginPolicy(context)
 
         def check_origin(request: Request) -> str:
@@ -147,7 +116,7 @@ class HttpServers:
             return "" if rejection is None else f"{rejection[0]}; see --cors"
 
         return EtcdJsonApi(
-            self._api.table,
+            self._context.api.table,
             config.grpc.max_request_bytes,
             config.cors,
             lambda: identities.auth.enabled,
@@ -166,22 +135,22 @@ class HttpServers:
         from kvstore.frontends.http.health import HealthChecks
         from kvstore.frontends.http.server import HttpServer
 
-        config, metrics = self._config, self._metrics
+        config, node, metrics = self._config, self._context.node, self._context.metrics
         for collector in (
-            self._api.collector,
-            NodeCollector(self._node),
+            self._context.api.collector,
+            NodeCollector(node),
             HealthCollector(metrics),
             OsCollector(),
             PortsCollector(),
         ):
             metrics.registry.register(collector)
         request_s = 5.0 + 2 * config.node.election_ms / 1000
-        checks = HealthChecks(self._node, metrics, request_s)
+        checks = HealthChecks(node, metrics, request_s)
         extra_handlers = [handler for each in self._routes for handler in each.handlers]
         main_server, metrics_server = (
             HttpServer(
                 make_app(
-                    self._node,
+                    node,
                     metrics,
                     checks,
                     hosts=config.host_whitelist,
@@ -190,8 +159,8 @@ class HttpServers:
                     extra_routes=extra_handlers if is_main else (),
                 ),
                 port,
-                self._middlewares if is_main else (),
-                self._api.table.slow_requests,
+                self._context.middlewares if is_main else (),
+                self._context.api.table.slow_requests,
             )
             for port, is_main in (("http", True), ("metrics", False))
         )
@@ -204,9 +173,7 @@ class HttpServers:
 
     async def stop(self) -> None:
         """Closes all servers and connections."""
-        if self._opening is not None:
-            self._opening.cancel()
-            await asyncio.wait((self._opening,))
+        await cancel_and_wait(self._opening)
         for waiting in self._waiting:
             waiting.close()
         for server in self._servers:
@@ -293,9 +260,7 @@ async def serving_api(context: ComponentContext, name: str, module: str) -> Asyn
     Raises TypeError unless it comes from `AuthenticatedApi.application`. On exit, it responds to
     pending blocking queries.
     """
-    await load("kvstore.frontends.http.server")
-    await load("kvstore.frontends.http.authenticated_api")
-    await load(module)
+    await load("kvstore.frontends.http.server", "kvstore.frontends.http.authenticated_api", module)
     from kvstore.frontends.http.authenticated_api import API, AuthenticatedApi
     from kvstore.frontends.http.server import HttpServer
 
@@ -338,8 +303,7 @@ async def _serve_probes(
     node: Node | None,
 ) -> None:
     await asyncio.sleep(_QUICK_START_S)
-    await load("kvstore.frontends.http.server")
-    await load("kvstore.frontends.http.app")
+    await load("kvstore.frontends.http.server", "kvstore.frontends.http.app")
     from kvstore.frontends.http.app import make_starting_app
     from kvstore.frontends.http.server import HttpServer
 

@@ -260,25 +260,17 @@ _NEVER_MS = 2**31 - 1
 """The value that replaces a keepalive time of 0, which means never."""
 
 
-class GrpcServer:
-    """The running gRPC server."""
-
-    def __init__(self, transport: Http2Transport, addresses: list[str]) -> None:
-        self.stop = transport.stop
-        self.addresses = addresses
-        """The bound addresses, as host:port or unix:path."""
-
-
 async def start_grpc_server(
     config: GrpcConfig,
     urls: Sequence[ListenUrl],
     table: MethodTable,
     http1: ProtocolFactory | None = None,
     tls: TlsWrapper | None = None,
-) -> GrpcServer:
-    """Starts serving on all URLs. Raises ServerStopError.
+) -> tuple[Http2Transport, list[str]]:
+    """Starts serving on all URLs, and returns the server and its bound addresses.
 
-    `http1` serves HTTP/1 clients on the same ports. `tls` terminates TLS for https URLs.
+    `http1` serves HTTP/1 clients on the same ports. `tls` terminates TLS for https URLs. Raises
+    ServerStopError.
     """
     transport = Http2Transport(
         table,
@@ -292,14 +284,8 @@ async def start_grpc_server(
     addresses: list[str] = []
     try:
         for url in urls:
-            addresses += await transport.listen(_target(url), tls_wrapper(url, tls))
+            addresses += await transport.listen(url.target, tls_wrapper(url, tls))
         await transport.start()
     except ListenError as error:
         raise ServerStopError(ExitCode.FAILED, f"{error} (--listen-client-urls)") from error
-    return GrpcServer(transport, addresses)
-
-
-def _target(url: ListenUrl) -> str:
-    if url.is_unix:
-        return f"unix:{url.path}"
-    return f"[{url.host}]:{url.port}" if ":" in url.host else f"{url.host}:{url.port}"
+    return transport, addresses

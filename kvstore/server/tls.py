@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from kvstore.model.addresses import is_wildcard
 from kvstore.security.settings import SelfSignedSettings, TlsSettings
 from kvstore.server.settings import Settings, UsageError, reject_if
 from kvstore.server.urls import ListenUrl
@@ -241,10 +241,7 @@ def _limits(settings: Settings) -> tuple[str, str, str]:
         f"{settings.origin('cipher-suites')}: cipher suites cannot be configured when only "
         "TLS1.3 is enabled",
     )
-    try:
-        ciphers = openssl_ciphers(suites)
-    except BadTlsSettingError as problem:
-        raise UsageError(str(problem)) from None
+    ciphers = openssl_ciphers(suites)
     if suites and not ciphers:
         reject_if(
             max_version == VERSIONS[0],
@@ -259,20 +256,9 @@ def _hosts(urls: Iterable[ListenUrl], advertised: Iterable[str]) -> tuple[str, .
     """Returns all known names of this host, for use in a self-signed certificate."""
     hosts = {"localhost": None, "127.0.0.1": None, "::1": None}
     for host in (*(url.host for url in urls), *(urlsplit(url).hostname for url in advertised)):
-        if host and not _is_wildcard(host):
+        if host and not is_wildcard(host):
             hosts[host] = None
     return tuple(hosts)
-
-
-def _is_wildcard(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_unspecified
-    except ValueError:
-        return False
-
-
-class BadTlsSettingError(ValueError):
-    """A cipher suite is unknown or not available in OpenSSL."""
 
 
 def openssl_ciphers(names: Sequence[str]) -> str:
@@ -284,6 +270,6 @@ def openssl_ciphers(names: Sequence[str]) -> str:
         if name not in _OPENSSL_NAMES:
             broken = any(word in name for word in _BROKEN)
             reason = "OpenSSL has removed it as insecure" if broken else "unknown suite"
-            raise BadTlsSettingError(f"unexpected TLS cipher suite {name!r}: {reason}")
+            raise UsageError(f"unexpected TLS cipher suite {name!r}: {reason}")
         ciphers.append(_OPENSSL_NAMES[name])
     return ":".join(ciphers)

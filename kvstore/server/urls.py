@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
-from kvstore.base.network.sockets import loopback_hosts
+from kvstore.base.network.sockets import join_host_port, loopback_hosts
 
 _TCP_SCHEMES = ("http", "https")
 _UNIX_SCHEMES = ("unix", "unixs")
@@ -35,6 +35,11 @@ class ListenUrl:
     def is_unix(self) -> bool:
         return bool(self.path)
 
+    @property
+    def target(self) -> str:
+        """The address as gRPC writes it: host:port or unix:path."""
+        return f"unix:{self.path}" if self.is_unix else join_host_port(self.host, self.port)
+
     def addresses(self) -> tuple[tuple[str, int], ...]:
         """Returns the numeric (host, port) pairs to bind.
 
@@ -55,8 +60,7 @@ class ListenUrl:
         return bool(mine & others or (mine | others) & _WILDCARD_HOSTS)
 
     def with_port(self, port: int) -> ListenUrl:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        text = f"{'https' if self.tls else 'http'}://{host}:{port}"
+        text = f"{'https' if self.tls else 'http'}://{join_host_port(self.host, port)}"
         return replace(self, text=text, port=port)
 
 

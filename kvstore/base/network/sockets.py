@@ -92,3 +92,8 @@ def _has_ipv6_loopback() -> bool:
     except OSError:
         return False
     return True
+
+
+def join_host_port(host: str, port: int) -> str:
+    """Formats an address as `10.0.0.5:8080` or `[::1]:8080`."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

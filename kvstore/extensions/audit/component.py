@@ -58,8 +58,7 @@ def configure_audit(settings: Settings, _notes: list[str]) -> Component | None:
 @contextlib.asynccontextmanager
 async def _auditing(settings: AuditSettings, context: ComponentContext) -> AsyncIterator[None]:
     """Opens the log. The daemon closes it last, because HTTP requests outlive components."""
-    await load("kvstore.extensions.audit.http_requests")
-    await load("kvstore.extensions.audit.rpcs")
+    await load("kvstore.extensions.audit.http_requests", "kvstore.extensions.audit.rpcs")
     from kvstore.extensions.audit.http_requests import audit_middleware
     from kvstore.extensions.audit.log import AuditLog
     from kvstore.extensions.audit.rpcs import install_auditing

@@ -20,8 +20,7 @@ _LOG = logging.getLogger(__name__)
 async def tracing(config: TracingConfig, context: ComponentContext) -> AsyncIterator[None]:
     """Traces the member's client requests while the context is active."""
     # The member is already running, so slow imports must not block its event loop.
-    await load("kvstore.extensions.tracing.exporter")
-    await load("kvstore.extensions.tracing.http_requests")
+    await load("kvstore.extensions.tracing.exporter", "kvstore.extensions.tracing.http_requests")
     from kvstore.extensions.tracing.exporter import Exporter
     from kvstore.extensions.tracing.http_requests import tracing_middleware
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 
-from kvstore.base.network.sockets import bind_name, bind_unix, loopback_hosts
+from kvstore.base.network.sockets import bind_name, bind_unix, join_host_port, loopback_hosts
 
 _ADVICE = {
     errno.EADDRINUSE: "address already in use; stop the other process or choose another port",
@@ -47,7 +47,7 @@ async def bind(target: str) -> dict[str, socket.socket]:
                 "address already in use" if error.errno == errno.EADDRINUSE else str(error.strerror)
             )
         raise ListenError(f"cannot listen on {target}: {advice}") from error
-    return {_join(*each.getsockname()[:2]): each for each in sockets}
+    return {join_host_port(*each.getsockname()[:2]): each for each in sockets}
 
 
 async def resolve(target: str) -> list[str]:
@@ -56,7 +56,3 @@ async def resolve(target: str) -> list[str]:
     for each in bound.values():
         each.close()
     return list(bound)
-
-
-def _join(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

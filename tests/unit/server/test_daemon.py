@@ -131,7 +131,7 @@ def test_ready_waits_for_http_and_early_connections_are_served(
 ) -> None:
     loaded = asyncio.Event()
 
-    async def load(_module: str) -> None:
+    async def load(*_modules: str) -> None:
         await loaded.wait()
 
     (client,) = free_ports(1)

@@ -35,9 +35,9 @@ async def test_grpc_is_served_on_tcp_and_unix_sockets(tmp_path: Path) -> None:
     table = MethodTable()
     table.unary("/t.T/Echo", lambda call: call.payload)
 
-    front = await start_grpc_server(config.grpc, config.client_urls, table)
-    assert front.addresses[1] == f"unix:{path}"
-    for address in front.addresses:
+    front, addresses = await start_grpc_server(config.grpc, config.client_urls, table)
+    assert addresses[1] == f"unix:{path}"
+    for address in addresses:
         async with grpc.aio.insecure_channel(address) as channel:
             assert await channel.unary_unary("/t.T/Echo")(b"x", timeout=30) == b"x"
     await front.stop(0)
