@@ -18,16 +18,3 @@ def _escape(char: str) -> str:
     if 0xDC80 <= code <= 0xDCFF:  # an invalid UTF-8 byte, as decoded by "surrogateescape"
         return f"\\x{code - 0xDC00:02x}"
     return char.encode("unicode_escape").decode()
-
-
-def without_credentials(text: str) -> str:
-    """Removes `user:password@` from every URL or address in `text`."""
-    if "@" not in text:
-        return text
-    words = text.split(" ")
-    for number, word in enumerate(words):
-        if "@" in word:
-            credentials, _, address = word.rpartition("@")
-            scheme, separator, _ = credentials.partition("://")
-            words[number] = (scheme + separator if separator else "") + address
-    return " ".join(words)

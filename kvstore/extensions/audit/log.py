@@ -8,7 +8,6 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import UTC, datetime
 from json.encoder import encode_basestring_ascii
 from typing import Any, Final
 
@@ -19,7 +18,7 @@ from kvstore.base.audit_events import CHANGE, DENIED, FAILED, ITEMS_MAX, LOGIN, 
 from kvstore.base.metrics import by_label
 from kvstore.extensions.audit.file import AuditFile
 from kvstore.extensions.audit.flags import AuditSettings
-from kvstore.model.interface import SERVICES_PREFIX
+from kvstore.model.interface import SERVICES_PREFIX, rfc3339
 
 _LOG = logging.getLogger(__name__)
 DENIALS_PER_SECOND: Final = 100
@@ -48,8 +47,6 @@ class AuditLog(Collector):
         self._queued_bytes = 0
         self._heads: dict[tuple[str, Actor, str, str], str] = {}
         """The encoded start of recent lines, because clients repeat their operations."""
-        self._time_ms = 0
-        self._time_text = ""
         self._denials: Counter[str] = Counter()
         self._denials_second = 0
         self._dropped = dict.fromkeys((_BUFFER_FULL, _DENIAL_RATE), 0)
@@ -94,7 +91,7 @@ class AuditLog(Collector):
         if self._queued_bytes - self._writer.written_bytes >= self._buffer_bytes:
             self._drop(_BUFFER_FULL, len(events))
         else:
-            start = f'{{"time":"{self._now()}"'
+            start = f'{{"time":"{_now()}"'
             separator = "}\n" + start
             lines = f"{start}{separator.join(events)}}}\n"
             self._queued_bytes += len(lines)
@@ -154,15 +151,6 @@ class AuditLog(Collector):
         self._heads[kind, actor, operation, result] = head
         return head
 
-    def _now(self) -> str:
-        now_ms = time.time_ns() // 1_000_000
-        if now_ms != self._time_ms:
-            if now_ms // 1000 != self._time_ms // 1000:
-                self._time_text = f"{datetime.fromtimestamp(now_ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}"
-            self._time_ms = now_ms
-            self._time_text = f"{self._time_text[:19]}.{now_ms % 1000:03}Z"
-        return self._time_text
-
     def _admit_denial(self, api: str) -> bool:
         second = int(time.monotonic())
         if second != self._denials_second:
@@ -178,11 +166,11 @@ class AuditLog(Collector):
         self._dropped[reason] += count
         gap = self._gaps.get(reason)
         if gap is None:
-            gap = self._gaps[reason] = {"reason": reason, "dropped": 0, "from": self._now()}
+            gap = self._gaps[reason] = {"reason": reason, "dropped": 0, "from": _now()}
             if reason == _BUFFER_FULL:
                 _LOG.error("dropping audit events, because the audit log's disk is slow or full")
         gap["dropped"] += count
-        gap["until"] = self._now()
+        gap["until"] = _now()
         if self._gap_timer is None:
             self._schedule_gaps()
 
@@ -203,12 +191,14 @@ class AuditLog(Collector):
 
     def _mark(self, kind: str, fields: Fields) -> None:
         """Queues a line about the log itself. Filters and the buffer limit do not apply."""
-        members = encode_fields(
-            {"time": self._now(), "member": self._member, "kind": kind} | fields
-        )
+        members = encode_fields({"time": _now(), "member": self._member, "kind": kind} | fields)
         line = f"{{{members[1:]}}}\n"
         self._queued_bytes += len(line)
         self._writer.lines.append(line)
+
+
+def _now() -> str:
+    return rfc3339(time.time_ns() // 1_000_000)
 
 
 # ---- prefixes -----------------------------------------------------------------------------------

@@ -73,10 +73,10 @@ def _check_destination(settings: Settings) -> None:
         )
     except BackupError as error:
         raise UsageError(f"cannot schedule backups: {error}") from None
-    data_dir = settings.text("data-dir").replace("${name}", settings.text("name"))
     # Symbolic links are not resolved, because a network file system may hang.
     reject_if(
-        not is_url(location) and Path(abspath(location)).is_relative_to(abspath(data_dir)),
+        not is_url(location)
+        and Path(abspath(location)).is_relative_to(abspath(settings.data_dir())),
         f"{origin} is {location}, which is inside the data directory and would be lost with it; "
         "choose a directory on another disk",
     )

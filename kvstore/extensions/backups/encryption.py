@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from kvstore.extensions.backups.objects import BackupError, CorruptBackupError
+from kvstore.extensions.backups.objects import BackupError, CorruptBackupError, split_stream
 from kvstore.security.pki_interface import BadFileError, read_keys
 from kvstore.store.backup.unpacking import ENCRYPTED_MAGIC as MAGIC
 
@@ -83,11 +83,5 @@ class Keyring:
 
 def _segments(chunks: Iterable[bytes], size: int) -> Iterator[tuple[bytes, bytes]]:
     """Splits a stream into at least one segment, and yields each with its nonce."""
-    buffer, number = bytearray(), 0
-    for chunk in chunks:
-        buffer += chunk
-        while len(buffer) > size:
-            yield number.to_bytes(11) + b"\0", bytes(buffer[:size])
-            del buffer[:size]
-            number += 1
-    yield number.to_bytes(11) + b"\1", bytes(buffer)
+    for number, (segment, is_last) in enumerate(split_stream(chunks, size)):
+        yield number.to_bytes(11) + bytes((is_last,)), segment

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
 from typing import Any, BinaryIO, Final, Protocol
 
 CHUNK_BYTES: Final = 1 << 20
@@ -37,6 +37,17 @@ class ObjectStore(Protocol):
 def read_chunks(file: BinaryIO) -> Generator[bytes, None, None]:
     while chunk := file.read(CHUNK_BYTES):
         yield chunk
+
+
+def split_stream(chunks: Iterable[bytes], size: int) -> Iterator[tuple[bytes, bool]]:
+    """Yields at least one part, each with whether it is the last. The others have `size` bytes."""
+    buffer = bytearray()
+    for chunk in chunks:
+        buffer += chunk
+        while len(buffer) > size:
+            yield bytes(buffer[:size]), False
+            del buffer[:size]
+    yield bytes(buffer), True
 
 
 def as_file(chunks: Iterable[bytes]) -> BinaryIO:

@@ -20,6 +20,7 @@ from kvstore.extensions.backups.objects import (
     BackupError,
     MissingObjectError,
     UnreadableObjectError,
+    split_stream,
 )
 
 try:
@@ -103,7 +104,7 @@ class S3Store:
         )
 
     def put(self, name: str, chunks: Iterable[bytes]) -> None:
-        parts = _parts(chunks)
+        parts = (part for part, _ in split_stream(chunks, _PART_BYTES))
         first = next(parts)
         with self._errors(f"write {name} to"):
             if len(first) < _PART_BYTES:
@@ -114,7 +115,7 @@ class S3Store:
             upload["UploadId"] = created["UploadId"]
             try:
                 uploaded = []
-                for number, part in enumerate(filter(None, chain([first], parts)), 1):
+                for number, part in enumerate(chain([first], parts), 1):
                     response = self._client.upload_part(**upload, PartNumber=number, **_body(part))
                     uploaded.append({"PartNumber": number, "ETag": response["ETag"]})
                 self._complete(name, upload, uploaded)
@@ -224,17 +225,6 @@ def _is_http_url(text: str) -> bool:
     except ValueError:
         return False
     return url.scheme in ("http", "https") and has_address and "@" not in url.netloc
-
-
-def _parts(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yields full parts, then a shorter one that may be empty."""
-    buffer = bytearray()
-    for chunk in chunks:
-        buffer += chunk
-        while len(buffer) >= _PART_BYTES:
-            yield bytes(buffer[:_PART_BYTES])
-            del buffer[:_PART_BYTES]
-    yield bytes(buffer)
 
 
 def _body(data: bytes) -> dict[str, object]:

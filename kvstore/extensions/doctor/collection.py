@@ -9,11 +9,11 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 
-from kvstore.base.sanitize import without_credentials
 from kvstore.cli.interface import Session
 from kvstore.client.transport.endpoints import Endpoint
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 from kvstore.extensions.doctor.probe import BACKUP_LISTING_S, Probe
+from kvstore.extensions.doctor.redaction import without_credentials
 from kvstore.pb import rpc_pb2
 
 

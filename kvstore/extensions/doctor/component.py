@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.base.extension import installed, prefix_flags
-from kvstore.base.sanitize import without_credentials
+from kvstore.extensions.doctor.redaction import without_credentials
 from kvstore.extensions.doctor.service import DiagnosticsService
 from kvstore.server.interface import Component, ComponentContext, Settings
 

@@ -10,10 +10,11 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Any
 
-from kvstore.base.sanitize import escape_unprintable, without_credentials
+from kvstore.base.sanitize import escape_unprintable
 from kvstore.base.versions import build_id
 from kvstore.extensions.doctor.checks import Results, run_checks, status_of
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
+from kvstore.extensions.doctor.redaction import without_credentials
 
 
 def overall_status(results: Results) -> str:

@@ -6,7 +6,6 @@ a trailing slash. Names in paths may be percent-encoded and may contain encoded 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
@@ -15,6 +14,7 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
+from kvstore.base.async_interface import in_background
 from kvstore.errors import EtcdError
 from kvstore.extensions.eureka.lists import ListCache
 from kvstore.extensions.eureka.reads import ReadEndpoints
@@ -47,10 +47,8 @@ def make_app(context: ServerContext) -> web.Application:
     lists = ListCache(catalog, tracker, clock)
 
     async def lifespan(_app: web.Application) -> AsyncIterator[None]:
-        initial_load = asyncio.create_task(lists.begin(), name="eureka lists")
-        yield
-        initial_load.cancel()
-        await asyncio.wait((initial_load,))
+        async with in_background(lists.begin, "eureka lists"):
+            yield
         tracker.close()
 
     app = _Router(context, lists).application()
@@ -68,8 +66,8 @@ class _Router(AuthenticatedApi):
         read = ReadEndpoints(context.registry.catalog, lists)
         write = WriteEndpoints(context)
         self._routes: Routes = {
-            ("apps",): {"GET": read.all_applications},
-            ("apps", "delta"): {"GET": read.delta},
+            ("apps",): {"GET": read.applications},
+            ("apps", "delta"): {"GET": partial(read.applications, is_delta=True)},
             ("apps", _ANY): {"GET": read.application, "POST": write.register},
             ("apps", _ANY, _ANY): {
                 "GET": read.instance,

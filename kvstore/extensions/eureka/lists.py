@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from time import perf_counter, thread_time
 from typing import Final, NamedTuple, TypeVar
 
+from kvstore.base.bounded_cache import BoundedCache
 from kvstore.extensions.eureka.formats import OutputFormat
 from kvstore.extensions.eureka.model import hash_code, service_of
 from kvstore.extensions.eureka.registry_view import (
@@ -87,7 +88,9 @@ class ListCache:
         """The snapshot's instances that each user may read, counted by status."""
         self._responses = catalog.responses
         self._cache: CacheSection[Body] = catalog.responses.section("eureka")
-        self._oversized: dict[tuple[str, ListVariant], Body] = {}
+        self._oversized: BoundedCache[tuple[str, ListVariant], Body] = BoundedCache(
+            CACHED_LISTS_MAX
+        )
         """The snapshot's lists that the cache rejected. Otherwise every request would build one and
         hold its own copy while sending it."""
 
@@ -133,13 +136,11 @@ class ListCache:
                         counts.update(after.statuses)
         self._state = state
 
-    async def all_applications(self, variant: ListVariant) -> ListBody:
-        """Returns all applications."""
-        return await self._list("apps", variant, lambda: self._build(variant, is_delta=False))
-
-    async def delta(self, variant: ListVariant) -> ListBody:
-        """Returns the recent changes and the status counts of all instances."""
-        return await self._list("delta", variant, lambda: self._build(variant, is_delta=True))
+    async def applications(self, variant: ListVariant, *, is_delta: bool) -> ListBody:
+        """Returns all applications or only the recent changes, and the status counts of all
+        instances."""
+        name = "delta" if is_delta else "apps"
+        return await self._list(name, variant, lambda: self._build(variant, is_delta=is_delta))
 
     async def at_address(self, vip: str, variant: ListVariant, *, secure: bool) -> ListBody:
         """Returns the instances that serve a VIP address."""
@@ -160,15 +161,10 @@ class ListCache:
                 if body is None:
                     with self._throttle:
                         body = await self._encode(await build(), variant)
-                    self._store(key, body)
+                    if not self._cache.put(key, body, len(body), (_SNAPSHOT,)):
+                        self._oversized.put(key, body)
         is_cached = self._cache.validator(key, body)
         return ListBody(body, lambda: self._is_as_of(self._tracker.change_count) and is_cached())
-
-    def _store(self, key: tuple[str, ListVariant], body: Body) -> None:
-        if not self._cache.put(key, body, len(body), (_SNAPSHOT,)):
-            if len(self._oversized) >= CACHED_LISTS_MAX:
-                del self._oversized[next(iter(self._oversized))]
-            self._oversized[key] = body
 
     async def _build(self, variant: ListVariant, *, is_delta: bool) -> Body:
         permissions = variant.permissions

@@ -27,13 +27,11 @@ class ReadEndpoints:
         self._lists = lists
         self._cache: CacheSection[bytes] = catalog.responses.section("eureka")
 
-    async def all_applications(self, req: EurekaRequest) -> web.StreamResponse:
-        """GET apps"""
-        return _respond(req, await self._lists.all_applications(req.variant))
-
-    async def delta(self, req: EurekaRequest) -> web.StreamResponse:
-        """GET apps/delta"""
-        return _respond(req, await self._lists.delta(req.variant))
+    async def applications(
+        self, req: EurekaRequest, *, is_delta: bool = False
+    ) -> web.StreamResponse:
+        """GET apps and apps/delta"""
+        return _respond(req, await self._lists.applications(req.variant, is_delta=is_delta))
 
     async def application(self, req: EurekaRequest, app: str) -> web.StreamResponse:
         """GET apps/APP"""

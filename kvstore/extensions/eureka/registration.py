@@ -127,7 +127,7 @@ class WriteEndpoints:
         """DELETE apps/APP/ID"""
         done = await self._registry.deregister(instance_name(app, id_))
         if done.last is None:
-            raise _unknown(app, id_)
+            raise ApiError(HTTPStatus.NOT_FOUND, f"{app.upper()}/{id_} is not registered")
         return empty()
 
     async def override(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
@@ -218,7 +218,3 @@ def _with_metadata(instance: Instance, more: Mapping[str, str], now_ms: int) -> 
     after = instance.changed(Reason("updated", "metadata changed"), now_ms, metadata=metadata)
     check(after, instance)
     return after
-
-
-def _unknown(app: str, id_: str) -> ApiError:
-    return ApiError(HTTPStatus.NOT_FOUND, f"{app.upper()}/{id_} is not registered")

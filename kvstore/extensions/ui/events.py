@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from aiohttp import web
 
-from kvstore.base.async_interface import poll_until, wait_event
+from kvstore.base.async_interface import cancel_and_wait, poll_until, wait_event
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.keys import key_json, key_value_json
@@ -232,9 +232,7 @@ class EventHandlers:
             return web.Response()
         finally:
             self._listeners.pop(listener, None)
-            if key_watch is not None:
-                key_watch.cancel()
-                await asyncio.wait((key_watch,))
+            await cancel_and_wait(key_watch)
 
     def _watch_keys(self, req: ApiRequest, listener: _Listener) -> asyncio.Task[None]:
         prefix = req.key("keys")

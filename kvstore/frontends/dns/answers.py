@@ -203,7 +203,7 @@ class AnswerBuilder:
     def _apex(self, answer: DnsAnswer, parsed: ParsedName, kind: int) -> None:
         zone, ttl_s = parsed.zone.wire, self.settings.ttl_s
         add_records(answer, kind, [self._soa(parsed, self._negative_ttl_s(parsed))])
-        add_records(answer, kind, [records.name_record(zone, NS, ttl_s, self._name_server)])
+        add_records(answer, kind, [Record(zone, NS, ttl_s, self._name_server)])
         if kind in (NS, ANY):
             own = self.settings.own_addresses
             answer.additional[self._name_server] = [
@@ -393,9 +393,7 @@ class AnswerBuilder:
                 if instance.ttl_s:
                     ttl_s = min(ttl_s, instance.ttl_s // 3)
         distinct = dict.fromkeys(targets)
-        add_records(
-            answer, kind, [records.name_record(owner, PTR, ttl_s, each) for each in distinct]
-        )
+        add_records(answer, kind, [Record(owner, PTR, ttl_s, each) for each in distinct])
         return bool(targets)
 
     def instance_name(self, instance: Instance, packed: bytes) -> bytes:
@@ -422,7 +420,7 @@ def add_alias(answer: DnsAnswer, owner: bytes, ttl_s: int, hosts: Iterable[bytes
     distinct = list(dict.fromkeys(hosts))
     answer.uncacheable = len(distinct) > 1
     host = distinct[answer.random_bits(RANDOM_BITS) % len(distinct) if answer.uncacheable else 0]
-    answer.groups.append([records.name_record(owner, CNAME, ttl_s, host)])
+    answer.groups.append([Record(owner, CNAME, ttl_s, host)])
 
 
 def _distinct(group: Iterable[Record]) -> list[Record]:

@@ -40,11 +40,6 @@ def srv(owner: bytes, ttl_s: int, priority: int, weight: int, port: int, target:
     return Record(owner, _SRV_TYPE, ttl_s, _SRV.pack(priority, weight, port) + target)
 
 
-def name_record(owner: bytes, kind: RdataType, ttl_s: int, target: bytes) -> Record:
-    """Builds a CNAME, NS or PTR record."""
-    return Record(owner, kind, ttl_s, target)
-
-
 def txt(owner: bytes, ttl_s: int, strings: Sequence[str]) -> Record:
     """Builds a TXT record, splitting strings that are too long."""
     chunks = [

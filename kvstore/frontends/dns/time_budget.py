@@ -49,25 +49,19 @@ class TimeBudget:
 
     def spend(self, took_s: float) -> None:
         """Charges the duration of some work."""
-        self._refill()
-        self._left_s -= took_s
+        self._left_s = self.left_s() - took_s
 
     def left_s(self) -> float:
-        """Returns the available time, which is negative after overspending."""
-        self._refill()
+        """Refills the bucket, and returns the available time, which is negative after
+        overspending."""
+        now = self._clock()
+        self._left_s = min(self._burst_s, self._left_s + (now - self._at) * self._share)
+        self._at = now
         return self._left_s
 
     def wait_s(self) -> float:
         """Returns 0 if budget is available, otherwise the time until the bucket is half full."""
-        self._refill()
-        if self._left_s > 0:
-            return 0.0
-        return (self._burst_s / 2 - self._left_s) / self._share
-
-    def _refill(self) -> None:
-        now = self._clock()
-        self._left_s = min(self._burst_s, self._left_s + (now - self._at) * self._share)
-        self._at = now
+        return 0.0 if self.left_s() > 0 else (self._burst_s / 2 - self._left_s) / self._share
 
 
 class Scheduler:

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.sanitize import without_credentials
 from kvstore.extensions.doctor.checks import run_checks, status_of
 from kvstore.extensions.doctor.observations import (
     BackupCheck,
@@ -16,6 +15,7 @@ from kvstore.extensions.doctor.observations import (
     MetricSamples,
 )
 from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
+from kvstore.extensions.doctor.redaction import without_credentials
 from kvstore.extensions.doctor.report import as_text
 from tests.support.builds import ROOT
 

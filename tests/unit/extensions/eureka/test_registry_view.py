@@ -103,8 +103,8 @@ class DirectClientCache(ClientCache):
 
     async def _list(self, path: str) -> dict[str, Any]:
         requested = ListVariant(JSON, False, None)
-        fetch = self.lists.delta if path == "apps/delta" else self.lists.all_applications
-        found: dict[str, Any] = json.loads((await fetch(requested)).data)["applications"]
+        body = await self.lists.applications(requested, is_delta=path == "apps/delta")
+        found: dict[str, Any] = json.loads(body.data)["applications"]
         return found
 
     @property
@@ -208,11 +208,11 @@ async def test_list_too_large_for_the_shared_cache_is_built_once() -> None:
     fake.responses.max_bytes = 4_000
     for number in range(5):
         fake.put(instance(0, number))
-    first, second = [(await lists.all_applications(variant)).data for _ in range(2)]
+    first, second = [(await lists.applications(variant, is_delta=False)).data for _ in range(2)]
     assert first is second
     assert fake.responses.size == 0
     fake.delete(instance(0, 0).name)
-    assert len((await lists.all_applications(variant)).data) < len(first)
+    assert len((await lists.applications(variant, is_delta=False)).data) < len(first)
 
 
 @pytest.mark.integration
@@ -223,7 +223,9 @@ async def test_large_list_does_not_block_event_loop() -> None:
         fake.put(instance(number % 40, number))
     client = DirectClientCache(fake.start())
     longest_s = 0.0
-    fetching = asyncio.ensure_future(client.lists.all_applications(ListVariant(JSON, True, None)))
+    fetching = asyncio.ensure_future(
+        client.lists.applications(ListVariant(JSON, True, None), is_delta=False)
+    )
     turns = 0
     gc.disable()  # do not measure the collection of other tests' garbage
     while not fetching.done():
@@ -253,7 +255,7 @@ async def test_counts_and_vips_follow_changes(monkeypatch: pytest.MonkeyPatch) -
             fake.notify_reload()
         readable = [i for s in fake.services.values() for i in s.instances() if i.service != "app2"]
         counts = sorted(Counter(each.status for each in readable).items())
-        delta = json.loads((await lists.delta(user)).data)["applications"]
+        delta = json.loads((await lists.applications(user, is_delta=True)).data)["applications"]
         assert delta["apps__hashcode"] == "".join(f"{status}_{n}_" for status, n in counts)
         shared = (await lists.at_address("shared", user, secure=False)).data
         assert shared.count(b"instanceId") == sum("Shared" in str(each.extra) for each in readable)
