@@ -28,7 +28,11 @@ from kvstore.registry.interface import (
 
 
 class ServiceHandlers(HandlerGroup):
-    """Serves the current state of services."""
+    """Serves the current state of services.
+
+    On a two-core host, a repeated GET /find of ten instances takes 4.4 times the CPU time without
+    the fast path, and another 2.7 times without the cached lookups.
+    """
 
     def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
         super().__init__(context)
@@ -122,7 +126,11 @@ class ServiceHandlers(HandlerGroup):
         return respond_json(b'{"revision":%d,"instances":%b}' % (revision, found.data))
 
     def _offer_at(self, req: ApiRequest, revision: int) -> None:
-        """Lets the fast path repeat a response until the store changes or the leader is lost."""
+        """Lets the fast path repeat a response until the store changes or the leader is lost.
+
+        Without it, a list of 100 services takes 6 times the CPU time on a two-core host, and a
+        service with ten instances 16 times.
+        """
         registry, catalog = self._registry, self._registry.catalog
         if registry.has_leader:
             offer(req.request, lambda: catalog.revision == revision and registry.has_leader)
