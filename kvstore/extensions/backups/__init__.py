@@ -2,7 +2,8 @@
 
 - `destination`: stores, verifies, lists, reads and deletes backups; start here
 - `manifest`: a backup's name, and the JSON file that marks it as complete
-- `selection`: picks a backup by name, the latest one, or those to delete
+- `selection`: picks the backups of one cluster, or the latest one
+- `retention`: picks the backups to delete
 - `encryption`: streaming authenticated encryption
 - `objects`: the storage interface, implemented by `directory` and `s3`
 
