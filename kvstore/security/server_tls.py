@@ -10,7 +10,9 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.base.metrics import by_label
 from kvstore.base.network.name_lookups import connect_async
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.security.credentials import Credentials
 from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
 from kvstore.security.handshake_errors import describe_error
@@ -94,9 +96,7 @@ class Security(Collector):
 
     async def close(self) -> None:
         """Cancels handshakes in progress. Established connections stay open."""
-        if self._expiry_task is not None:
-            self._expiry_task.cancel()
-            await asyncio.wait((self._expiry_task,))
+        await cancel_and_wait(self._expiry_task)
         self._shared.close()
 
     def clients(self, kind: str) -> TlsAcceptor:
@@ -121,27 +121,28 @@ class Security(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yields the TLS metrics."""
-        expiry = GaugeMetricFamily(
+        yield by_label(
+            GaugeMetricFamily,
             "kvstore_certificate_expiry_timestamp_seconds",
             "Earliest expiry time of this member's client-side or peer-side certificates.",
-            labels=["side"],
+            "side",
+            {
+                name: credentials.snapshot.expires_at.timestamp()
+                for name, credentials in self._sides.items()
+                if credentials.snapshot is not None
+            },
         )
-        broken = GaugeMetricFamily(
+        yield by_label(
+            GaugeMetricFamily,
             "kvstore_certificate_files_broken",
             "1 if the current certificate files for this side are unusable, otherwise 0.",
-            labels=["side"],
+            "side",
+            {name: float(bool(each.load_error)) for name, each in self._sides.items()},
         )
-        for name, credentials in self._sides.items():
-            if credentials.snapshot is not None:
-                expiry.add_metric([name], credentials.snapshot.expires_at.timestamp())
-            broken.add_metric([name], float(bool(credentials.load_error)))
-        rejected = CounterMetricFamily(
+        yield by_label(
+            CounterMetricFamily,
             "kvstore_tls_refused_connections",
             "Connections rejected during TLS setup, before any request.",
-            labels=["port"],
+            "port",
+            self._shared.rejected,
         )
-        for kind, count in self._shared.rejected.items():
-            rejected.add_metric([kind], count)
-        yield expiry
-        yield broken
-        yield rejected
