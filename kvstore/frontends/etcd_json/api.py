@@ -19,7 +19,7 @@ from kvstore.errors import CANCELED, PERMISSION_DENIED, Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.etcd_json.decoding import read
 from kvstore.frontends.etcd_json.encoding import chunks, write
-from kvstore.frontends.etcd_json.request import BodyReader, caller_of
+from kvstore.frontends.etcd_json.request import FLAT_OBJECT, BodyReader, caller_of
 from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, StreamMethod, UnaryMethod
 from kvstore.frontends.grpc.http2.messages import too_large
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
@@ -101,10 +101,14 @@ class EtcdJsonApi(HttpApi):
         return await self._call(request, route)
 
     async def _call(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
-        method = route.method
-        payload = b""
-        caller = caller_of(request)
-        if not isinstance(method, BidiMethod):
+        method, caller = route.method, caller_of(request)
+        is_short = is_buffered(request, limits.BUFFERED_BYTES)
+        text = request.content.read_nowait() if is_short else b""
+        if isinstance(method, BidiMethod):
+            return await self._stream(request, route, caller, text)
+        if is_short:
+            payload = _encoded(route.request, text)
+        else:
             payload = await self._payload(route, await self._bodies.read(request, caller))
         if not isinstance(method, UnaryMethod):
             return await self._stream(request, route, caller, payload)
@@ -112,8 +116,7 @@ class EtcdJsonApi(HttpApi):
             await rule_out_disconnect(request)
         result = await self._calls.unary(method, payload, caller)
         if len(result) <= limits.CHUNK_BYTES:
-            text = write(route.response.FromString(result))
-            return _ok(request, text.encode())
+            return _ok(request, write(route.response.FromString(result)).encode())
         response = _ok(request, None)
         write_chunk = await start_stream(request, response)
         if isinstance(request.transport, FlowControl):
@@ -125,19 +128,20 @@ class EtcdJsonApi(HttpApi):
         return response
 
     async def _stream(
-        self, request: web.Request, route: JsonRoute, caller: CallerInfo, payload: bytes
+        self, request: web.Request, route: JsonRoute, caller: CallerInfo, data: bytes
     ) -> web.StreamResponse:
-        """Serves a streaming method with one JSON object per line. `payload` is the request of a
-        server-streaming method."""
+        """Serves a streaming method with one JSON object per line. `data` is the request of a
+        server-streaming method, or else the body if it has been read."""
         lines = _LineWriter(request, route.response)
         method = route.method
         try:
-            if isinstance(method, BidiMethod):
-                requests = self._payloads(route, self._bodies.objects(request, caller))
-                eager = is_buffered(request, limits.BUFFERED_BYTES)
-                await self._calls.session(method, requests, caller, lines.send, eager=eager)
+            if not isinstance(method, BidiMethod):
+                await self._calls.stream(cast("StreamMethod", method), data, caller, lines.send)
+            elif FLAT_OBJECT.fullmatch(data):
+                await self._calls.session(method, _encoded(route.request, data), caller, lines.send)
             else:
-                await self._calls.stream(cast("StreamMethod", method), payload, caller, lines.send)
+                requests = self._payloads(route, self._bodies.objects(request, caller, data))
+                await self._calls.session(method, requests, caller, lines.send)
         except EtcdError as error:
             detach(error)
             if lines.response is None:

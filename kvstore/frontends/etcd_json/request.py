@@ -16,7 +16,7 @@ from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.http2.requests import parse_timeout
 from kvstore.frontends.grpc.in_process import CallerInfo
-from kvstore.frontends.http.bodies import BODY_TIMEOUT, body_chunks, is_buffered, read_body
+from kvstore.frontends.http.bodies import BODY_TIMEOUT, body_chunks, read_body
 from kvstore.frontends.http.time_slicing import TimeSlice
 
 _METADATA_PREFIX = "grpc-metadata-"
@@ -62,17 +62,14 @@ class BodyReader:
         """Returns the body of a single-request call. Raises EtcdError or BodyTooLargeError."""
         return await read_body(request, self._max_bytes, partial(self._authenticate, caller))
 
-    async def objects(self, request: web.Request, caller: CallerInfo) -> AsyncIterator[bytes]:
-        """Yields the JSON objects of a streamed body as they are received. Raises EtcdError.
-
-        It never waits if the body has been received and has at most BUFFERED_BYTES.
-        """
+    async def objects(
+        self, request: web.Request, caller: CallerInfo, start: bytes
+    ) -> AsyncIterator[bytes]:
+        """Yields the JSON objects of a streamed body as they are received. `start` is the part that
+        has been read. Raises EtcdError."""
         splitter = ObjectSplitter(self._max_bytes)
-        if is_buffered(request, limits.BUFFERED_BYTES):
-            for text in splitter.feed(await self.read(request, caller)):
-                yield text
-            splitter.end()
-            return
+        for text in splitter.feed(start):
+            yield text
         reservation = BufferReservation()
         time_slice = TimeSlice()
         chunks = body_chunks(request)
@@ -108,6 +105,8 @@ class BodyReader:
 # ---- streams of JSON objects ---------------------------------------------------------------------
 
 
+FLAT_OBJECT = re.compile(rb'\{(?:"[^"\\]*"|[^"{}\[\]])*\}[ \t\r\n]*')
+"""One object without nesting or escapes, such as a keep-alive. It needs no `ObjectSplitter`."""
 _WHITESPACE = b" \t\r\n"
 _OUTSIDE = re.compile(rb'"[^"\\]*"|["{}\[\]]')
 """A whole string without escapes, or a character that is significant outside strings."""

@@ -7,10 +7,9 @@ apply. This module plays the role of the transport: it enforces deadlines and re
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
@@ -76,8 +75,7 @@ class _Call(AwaitableCall):
 
 
 class _InProcessWriter:
-    """The transport side of an in-process stream. It records the session's signals as asyncio
-    events."""
+    """The transport side of an in-process stream."""
 
     def __init__(self, caller: CallerInfo) -> None:
         self.certificate_user = caller.certificate_user
@@ -86,14 +84,24 @@ class _InProcessWriter:
         self.peer = caller.peer
         self.closed = False
         self.error: EtcdError | None = None
-        self.output = asyncio.Event()
+        self.woken = False
         """Set when output may be available or the stream has closed."""
-        self.input = asyncio.Event()
-        """Set when the session may accept requests again."""
+        self._waiters: list[asyncio.Future[None]] = []
+
+    def wait(self) -> asyncio.Future[None]:
+        """Returns a future that completes at the next `resume`."""
+        self._waiters.append(asyncio.get_running_loop().create_future())
+        return self._waiters[-1]
+
+    def resume(self) -> None:
+        """Resumes the tasks that wait for output, or for the session to accept requests."""
+        while self._waiters:
+            if not (waiter := self._waiters.pop()).done():
+                waiter.set_result(None)
 
     def wake(self) -> None:
-        self.output.set()
-        self.input.set()
+        self.woken = True
+        self.resume()
 
     def offer(self, message: bytes) -> bool:
         return False
@@ -114,16 +122,14 @@ class InProcessCalls:
         """`api` names a front end whose slow requests are logged as their calls."""
         self.table = table
         self._api = api
-        self._timeouts: set[asyncio.Timeout] = set()
-        self._stopped = False
+        self.in_flight: dict[_CallScope, asyncio.Task[Any]] = {}
+        self.stopped = False
 
     def stop(self) -> None:
         """Cancels in-flight calls and rejects new ones."""
-        self._stopped = True
-        now = asyncio.get_running_loop().time()
-        for timeout in self._timeouts:
-            if not timeout.expired():
-                timeout.reschedule(now)
+        self.stopped = True
+        for scope in self.in_flight:
+            scope.expire_after(0)
 
     async def call_raw(self, path: str, payload: bytes, caller: CallerInfo) -> bytes:
         """Calls the unary method at the given gRPC path."""
@@ -139,7 +145,7 @@ class InProcessCalls:
     async def unary(self, method: UnaryMethod, payload: bytes, caller: CallerInfo) -> bytes:
         """Runs a unary method. If a leader change fails it, which only happens to reads, retries
         it as a gRPC client of etcd would."""
-        async with self._tracked(method, caller):
+        with _CallScope(self, method, caller.timeout_s):
             self._received(method, payload)
             for retries_left in reversed(range(_LEADER_CHANGES_MAX + 1)):
                 call, start, response = _Call(payload, caller), monotonic(), b""
@@ -177,7 +183,7 @@ class InProcessCalls:
             self._sent(method, message)
             await send(message)
 
-        async with self._tracked(method, caller):
+        with _CallScope(self, method, caller.timeout_s):
             self._received(method, payload)
             call = _Call(payload, caller)
             try:
@@ -193,21 +199,22 @@ class InProcessCalls:
     async def session(
         self,
         method: BidiMethod,
-        requests: AsyncIterator[bytes],
+        requests: AsyncIterator[bytes] | bytes,
         caller: CallerInfo,
         send: Send,
-        *,
-        eager: bool = False,
     ) -> None:
         """Runs a bidirectional method, forwarding requests and responses as they become
-        available. `eager` means that `requests` never waits, so it needs a task only if the
-        session makes it wait."""
-        async with self._tracked(method, caller):
+        available. If `requests` is the only request, no task is needed to read it."""
+        with _CallScope(self, method, caller.timeout_s):
             writer = _InProcessWriter(caller)
             session = method.handler(writer)
             reader = None
             try:
-                if not (eager and await self._read(method, session, writer, requests, eager)):
+                if isinstance(requests, bytes):
+                    self._received(method, requests)
+                    session.received(requests)
+                    session.half_closed()
+                else:
                     reader = asyncio.create_task(self._read(method, session, writer, requests))
                 await self._write(method, session, writer, send)
             finally:
@@ -222,33 +229,26 @@ class InProcessCalls:
         session: Session,
         writer: _InProcessWriter,
         requests: AsyncIterator[bytes],
-        eager: bool = False,
-    ) -> bool:
-        """Passes the requests to the session. With `eager`, returns False as soon as the next one
-        would have to wait for `_write`."""
+    ) -> None:
         try:
             async for payload in requests:
                 self._received(method, payload)
                 while not session.accepting:
-                    writer.input.clear()
-                    await writer.input.wait()
+                    await writer.wait()
                 if writer.closed:
-                    return True
+                    return
                 session.received(payload)
-                if eager and not session.accepting:
-                    return False
             session.half_closed()
         except Exception as error:
             writer.finish(handler_error(method, error))
-        return True
 
     async def _write(
         self, method: BidiMethod, session: Session, writer: _InProcessWriter, send: Send
     ) -> None:
         while True:
-            writer.output.clear()
+            writer.woken = False
             messages = session.take(limits.TAKE_MESSAGES, limits.GATEWAY_TAKE_BYTES)
-            writer.input.set()
+            writer.resume()
             for message in messages:
                 self._sent(method, message)
                 await send(message)
@@ -256,7 +256,8 @@ class InProcessCalls:
                 continue
             if writer.closed:
                 break
-            await writer.output.wait()
+            if not writer.woken:
+                await writer.wait()
         if writer.error is not None:
             raise writer.error
 
@@ -268,35 +269,54 @@ class InProcessCalls:
         method.sent += 1
         self.table.sent_bytes += len(payload)
 
-    @contextlib.asynccontextmanager
-    async def _tracked(self, method: Method, caller: CallerInfo) -> AsyncIterator[None]:
-        """Records metrics for a call and enforces its deadline."""
+
+class _CallScope:
+    """A context that records a call's metrics, and cancels its task at the deadline.
+
+    `asyncio.timeout` in a generator-based context would take as long as a short call itself.
+    """
+
+    __slots__ = ("_calls", "_cancelling", "_expired", "_method", "_start", "_timer")
+
+    def __init__(self, calls: InProcessCalls, method: Method, timeout_s: float | None) -> None:
         method.started += 1
-        start = monotonic()
-        code = Code.CANCELLED
-        timeout = asyncio.timeout(caller.timeout_s)
-        try:
-            if self._stopped:
-                raise STOPPED
-            try:
-                async with timeout:
-                    self._timeouts.add(timeout)
-                    yield
-            except TimeoutError:
-                if not timeout.expired():
-                    raise
-                raise (STOPPED if self._stopped else DEADLINE_EXCEEDED) from None
-            code = Code.OK
-        except EtcdError as error:
-            code = error.code
-            raise
-        except ConnectionError:  # the client disconnected
-            raise
-        except Exception as error:
-            code = Code.INTERNAL
-            raise handler_error(method, error) from None
-        finally:
-            self._timeouts.discard(timeout)
-            method.handled[code] += 1
-            if method.durations is not None:
-                method.durations.add(monotonic() - start)
+        if calls.stopped:
+            method.handled[STOPPED.code] += 1
+            raise STOPPED
+        self._calls, self._method, self._start = calls, method, monotonic()
+        task = calls.in_flight[self] = cast("asyncio.Task[Any]", asyncio.current_task())
+        self._cancelling, self._expired = task.cancelling(), False
+        self._timer: asyncio.TimerHandle | None = None
+        if timeout_s is not None:
+            self.expire_after(timeout_s)
+
+    def expire_after(self, delay_s: float) -> None:
+        """Sets or replaces the deadline."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._expire)
+
+    def _expire(self) -> None:
+        self._expired = self._expired or self._calls.in_flight[self].cancel()
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        method, task = self._method, self._calls.in_flight.pop(self)
+        if self._timer is not None:
+            self._timer.cancel()
+        if method.durations is not None:
+            method.durations.add(monotonic() - self._start)
+        # As in `asyncio.timeout`, a cancellation from elsewhere takes precedence.
+        is_late = self._expired and task.uncancel() <= self._cancelling
+        if is_late and isinstance(error, asyncio.CancelledError):
+            failure = STOPPED if self._calls.stopped else DEADLINE_EXCEEDED
+        elif isinstance(error, Exception) and not isinstance(error, ConnectionError):
+            failure = handler_error(method, error)
+        else:
+            method.handled[Code.OK if error is None else Code.CANCELLED] += 1
+            return
+        method.handled[failure.code] += 1
+        if failure is not error:
+            raise failure from None
