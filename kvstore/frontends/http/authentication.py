@@ -162,7 +162,11 @@ class _CachedLogin:
 
 
 class LoginCache:
-    """Handles the Authorization header and caches password logins."""
+    """Handles the Authorization header and caches password logins.
+
+    Without the cache, `eureka-heartbeat` with authentication takes 19 times the CPU time on a
+    two-core host, even at the lowest bcrypt cost.
+    """
 
     def __init__(self, authenticator: HttpAuthenticator, calls: InProcessCalls) -> None:
         """`calls` is used to invoke etcd's Authenticate RPC."""
