@@ -80,8 +80,13 @@ class OrderedSession:
             start(permitted)
 
     def complete(self, slot: ResponseSlot) -> None:
-        """Schedules a completed response for sending once all earlier ones have been sent."""
-        if self._queue and self._queue[0] is slot:
+        """Sends a completed response once all earlier ones have been sent."""
+        queue = self._queue
+        if len(queue) == 1 and slot.response is not None and self._writer.offer(slot.response):
+            queue.clear()
+            if self._half_closed:
+                self._writer.finish(None)
+        elif queue and queue[0] is slot:
             self._writer.wake()
 
     def fail(self, error: EtcdError) -> None:

@@ -126,16 +126,16 @@ class BidiCall(SendingStream):
         # immediately.
         message: bytes | None = None
         if not (self._unread or self._connection.decompressed_bytes) and session.accepting:
-            if end:
-                if not size and self._inbox is None and self._request.content_length < 0:
-                    self._deliver_half_close(session)
-                    return
-            elif self._inbox is not None or self._first_bytes or size != len(payload):
-                message = self._open_inbox().single_message(payload, size)
-            else:
+            is_simple = self._inbox is None and self._request.content_length < 0
+            if end and is_simple and not size:
+                self._deliver_half_close(session)
+                return
+            if is_simple and not self._first_bytes and size == len(payload):
                 message = only_message(payload, self._context.max_message_bytes)
                 if message is not None:
                     self._first_bytes = size
+            elif not end:
+                message = self._open_inbox().single_message(payload, size)
         if message is None:
             self._buffer(payload, size, end)
             return
@@ -145,6 +145,8 @@ class BidiCall(SendingStream):
             session.received(message)
         except Exception as error:
             self._failed(error)
+        if end:
+            self.half_closed()
 
     def _open_inbox(self) -> Inbox:
         inbox = self._inbox
