@@ -170,9 +170,9 @@ LEASE_CHECKPOINT_SCAN_S = 0.5
 """The number of leases examined for a checkpoint per tick, and the minimum time between scans."""
 
 RENEWAL_BATCH = 256
-RENEWAL_BATCH_WAIT_S = 0.01
-"""The maximum number of keep-alives that one read authorizes, and the maximum time that they wait
-for the previous batch, which an expiring lease or a distant leader can delay."""
+RENEWAL_BATCH_AGE_S = 0.01
+"""The maximum number of keep-alives that one read authorizes, and the maximum time between their
+arrivals, because they share its timeout."""
 
 LEASE_FORWARD_RETRY_S = 0.05
 """The delay between attempts to forward a keep-alive to the leader."""

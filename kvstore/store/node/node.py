@@ -96,7 +96,7 @@ class Node:
         )
         self.cluster: Membership = Membership(self, runtime, self.users)
         self.leases = LeaseCalls(self, runtime.core, runtime.loop, runtime.disk_monitor)
-        self.renewals = PendingRenewals(self, self.leases, self.users)
+        self.renewals = PendingRenewals(self, self.leases, self.users, runtime.core.rounds)
         self.maintenance: Maintenance = Maintenance(self, runtime, self.cluster.propagation)
         self.kv: KeyValues = KeyValues(self, runtime, self.users, self.maintenance.over_quota)
         self.status = StatusReports(self, runtime, self.kv.range)

@@ -218,7 +218,10 @@ class Users:
         await self._node.kv.read_async(check, linearizable=True)
 
     def check_renewals(self, renewals: _Renewals, done: Done[list[EtcdError | None]]) -> None:
-        """Passes the reason for denying each renewal, or None, to `done`. Linearizable."""
+        """Passes the reason for denying each renewal, or None, to `done`. Linearizable.
+
+        The caller may append to `renewals` until the next round starts (`ReadRounds.started`).
+        """
         self._node.kv.read(partial(_denials, renewals), done, linearizable=True, short=True)
 
     async def renewable(self, principal: Principal | None, lease_ids: Sequence[int]) -> list[int]:

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done, awaited
@@ -27,10 +27,11 @@ from kvstore.store.node.limits import (
     MAX_RENEWALS_PER_CALL,
     MAX_WAITING_READS,
     RENEWAL_BATCH,
-    RENEWAL_BATCH_WAIT_S,
+    RENEWAL_BATCH_AGE_S,
 )
 from kvstore.store.node.peer_rpc import MALFORMED_REQUEST, integers_of
 from kvstore.store.node.reads.queue import Caller
+from kvstore.store.node.reads.read_index import ReadRounds
 from kvstore.store.node.users import Users
 from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.auth.principal import unpack
@@ -61,6 +62,29 @@ class _Pending:
         self.revives = True
 
 
+class _Batch:
+    """The renewals that one linearizable read authorizes.
+
+    A renewal may join until the read's round starts. After that, the read could miss a permission
+    change that was acknowledged before the renewal arrived.
+    """
+
+    __slots__ = ("checks", "first", "rounds_started", "waiting")
+
+    def __init__(self, first: _Pending, rounds_started: int) -> None:
+        self.first = first
+        self.rounds_started = rounds_started
+        self.checks: list[tuple[Principal | None, int]] = []
+        self.waiting: list[tuple[_Pending, int, Caller, Done[int]]] = []
+
+    def admits(self, renewal: _Pending, rounds_started: int) -> bool:
+        return (
+            rounds_started == self.rounds_started
+            and len(self.checks) < RENEWAL_BATCH
+            and renewal.due - self.first.due < RENEWAL_BATCH_AGE_S
+        )
+
+
 class _WaitingTask:
     """A `Caller` that awaits `outcome`. Once it is canceled, it keeps nothing alive."""
 
@@ -82,12 +106,15 @@ class _WaitingTask:
 class PendingRenewals:
     """The renewals pending on this member, and the leader's handler for them."""
 
-    def __init__(self, node: ClusterMember, leases: LeaseCalls, users: Users) -> None:
+    def __init__(
+        self, node: ClusterMember, leases: LeaseCalls, users: Users, rounds: ReadRounds
+    ) -> None:
         self._peer_rpc = node.peer_rpc
         self._leases = leases
         self._users = users
         self._loop = asyncio.get_running_loop()
-        self._batcher = RenewalBatcher(leases, users)
+        self._rounds = rounds
+        self._batch: _Batch | None = None
         self._pending: dict[_Pending, None] = {}
         self._task: asyncio.Task[None] | None = None
         self.extending = leases.extending
@@ -134,7 +161,27 @@ class PendingRenewals:
             done(None, TOO_MANY_REQUESTS)
             return
         renewal = self._add((lease_id,), caller.principal, caller)
-        self._batcher.add(lease_id, caller, partial(self._pending.pop, renewal), done)
+        batch = self._batch
+        if batch is None or not batch.admits(renewal, self._rounds.started):
+            batch = self._batch = _Batch(renewal, self._rounds.started)
+        batch.checks.append((caller.principal, lease_id))
+        batch.waiting.append((renewal, lease_id, caller, done))
+        if renewal is batch.first:
+            self._users.check_renewals(batch.checks, partial(self._checked, batch))
+
+    def _checked(
+        self, batch: _Batch, denials: list[EtcdError | None] | None, error: EtcdError | None
+    ) -> None:
+        """Renews the leases of a batch that are permitted, and fails the other renewals."""
+        if batch is self._batch:
+            self._batch = None
+        for position, (renewal, lease_id, caller, done) in enumerate(batch.waiting):
+            del self._pending[renewal]
+            denial = error if denials is None else denials[position]
+            if denial is None and caller.deliverable:
+                self._leases.keep_alive(lease_id, done, permitted=True)
+            else:
+                done(None, denial or TOO_MANY_REQUESTS)
 
     def _add(
         self, lease_ids: Iterable[int], principal: Principal | None, caller: Caller | None
@@ -200,82 +247,3 @@ class PendingRenewals:
         renewable = await self._users.renewable(principal, valid)
         renewal = Renewal(renewable, permitted=True, revives=revives, wait=False)
         await awaited(partial(self._leases.renew, renewal))
-
-
-# ---- renewal batches ----------------------------------------------------------------------------
-# Authorizes and renews keep-alives in batches while authentication is enabled.
-#
-# A batch of any size costs one linearizable read and, on a follower, one RPC to the leader. As in
-# group commit, the renewals that arrive while a batch is in flight therefore form the next one. A
-# renewal never joins a batch whose read has been requested, because that read could miss a
-# permission change that was acknowledged before the renewal arrived.
-
-
-_Request: TypeAlias = "tuple[int, Caller, Callable[[], object], Done[int]]"
-"""The arguments of `RenewalBatcher.add`."""
-
-
-class RenewalBatcher:
-    """Collects the next batch, and starts it when the previous one is complete or overdue."""
-
-    def __init__(self, leases: LeaseCalls, users: Users) -> None:
-        self._leases = leases
-        self._users = users
-        self._next: list[_Request] = []
-        self._scheduled: asyncio.Handle | None = None
-        """The scheduled start of the next batch."""
-        self._batches = 0
-        """The number of batches that have started, which identifies the latest one."""
-        self._in_flight = 0
-        """The number of unfinished renewals in the latest batch. Earlier ones are overdue."""
-
-    def add(
-        self, lease_id: int, caller: Caller, on_checked: Callable[[], object], done: Done[int]
-    ) -> None:
-        """Queues a renewal. Calls `on_checked` after the permission check, whatever its result, and
-        then `done` with the TTL or the error."""
-        self._next.append((lease_id, caller, on_checked, done))
-        if len(self._next) >= RENEWAL_BATCH:
-            self._start()
-        elif self._scheduled is None:
-            loop = asyncio.get_running_loop()
-            if self._in_flight:
-                self._scheduled = loop.call_later(RENEWAL_BATCH_WAIT_S, self._start)
-            else:
-                self._scheduled = loop.call_soon(self._start)
-
-    def _start(self) -> None:
-        if self._scheduled is not None:
-            self._scheduled.cancel()
-            self._scheduled = None
-        batch, self._next = self._next, []
-        self._batches += 1
-        self._in_flight = len(batch)
-        renewals = [(caller.principal, lease_id) for lease_id, caller, _, _ in batch]
-        self._users.check_renewals(renewals, partial(self._checked, self._batches, batch))
-
-    def _checked(
-        self,
-        number: int,
-        batch: list[_Request],
-        denials: list[EtcdError | None] | None,
-        error: EtcdError | None,
-    ) -> None:
-        for position, (lease_id, caller, on_checked, done) in enumerate(batch):
-            on_checked()
-            denial = error if denials is None else denials[position]
-            if denial is None and caller.deliverable:
-                self._leases.keep_alive(
-                    lease_id, partial(self._finish, number, done), permitted=True
-                )
-            else:
-                self._finish(number, done, None, denial or TOO_MANY_REQUESTS)
-
-    def _finish(
-        self, number: int, done: Done[int], ttl_s: int | None, error: EtcdError | None
-    ) -> None:
-        done(ttl_s, error)
-        if number == self._batches:
-            self._in_flight -= 1
-            if self._next and not self._in_flight:
-                self._start()

@@ -69,6 +69,8 @@ class ReadRounds:
         self._confirmed: deque[tuple[int, list[_WaitingRead]]] = deque()
         self.confirmed_at = -_LONG_AGO_S
         """The start time of the last round that confirmed the current leader."""
+        self.started = 0
+        """The number of rounds that have started. Reads that see the same value share a round."""
         self.slow = 0
         """The number of overdue attempts and timed-out rounds."""
         self.failed = 0
@@ -111,6 +113,7 @@ class ReadRounds:
         if self._round is None and self._arrived and has_leader:
             self._round = _Round(self._arrived, now, self._wall_s())
             self._arrived = []
+            self.started += 1
             self._attempt(self._round, now)
 
     def _attempt(self, current: _Round, now: float) -> None:

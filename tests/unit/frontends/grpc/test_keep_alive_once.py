@@ -239,6 +239,26 @@ async def test_renewals_that_share_a_read_get_their_own_results(tmp_path: Path) 
 
 
 @on_loop
+async def test_renewal_shares_a_read_only_until_its_round_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, "a") as nodes:
+        (client,), token = await enable_auth(nodes)
+        users, batches = client.node.users, []
+        check = users.check_renewals
+        monkeypatch.setattr(users, "check_renewals", lambda *a: (batches.append(a[0]), check(*a)))
+        runtime = runtime_of(client.node)
+        runtime.core.jobs.paused = True  # The first read is confirmed, but does not complete.
+        client.send(1, {"token": token})
+        client.send(2, {"token": token})
+        runtime.loop.turn_now()
+        client.send(3, {"token": token})
+        runtime.core.jobs.paused = False
+        assert await collect(client, 3) == [0, 0, 0]
+        assert [[lease for _, lease in batch] for batch in batches] == [[1, 2], [3]]
+
+
+@on_loop
 async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b") as nodes:
         (leader, follower), token = await enable_auth(nodes)
