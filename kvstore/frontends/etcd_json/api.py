@@ -26,7 +26,7 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
-from kvstore.frontends.http.bodies import BodyTooLargeError, is_buffered, parse_body
+from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, take_buffered
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.messages import exempt_from_slow_log, make_response, start_stream
@@ -102,11 +102,10 @@ class EtcdJsonApi(HttpApi):
 
     async def _call(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
         method, caller = route.method, caller_of(request)
-        is_short = is_buffered(request, limits.BUFFERED_BYTES)
-        text = request.content.read_nowait() if is_short else b""
+        text = take_buffered(request, limits.BUFFERED_BYTES)
         if isinstance(method, BidiMethod):
-            return await self._stream(request, route, caller, text)
-        if is_short:
+            return await self._stream(request, route, caller, text or b"")
+        if text is not None:
             payload = _encoded(route.request, text)
         else:
             payload = await self._payload(route, await self._bodies.read(request, caller))

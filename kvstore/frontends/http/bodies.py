@@ -91,6 +91,12 @@ def is_buffered(request: web.Request, max_bytes: int) -> bool:
     return is_small and "Content-Encoding" not in request.headers and request.content.is_eof()
 
 
+def take_buffered(request: web.Request, max_bytes: int) -> bytes | None:
+    """Consumes and returns the body if it `is_buffered`, and otherwise returns None. Unlike after
+    `read_body`, the request cannot be handled again."""
+    return request.content.read_nowait() if is_buffered(request, max_bytes) else None
+
+
 async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
     """Yields the body in chunks as it is received, decompressing it if necessary."""
     content = request.content
