@@ -19,14 +19,14 @@ from kvstore.errors import CANCELED, PERMISSION_DENIED, Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.etcd_json.decoding import read
 from kvstore.frontends.etcd_json.encoding import chunks, write
-from kvstore.frontends.etcd_json.request import BodyReader, caller_of
+from kvstore.frontends.etcd_json.request import FLAT_OBJECT, BodyReader, caller_of
 from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, StreamMethod, UnaryMethod
 from kvstore.frontends.grpc.http2.messages import too_large
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
-from kvstore.frontends.http.bodies import BodyTooLargeError, is_buffered, parse_body
+from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, take_buffered
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.messages import exempt_from_slow_log, make_response, start_stream
@@ -101,10 +101,13 @@ class EtcdJsonApi(HttpApi):
         return await self._call(request, route)
 
     async def _call(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
-        method = route.method
-        payload = b""
-        caller = caller_of(request)
-        if not isinstance(method, BidiMethod):
+        method, caller = route.method, caller_of(request)
+        text = take_buffered(request, limits.BUFFERED_BYTES)
+        if isinstance(method, BidiMethod):
+            return await self._stream(request, route, caller, text or b"")
+        if text is not None:
+            payload = _encoded(route.request, text)
+        else:
             payload = await self._payload(route, await self._bodies.read(request, caller))
         if not isinstance(method, UnaryMethod):
             return await self._stream(request, route, caller, payload)
@@ -112,8 +115,7 @@ class EtcdJsonApi(HttpApi):
             await rule_out_disconnect(request)
         result = await self._calls.unary(method, payload, caller)
         if len(result) <= limits.CHUNK_BYTES:
-            text = write(route.response.FromString(result))
-            return _ok(request, text.encode())
+            return _ok(request, write(route.response.FromString(result)).encode())
         response = _ok(request, None)
         write_chunk = await start_stream(request, response)
         if isinstance(request.transport, FlowControl):
@@ -125,19 +127,20 @@ class EtcdJsonApi(HttpApi):
         return response
 
     async def _stream(
-        self, request: web.Request, route: JsonRoute, caller: CallerInfo, payload: bytes
+        self, request: web.Request, route: JsonRoute, caller: CallerInfo, data: bytes
     ) -> web.StreamResponse:
-        """Serves a streaming method with one JSON object per line. `payload` is the request of a
-        server-streaming method."""
+        """Serves a streaming method with one JSON object per line. `data` is the request of a
+        server-streaming method, or else the body if it has been read."""
         lines = _LineWriter(request, route.response)
         method = route.method
         try:
-            if isinstance(method, BidiMethod):
-                requests = self._payloads(route, self._bodies.objects(request, caller))
-                eager = is_buffered(request, limits.BUFFERED_BYTES)
-                await self._calls.session(method, requests, caller, lines.send, eager=eager)
+            if not isinstance(method, BidiMethod):
+                await self._calls.stream(cast("StreamMethod", method), data, caller, lines.send)
+            elif FLAT_OBJECT.fullmatch(data):
+                await self._calls.session(method, _encoded(route.request, data), caller, lines.send)
             else:
-                await self._calls.stream(cast("StreamMethod", method), payload, caller, lines.send)
+                requests = self._payloads(route, self._bodies.objects(request, caller, data))
+                await self._calls.session(method, requests, caller, lines.send)
         except EtcdError as error:
             detach(error)
             if lines.response is None:
