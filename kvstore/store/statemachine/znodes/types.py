@@ -85,7 +85,8 @@ class Acl(NamedTuple):
 
 SUPER: Final = (Identity("super", ""),)
 """The identities of a caller to which ACLs do not apply."""
-OPEN_ACL: Final = (Acl(31, "world", "anyone"),)
+OPEN_ACL: Final[tuple[Acl, ...]] = (Acl(31, "world", "anyone"),)
+"""It is compared by identity. Compiled code would copy it if its type had a fixed length."""
 READ_ACL: Final = (Acl(1, "world", "anyone"),)
 PUBLISHED_ACL: Final = (*READ_ACL, Acl(1, "digest", "kvstore-registry:published"))
 """Marks a node that the registry bridge publishes. A session's create replaces such a node."""
