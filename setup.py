@@ -35,7 +35,7 @@ COMPILED = {
     "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
-    "kvstore/store/statemachine/znodes": "commands paths payloads reads records transaction",
+    "kvstore/store/statemachine/znodes": "acls commands paths payloads reads records transaction",
     "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier loop member peer_rpc callbacks stages threads "
     "log_memory",

@@ -191,7 +191,8 @@ def _next_write(r: _Reader) -> tuple[int, Operation] | None:
 
 def _multi(r: _Reader) -> Multi:
     writes = r.items(len(r.frame), _next_write)
-    return Multi(tuple([each[0] for each in writes]), tuple([each[1] for each in writes]))
+    fields = tuple([each[0] for each in writes]), tuple([each[1] for each in writes])
+    return cast("Multi", new_tuple(Multi, fields))
 
 
 def _next_read(r: _Reader) -> GetData | GetChildren | None:

@@ -79,7 +79,10 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
     full = any(alarm == AlarmType.NOSPACE for _, alarm in pending.state.alarms)
     outcomes: list[Outcome] = []
     spent = work = staged_bytes = 0
-    for at, operations in enumerate(request.writes, 1):
+    transaction = TreeTransaction(
+        pending, keys, request.session_id, request.identities, request.time_ms
+    )
+    for at, operations in enumerate(request.writes):
         if staged_bytes >= WRITE_BYTES_MAX:
             break
         pending.finish_request()
@@ -87,15 +90,13 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
             spent = work = 0
             yield
         spent += len(operations)
-        transaction = TreeTransaction(
-            pending, keys, request.session_id, request.identities, request.time_ms
-        )
+        transaction.begin()
         code, results = yield from _execute(transaction, operations, full)
         work += transaction.work
         staged_bytes += transaction.staged_bytes
         if not code:
             for _ in transaction.store():
-                if at == len(request.writes):
+                if at + 1 == len(request.writes):
                     yield
         if pending.needs_response:
             outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
@@ -110,7 +111,7 @@ def _execute(
         if at and (at % _SLICE_OPERATIONS == 0 or transaction.work >= _SLICE_WORK):
             transaction.work = 0
             yield
-        if isinstance(operation, Delete):
+        if type(operation) is Delete:
             yield from transaction.repair_child_count(operation.path)
         try:
             results.append(transaction.execute(operation))
@@ -181,10 +182,11 @@ def _delete_ephemerals(pending: PendingState, keys: Keys, number: int) -> Job[No
     """Deletes any number of nodes in one revision, holding only a slice of them in memory."""
     prefix = keys.owned_by(number)
     last = b""
+    transaction = TreeTransaction(pending, keys, number, SUPER, 0)
     while True:
         revision = pending.reading_revision
         found = yield from live_keys(pending.txn, revision, prefix, _SLICE_OPERATIONS, last)
-        transaction = TreeTransaction(pending, keys, number, SUPER, 0)
+        transaction.begin()
         for last in found:
             transaction.delete_ephemeral(last, decoded_path(last[len(prefix) :]))
         yield from transaction.store()

@@ -7,6 +7,7 @@ arguments...].
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import msgpack
@@ -73,30 +74,32 @@ class CloseSession(NamedTuple):
 
 
 Request: TypeAlias = Writes | OpenSession | MoveSession | CloseSession
+_Table: TypeAlias = tuple[tuple[Any, list[str]], ...]
 
 # The position of a class in its tuple is persisted. Each letter is the type of a field: see
-# `_field`.
-_REQUESTS: Final = (
-    (Writes, "bqqqIO"),
-    (OpenSession, "bqiqb"),
-    (MoveSession, "bqiq"),
-    (CloseSession, "bqq"),
+# `_field`. Compiled code would allocate a letter each time that it indexes a string.
+_REQUESTS: Final[_Table] = (
+    (Writes, list("bqqqIO")),
+    (OpenSession, list("bqiqb")),
+    (MoveSession, list("bqiq")),
+    (CloseSession, list("bqq")),
 )
-_OPERATIONS: Final = (
-    (Create, "sdAiq"),
-    (Delete, "si"),
-    (SetData, "sdi"),
-    (SetAcl, "sAi"),
-    (Check, "si"),
-    (Reap, "s"),
-    (Import, "sdAqqiiiiqq"),
+_OPERATIONS: Final[_Table] = (
+    (Create, list("sdAiq")),
+    (Delete, list("si")),
+    (SetData, list("sdi")),
+    (SetAcl, list("sAi")),
+    (Check, list("si")),
+    (Reap, list("s")),
+    (Import, list("sdAqqiiiiqq")),
 )
 _SLICE_ITEMS: Final = 1024
 """The operations, ACL entries or results that are converted per slice."""
-_SLICE_BYTES: Final = 16 * 1024
-"""Larger results are unpacked one by one."""
-_HELD_OPERATIONS_MAX: Final = 16
-"""A held batch cannot yield, and each operation may read a node of a megabyte."""
+_SLICE_BYTES: Final = 8 * 1024
+"""Larger results are unpacked one by one, and larger payloads are not cached."""
+_CACHED_PAYLOADS: Final = 32
+_HELD_NODES_MAX: Final = 16
+"""A held batch cannot yield, and each node that it reads may have a megabyte."""
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
 }
@@ -105,16 +108,20 @@ _SET_ACL_START: Final = bytes((0x90 + 1 + len(SetAcl._fields), _TAGS[SetAcl]))
 
 
 def payload_weight(payload: bytes) -> int:
-    """Returns the number of keys that a payload counts as in a held batch, without decoding it.
+    """Returns the number of keys that a payload counts as in a held batch.
 
     An operation counts as one. The others that it may change, its index entry and counters, mostly
     share their pages with those of the neighboring operations. If there may be a SetAcl, each
     counts as 64, because it rewrites up to a megabyte that is not in the payload. The result is 0
-    if there are too many operations to hold.
+    if the operations read too many nodes to hold. A multi reads each of its nodes once.
     """
-    operations = payload[0] // ZNODE_KEYS_MAX
-    weight = 64 if _SET_ACL_START in payload else 1
-    return weight * operations if operations <= _HELD_OPERATIONS_MAX else 0
+    nodes = payload[0] // ZNODE_KEYS_MAX
+    if _SET_ACL_START in payload:
+        return 64 * nodes if nodes <= _HELD_NODES_MAX else 0
+    if _HELD_NODES_MAX < nodes <= 2 * _HELD_NODES_MAX and len(payload) <= _SLICE_BYTES:
+        writes = cast("Writes", _decode_small(payload)).writes
+        nodes = sum([len({each.path for each in operations}) for operations in writes])
+    return nodes if nodes <= _HELD_NODES_MAX else 0
 
 
 def write_payload(
@@ -176,9 +183,9 @@ def write_cost(operations: Sequence[Operation]) -> int:
     """Returns the bytes to charge to the quota; 0 if the write is allowed in a full store."""
     cost = 0
     for operation in operations:
-        if isinstance(operation, (Create, SetData, Import)):
+        if type(operation) is SetData or type(operation) is Create or type(operation) is Import:
             cost += len(operation.data or b"")
-        elif not isinstance(operation, SetAcl):
+        elif type(operation) is not SetAcl:
             continue
         cost += PUT_OVERHEAD_BYTES + len(operation.path)
     return cost
@@ -214,7 +221,17 @@ def _encode(
 
 
 def decode_payload(payload: bytes) -> Job[Request]:
-    """Decodes a payload. Raises CommandError if it is invalid."""
+    """Decodes a payload. Raises CommandError if it is invalid. Do not modify the result."""
+    return _decode_small(payload) if len(payload) <= _SLICE_BYTES else (yield from _decode(payload))
+
+
+@lru_cache(maxsize=_CACHED_PAYLOADS)
+def _decode_small(payload: bytes) -> Request:
+    """Is cached, because a member decodes a payload to validate, to weigh and to apply it."""
+    return run(_decode(payload))
+
+
+def _decode(payload: bytes) -> Job[Request]:
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(payload) + 16)
     unpacker.feed(payload[1:])
     unpack, unpack_header = unpacker.unpack, unpacker.read_array_header
@@ -244,7 +261,7 @@ def _item_count(operation: Any) -> int:
     return 1 + len(operation.acl) if kind is Create or kind is SetAcl or kind is Import else 1
 
 
-def _tagged(table: Sequence[tuple[Any, str]], array: Any) -> Any:
+def _tagged(table: _Table, array: Any) -> Any:
     values = _array(array)
     tag = values[0] if values else None
     if type(tag) is not int or not 0 <= tag < len(table):
@@ -253,7 +270,7 @@ def _tagged(table: Sequence[tuple[Any, str]], array: Any) -> Any:
     return _fields(kind, letters, values[1:])
 
 
-def _fields(kind: Any, letters: str, values: tuple[Any, ...]) -> Any:
+def _fields(kind: Any, letters: list[str], values: tuple[Any, ...]) -> Any:
     """Builds a named tuple from values that must match `letters` (see `_field`)."""
     if len(values) != len(letters):
         raise ValueError(f"expected the fields of {kind.__name__}: {values!r:.100}")
@@ -276,9 +293,9 @@ def _field(letter: str, value: Any) -> object:
     elif letter == "A":
         if value == OPEN_ACL and type(value[0][0]) is int:
             return OPEN_ACL
-        return tuple([_fields(Acl, "iss", _array(entry)) for entry in value])
+        return tuple([_fields(Acl, list("iss"), _array(entry)) for entry in value])
     elif letter == "I":
-        return [_fields(Identity, "ss", _array(entry)) for entry in value]
+        return [_fields(Identity, list("ss"), _array(entry)) for entry in value]
     else:
         is_valid = False
     if not is_valid:

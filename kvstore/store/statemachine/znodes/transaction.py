@@ -74,10 +74,15 @@ _SLICE_WRITES: Final = 256
 _SLICE_BYTES: Final = 512 * 1024
 _CACHED_ACL_BYTES: Final = 512
 _OK: Final = OpResult(0)
+# An enum member lookup costs as much as ten integer comparisons.
+_READ: Final = int(Perm.READ)
+_WRITE: Final = int(Perm.WRITE)
+_CREATE: Final = int(Perm.CREATE)
+_DELETE: Final = int(Perm.DELETE)
 
 
 class TreeTransaction:
-    """The uncommitted changes of one revision."""
+    """The uncommitted changes of one revision at a time."""
 
     def __init__(
         self,
@@ -96,7 +101,10 @@ class TreeTransaction:
         # Older versions log `x509` identities too, and ignore them.
         self._identities = [each for each in identities if each.scheme not in self._disabled]
         self._time_ms = time_ms
-        self._zxid = pending.revision + 1
+
+    def begin(self) -> None:
+        """Starts a write, and discards the previous one if it was not stored."""
+        self._zxid = self._pending.revision + 1
         self._owner_marked = False
         self.staged_bytes = 0
         """The size of the node values to store."""
@@ -114,20 +122,21 @@ class TreeTransaction:
         """The other puts and deletions (None), in the order of their events."""
 
     def execute(self, operation: Operation) -> OpResult:
-        """Executes an operation. After a ZnodeError, the transaction must be discarded."""
-        if isinstance(operation, Create):
-            return self._create(operation)
-        if isinstance(operation, SetData):
+        """Executes an operation. After a ZnodeError, the write must not be stored."""
+        # `isinstance` is slow if it fails.
+        if type(operation) is SetData:
             return self._set_data(operation)
-        if isinstance(operation, Delete):
+        if type(operation) is Create:
+            return self._create(operation)
+        if type(operation) is Delete:
             return self._delete(operation)
-        if isinstance(operation, Check):
+        if type(operation) is Check:
             return self._check(operation)
-        if isinstance(operation, SetAcl):
+        if type(operation) is SetAcl:
             return self._set_acl(operation)
-        if isinstance(operation, Reap):
+        if type(operation) is Reap:
             return self._reap(operation)
-        return self._import(operation)
+        return self._import(cast("Import", operation))
 
     def repair_child_count(self, path: str) -> Job[None]:
         """Resets a node's child count if an etcd client has deleted all its children.
@@ -159,7 +168,7 @@ class TreeTransaction:
             value = counters_value(counters) if exists else None
             writes.append((self._keys.counters(path), value, counters))
         size = 0
-        for at, (key, value, record) in enumerate(writes, 1):
+        for at, (key, value, record) in enumerate(writes):  # mypyc is slow with a start value.
             before = pending.newest(key)
             if value is not None:
                 pending.put(key, value, 0, before).decoded = record
@@ -169,7 +178,7 @@ class TreeTransaction:
                 pending.deletes += 1
                 pending.delete(key, before.lease)
             size += len(key) + len(value or b"")
-            if at % _SLICE_WRITES == 0 or size > _SLICE_BYTES:
+            if (at + 1) % _SLICE_WRITES == 0 or size > _SLICE_BYTES:
                 size = 0
                 yield
 
@@ -183,7 +192,7 @@ class TreeTransaction:
         acl = resolved(acl, self._identities, self._disabled)
         parent_path = parent_of(path)
         parent = self._existing(parent_path)
-        self._require(parent.acl, Perm.CREATE)
+        self._require(parent.acl, _CREATE)
         if flags in _SEQUENTIAL_MODES:
             path += str(self._counters_of(parent_path).sequence).zfill(10)
         if (old := self._node(path)) is not None:
@@ -209,7 +218,7 @@ class TreeTransaction:
         path = operation.path
         if "/" not in path or "\0" in path or path in BUILT_IN:
             raise ZnodeError(Code.BAD_ARGUMENTS)
-        self._require(self._existing(parent_of(path)).acl, Perm.DELETE)
+        self._require(self._existing(parent_of(path)).acl, _DELETE)
         node = self._existing(path)
         _next_version(node.version, operation.version)
         if self._counters_of(path).children:
@@ -220,7 +229,7 @@ class TreeTransaction:
     def _set_data(self, operation: SetData) -> OpResult:
         path = operation.path
         node = self._target(path).with_data(operation.data, self._zxid, self._time_ms)
-        self._require(node.acl, Perm.WRITE)
+        self._require(node.acl, _WRITE)
         node.version = _next_version(node.version, operation.version)
         self._put(path, node)
         return self._result(path, node)
@@ -239,7 +248,7 @@ class TreeTransaction:
 
     def _check(self, operation: Check) -> OpResult:
         node = self._target(operation.path)
-        self._require(node.acl, Perm.READ)
+        self._require(node.acl, _READ)
         _next_version(node.version, operation.version)
         return _OK
 

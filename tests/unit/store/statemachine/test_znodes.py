@@ -231,6 +231,30 @@ def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
         assert keys_named(bench.entry(payload, kind=CommandKind.ZNODES)) == weight
 
 
+@pytest.mark.parametrize(
+    ("writes", "weight"),
+    [
+        ([[Check("/a"), SetData("/a", b"")]] * 16, 16),
+        ([[Check("/a"), SetData("/b", b"")]] * 9, 0),
+        ([[SetData("/a", b"")]] * 17, 0),
+        ([[SetData("/a", b"")] * 33], 0),
+        ([[SetAcl("/a", OPEN_ACL)] * 17], 0),
+    ],
+)
+def test_an_entry_is_held_if_it_reads_few_nodes(writes: list[list[Operation]], weight: int) -> None:
+    payload = znodes.writes_payload(PREFIX, 0, 1, (), writes)
+    assert keys_named(new_bench().entry(payload, kind=CommandKind.ZNODES)) == weight
+
+
+def test_nodes_share_the_open_acl() -> None:
+    """Its checks are skipped by identity, which the compiled build could lose."""
+    assert znodes.resolved((znodes.Acl(31, "world", "anyone"),), ()) is OPEN_ACL
+    bench = new_bench()
+    bench.write(Create("/a"))
+    with bench.tree() as tree:
+        assert tree.read("/a", ()).acl is OPEN_ACL
+
+
 def test_long_entries_are_sliced_and_predict_only_their_final_revision(store: Store) -> None:
     bench = TreeBench(store)
     bench.open(1)
@@ -267,6 +291,7 @@ def test_a_small_entry_cannot_store_unlimited_bytes() -> None:
         assert (node.stat.aversion, node.data) == (17, bytes(10**6))
 
 
+@pytest.mark.patches
 def test_a_multi_evaluates_an_acl_once(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = new_bench()
     bench.write(Create("/a", acl=(znodes.Acl(1, "ip", "10.0.0.1"),)))
