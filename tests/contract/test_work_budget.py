@@ -910,6 +910,22 @@ def test_transaction_with_many_results(client: Client, keys: int, counts: bool) 
     assert [each["KV"]["Key"] for each in json.loads(client.body)["Results"]] == stored * 127
 
 
+@pytest.mark.parametrize(("keys", "counts"), [(12, True), nightly(128, False)])
+@pytest.mark.parametrize("small_keys", [0, 128])
+def test_tree_of_large_values(client: Client, small_keys: int, keys: int, counts: bool) -> None:
+    """Pages grow while the values are small."""
+    prefix = new_name()
+    sets = [{"KV": {"Verb": "set", "Key": f"{prefix}/a{at:03}"}} for at in range(small_keys)]
+    assert client.consul("txn", sets)
+    for at in range(keys):
+        assert client.consul(f"kv/{prefix}/b{at:03}", bytes([at]) * 512 * 1024)
+    with client.within_budget(counts=counts):
+        assert client.consul("txn", [{"KV": {"Verb": "get-tree", "Key": prefix}}])
+    values = [each["KV"]["Value"] for each in json.loads(client.body)["Results"]]
+    assert [base64.b64decode(each)[0] for each in values[small_keys:]] == list(range(keys))
+    assert client.consul("txn", [{"KV": {"Verb": "delete-tree", "Key": prefix}}])
+
+
 @sized("counts", True, False)
 def test_repetitions_in_a_query_template(client: Client, counts: bool) -> None:
     """Consul rejects an invalid query with status 500."""

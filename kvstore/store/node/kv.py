@@ -31,6 +31,7 @@ from kvstore.store.node.users import Users, is_denied
 from kvstore.store.statemachine import MEMBER, Change, Job, Principal, StateView
 from kvstore.store.statemachine.batch import largest, with_final_ttls
 from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
+from kvstore.store.statemachine.limits import SLICE_BYTES
 from kvstore.store.statemachine.quota import batch_cost
 from kvstore.store.statemachine.reads.ranges import RangeResult
 
@@ -303,10 +304,16 @@ async def range_chunks(
     revision, result = await _page(kv, part, caller, linearizable=not request.serializable)
     part.revision = request.revision if request.revision > 0 else revision
     total, returned = result.count, result.returned
-    while result.more and not 0 < limit <= returned:
+    while True:
+        size = _next_size(size, sum(map(len, result.chunks)), max_bytes)
+        # The number of keys was chosen from the previous values, so there can be too many to join.
+        while sum(map(len, result.chunks)) > SLICE_BYTES:
+            yield revision, result.chunks.pop(0), False
+            await asyncio.sleep(0)
+        if not result.more or 0 < limit <= returned:
+            break
         yield revision, _without_totals(result), False
         part.key = result.last_key + b"\x00"
-        size = _next_size(size, sum(map(len, result.chunks)), max_bytes)
         part.limit = min(size, limit - returned) if limit > 0 else size
         _, result = await _page(kv, part, caller, linearizable=False)
         returned += result.returned
