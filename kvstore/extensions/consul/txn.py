@@ -46,10 +46,15 @@ from kvstore.store.statemachine.auth.acl import Access
 
 _PART_BYTES: Final = 2048
 _FAILED: Final = "Failed to parse body"
-_GETS_BODY: Final = (
+_READS_BODY: Final = (
     b'{"Results":[{"KV":%b}],"Errors":null,"Index":%d,"LastContact":0,"KnownLeader":true}'
 )
 _OBJECTS: Final = {"Node": TXN_NODE, "Service": TXN_SERVICE, "Check": TXN_CHECK}
+_NAMES: Final = {
+    spelling: name
+    for name in (*_OBJECTS, "KV", "Verb", "Key", "Value", "Flags", "Index", "Session")
+    for spelling in (name, name.lower())
+}
 
 
 class TxnEndpoint:
@@ -57,30 +62,43 @@ class TxnEndpoint:
 
     def __init__(self, context: ServerContext, store: KeyStore, view: ConsulView) -> None:
         self._context = context
+        self._node = context.node
         self._store = store
         self._view = view
         self.routes = {("PUT", "txn"): self.run}
 
     async def run(self, req: ConsulRequest, *, may_retry: bool = True) -> ConsulResult:
-        """Runs the operations. If any fails, responds with 409 and all errors.
-
-        That includes denials, so one by an outdated authentication state is retried here.
-        """
-        node = self._context.node
-        auth = node.users.state
-        items = time_sliced(_operation_list(await req.json(_FAILED)))
-        operations = [each async for item in items for each in read_operations([item])]
+        """Runs the operations. If any fails, responds with 409 and all errors."""
+        body = await req.json(_FAILED)
+        if len(await req.body()) <= limits.TXN_INLINE_BYTES_MAX:
+            operations = read_operations(body)
+        else:
+            items = time_sliced(_operation_list(body))
+            operations = [each async for item in items for each in read_operations([item])]
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
+        reads = [op for op in operations if isinstance(op, KvOperation) and op.verb in READING]
+        caught_up = len(reads) == len(operations) and await self._store.prepare_reads(reads)
+        if caught_up and not req.has("pretty") and (rows := self._store.indexed_reads(reads)):
+            return ConsulResult(body=_READS_BODY % (b'},{"KV":'.join(rows), self._node.revision))
+        return await self._evaluate(req, operations, caught_up, may_retry)
+
+    async def _evaluate(
+        self,
+        req: ConsulRequest,
+        operations: Sequence[KvOperation | ObjectOperation],
+        caught_up: bool,
+        may_retry: bool,
+    ) -> ConsulResult:
+        """Runs any operations. A denial is one of the errors in a 409 response, so one by an
+        outdated authentication state is retried here."""
+        auth = self._node.users.state
         keys = [(at, each) for at, each in enumerate(operations) if isinstance(each, KvOperation)]
         if any(each.verb == "lock" for _, each in keys):
             await rule_out_disconnect(req.request)
         others = [
             (at, each) for at, each in enumerate(operations) if isinstance(each, ObjectOperation)
         ]
-        on_keys = [each for _, each in keys]
-        if not (others or req.has("pretty")) and (rows := await self._store.indexed_gets(on_keys)):
-            return ConsulResult(body=_GETS_BODY % (b'},{"KV":'.join(rows), node.revision))
         for _, each in others:
             note_change(
                 action=each.verb,
@@ -92,7 +110,9 @@ class TxnEndpoint:
                 check_status=each.fields.get("Status"),
             )
         catalog_ops = CatalogOperations(self._context, self._view, others) if others else None
-        revision, outcome = await self._store.change(on_keys, catalog_ops)
+        revision, outcome = await self._store.change(
+            [each for _, each in keys], catalog_ops, caught_up=caught_up
+        )
         failed = [(keys[position][0], reason) for position, reason in outcome.errors]
         objects: list[tuple[int, Any]] = []
         if catalog_ops is not None:
@@ -104,7 +124,7 @@ class TxnEndpoint:
                 ]
                 await catalog_ops.finish()
         denied = any(isinstance(reason, DeniedError) for _, reason in failed)
-        if denied and may_retry and await node.users.is_outdated(auth):
+        if denied and may_retry and await self._node.users.is_outdated(auth):
             note_retry()
             return await self.run(req, may_retry=False)
         if failed:
@@ -171,29 +191,27 @@ def read_operations(body: Any) -> list[KvOperation | ObjectOperation]:
     """Parses a list of operations. Raises `ApiError` if it is invalid or too long."""
     operations: list[KvOperation | ObjectOperation] = []
     for each in _operation_list(body):
-        kinds = {
-            kind.lower(): fields for kind, fields in _object(each).items() if fields is not None
-        }
-        if "kv" in kinds:
-            operations.append(_operation(_object(kinds["kv"])))
+        kinds = _fields(each)
+        if "KV" in kinds:
+            operations.append(_operation(_fields(kinds["KV"])))
             if len(kinds) == 1:
                 continue
         for kind, schema in _OBJECTS.items():
-            if kind.lower() in kinds:
-                fields = read(schema, kinds[kind.lower()])
+            if kind in kinds:
+                fields = read(schema, kinds[kind])
                 target = fields.get(kind, {})
                 node = fields.get("Node", "") if kind == "Service" else target.get("Node", "")
                 operations.append(ObjectOperation(kind, fields.get("Verb", ""), node, target))
     return operations
 
 
-def _operation(raw: dict[str, Any]) -> KvOperation:
-    fields = {name.lower(): value for name, value in raw.items()}
+def _operation(fields: dict[str, Any]) -> KvOperation:
+    text = _field(fields, "Value", "")
     try:
-        value = binascii.a2b_base64(_field(str, fields, "Value"), strict_mode=True)
+        value = binascii.a2b_base64(text, strict_mode=True) if text else b""
     except (binascii.Error, ValueError) as error:
         raise _parse_error(f"Value is not valid base64: {error}") from None
-    key = _field(str, fields, "Key")
+    key = _field(fields, "Key", "")
     if len(value) > limits.VALUE_BYTES_MAX:
         raise ApiError(
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
@@ -201,29 +219,34 @@ def _operation(raw: dict[str, Any]) -> KvOperation:
             f"({len(value)} > {limits.VALUE_BYTES_MAX} bytes)",
         )
     return KvOperation(
-        _field(str, fields, "Verb"),
+        _field(fields, "Verb", ""),
         bytes_of(key),
         value,
-        _field(int, fields, "Flags"),
-        _field(int, fields, "Index"),
-        _field(str, fields, "Session"),
+        _field(fields, "Flags", 0),
+        _field(fields, "Index", 0),
+        _field(fields, "Session", ""),
     )
 
 
-def _field(kind: type[Any], fields: dict[str, Any], name: str) -> Any:
-    """Returns a field, or its type's zero value if it is omitted."""
-    value = fields.get(name.lower())
+def _field(fields: dict[str, Any], name: str, default: Any) -> Any:
+    """Returns a field that must have the type of its default."""
+    value = fields.get(name)
     if value is None:
-        return kind()
-    if type(value) is not kind or (type(value) is int and not 0 <= value < 1 << 64):
+        return default
+    if type(value) is not type(default) or (type(value) is int and not 0 <= value < 1 << 64):
         raise _parse_error(f"invalid {name}: {value!r:.100}")
     return value
 
 
-def _object(value: Any) -> dict[str, Any]:
+def _fields(value: Any) -> dict[str, Any]:
+    """Returns an object's non-null fields under their canonical names, or "" if unknown."""
     if not isinstance(value, dict):
         raise _parse_error("each operation must be an object")
-    return value
+    return {
+        _NAMES.get(name) or _NAMES.get(name.lower(), ""): each
+        for name, each in value.items()
+        if each is not None
+    }
 
 
 def _parse_error(reason: str) -> ApiError:

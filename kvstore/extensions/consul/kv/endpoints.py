@@ -88,9 +88,6 @@ class KvEndpoints:
             revision, entries, _ = await self._store.tree(prefix, take)
             if not entries:
                 return revision, MISSING
-            if sum(len(each.value) + 100 for each in entries) <= limits.PAGE_BYTES:
-                body = json_body([each.to_json() for each in entries], pretty=req.has("pretty"))
-                return revision, ConsulResult(body=SharedBody(body))
             rows = [entry.to_json() async for entry in time_sliced(entries)]
             return revision, ConsulResult(body=await serialize(rows, pretty=req.has("pretty")))
 

@@ -25,6 +25,7 @@ from kvstore.extensions.consul.model.keys import (
     LOCKS,
     NOTES,
     SESSIONS,
+    StoredEntry,
     StoredValue,
     assemble_entry,
     prefix_end,
@@ -143,17 +144,20 @@ class KeyIndex:
             return self._node.revision, values
         return await read_values(self._node, keys, stale=True)
 
+    def stored(self, key: bytes) -> StoredEntry | None:
+        """Returns a Consul key, assembled from its value, its note and its lock."""
+        name = key[len(self._prefix) :]
+        values = self.values([key, NOTES + name, LOCKS + name])
+        return None if values is None else assemble_entry(name, values[0], values[1], values[2])
+
     def row(self, key: bytes) -> KeyRow | None:
         """Returns the same object until the value, its note or its lock changes."""
         if (row := self._rows.get(key)) is not None:
             return row
         if key not in self._pairs:
             return _ABSENT if self.ready else None
-        name = key[len(self._prefix) :]
-        if (values := self.values([key, NOTES + name, LOCKS + name])) is None:
+        if (stored := self.stored(key)) is None or (entry := stored.entry) is None:
             return None
-        entry = assemble_entry(name, values[0], values[1], values[2]).entry
-        assert entry is not None
         row = self._rows[key] = KeyRow(json_body(entry.to_json(), pretty=False), entry.modified)
         self.rendered_bytes += len(row.text)
         return row

@@ -106,7 +106,7 @@ class PendingKeys:
             try:
                 for entry in VERBS[operation.verb](self, operation):
                     if entry is not None:
-                        results.append((position, entry, operation.verb in _RETURNS_VALUE))
+                        results.append((position, entry, operation.verb in RETURNS_VALUE))
                     yield
             except PreconditionError as error:
                 errors.append((position, error.with_traceback(None)))
@@ -314,8 +314,8 @@ VERBS: Final[Mapping[str, Verb]] = {
 }
 TREES: Final = frozenset(("get-tree", "delete-tree"))
 """Operations whose key is a prefix."""
-_RETURNS_VALUE: Final = frozenset(("get", "get-or-empty", "get-tree"))
-READING: Final = _RETURNS_VALUE | {"check-index", "check-session", "check-not-exists"}
+RETURNS_VALUE: Final = frozenset(("get", "get-or-empty", "get-tree"))
+READING: Final = RETURNS_VALUE | {"check-index", "check-session", "check-not-exists"}
 
 
 def _quoted(key: bytes) -> str:

@@ -20,7 +20,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint
@@ -28,11 +28,19 @@ from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import joined
-from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, bytes_of, to_api_error
+from kvstore.extensions.consul.http.response import (
+    ConsulResult,
+    SharedBody,
+    bytes_of,
+    json_body,
+    to_api_error,
+)
 from kvstore.extensions.consul.kv.index import KeyIndex
 from kvstore.extensions.consul.kv.operations import (
     READING,
+    RETURNS_VALUE,
     TREES,
+    VERBS,
     DeniedError,
     KvOperation,
     KvOutcome,
@@ -74,7 +82,6 @@ from kvstore.pb.rpc_pb2 import (
     Compare,
     PutRequest,
     RangeRequest,
-    RangeResponse,
     TxnRequest,
 )
 from kvstore.registry.interface import PRINCIPAL, ConflictError, WritePath
@@ -132,11 +139,45 @@ class KeyStore:
         self._prefix = kv_prefix(context)
         self._delays = delays
         self.index = KeyIndex(context.node, self._prefix)
-        self.linearize = context.node.linearize
+        self._readers: list[asyncio.Future[EtcdError | None]] = []
+        """The callers of `linearize` whose round has not started."""
+        self._round: asyncio.Task[None] | None = None
         self._bytes_in_use = 0
         """Total bytes held by prefix reads in progress."""
 
     # ---- reading ---------------------------------------------------------------------------
+
+    async def linearize(self) -> None:
+        """Like `Node.linearize`, but concurrent callers share fewer read rounds."""
+        if not self._readers:
+            self._round = asyncio.create_task(self._run_round(self._round))
+        self._readers.append(outcome := asyncio.get_running_loop().create_future())
+        if (error := await outcome) is not None:
+            raise EtcdError(error.code, error.message, outcome_known=error.outcome_known)
+
+    async def _run_round(self, previous: asyncio.Task[None] | None) -> None:
+        """Starts a read round once readers stop arriving. A round costs the cluster as much as
+        several requests, and one that started at once would miss the clients of the previous one.
+
+        With 32 clients, a round serves 16 reads instead of 8, and `txn-get` takes about 1.1 times
+        the CPU time without this on a two-core host.
+        """
+        if previous is not None and not previous.done():
+            await asyncio.wait([previous], timeout=limits.PREVIOUS_ROUND_WAIT_S)
+        seen = 1
+        for _ in range(limits.ROUND_DELAY_ITERATIONS):
+            if len(self._readers) > seen:
+                seen = len(self._readers)
+                await asyncio.sleep(0)
+        failure: EtcdError | None = None
+        readers, self._readers = self._readers, []
+        try:
+            await self._node.linearize()
+        except EtcdError as error:
+            failure = error.with_traceback(None)
+        for each in readers:
+            if not each.done():
+                each.set_result(failure)
 
     def scope(self, key: bytes, *, tree: bool) -> Ranges:
         """Returns the ranges to watch for changes to a key or, with `tree`, a prefix."""
@@ -170,10 +211,6 @@ class KeyStore:
         ):
             return _ANY_KEY
         return lambda key: is_record_visible(permissions, "key", key[cut:], key)
-
-    def _readable(self, kvs: Sequence[Any]) -> Sequence[Any]:
-        may_read = self._may_read()
-        return [kv for kv in kvs if may_read(kv.key)]
 
     @contextmanager
     def read_budget(self) -> Iterator[ChargeBytes]:
@@ -232,29 +269,46 @@ class KeyStore:
             charge(sum(map(len, texts)))
             return revision, ConsulResult(body=await joined(texts, pretty=False))
 
-    async def indexed_gets(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
-        """Runs a transaction that only gets a few keys or trees, and returns the JSON of its
-        results at the member's revision. Returns None if it needs `change`, as all failures do."""
-        only_gets = all(each.key and each.verb in ("get", "get-tree") for each in operations)
-        if not (only_gets and self._rendered(operations)):
-            return None
+    async def prepare_reads(self, operations: Sequence[KvOperation]) -> bool:
+        """Catches up for a read-only transaction. Returns False at once if it is denied."""
+        if self._denied(operations):
+            return False
         self._note(operations, None, denied=False)
         await self.linearize()
-        return self._rendered(operations)
+        return True
 
-    def _rendered(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
-        """Like `indexed_gets`, for the local state."""
-        keys: list[bytes] = []
-        for each in operations:
-            key = self._prefix + each.key
-            found = [key] if each.verb == "get" else self.index.under(key)
-            if found is None or len(keys) + len(found) > limits.TXN_OPERATIONS_MAX:
-                return None
-            keys += found
-        if self._denied(operations) or not all(map(self._may_read(), keys)):
+    def indexed_reads(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
+        """Runs a read-only transaction on the index, and returns the JSON of its results. Returns
+        None if it needs `change`, because it fails, has hidden results or takes long."""
+        if self._denied(operations):
             return None
-        texts = [row.text for key in keys if (row := self.index.row(key)) is not None and row.text]
-        return texts if len(texts) == len(keys) else None
+        index, may_read = self.index, self._may_read()
+        texts: list[bytes] = []
+        rendered_max = index.rendered_bytes + limits.PAGE_BYTES
+        for each in operations:
+            start = self._prefix + each.key
+            keys = index.under(start) if each.verb == "get-tree" else [start] if each.key else None
+            if keys is None or len(texts) + len(keys) > limits.TXN_INDEXED_KEYS_MAX:
+                return None
+            for key in keys:
+                text = self._indexed_result(each, key) if may_read(key) else None
+                if text is None or index.rendered_bytes > rendered_max:
+                    return None
+                if text:
+                    texts.append(text)
+        return texts if sum(map(len, texts)) <= limits.JOINED_INLINE_BYTES_MAX else None
+
+    def _indexed_result(self, op: KvOperation, key: bytes) -> bytes | None:
+        """Returns the JSON of a read of one key, which is empty if the read has no result."""
+        if op.verb in RETURNS_VALUE and (row := self.index.row(key)) is not None and row.text:
+            return row.text
+        if (stored := self.index.stored(key)) is None:
+            return None
+        try:
+            entry = next(iter(VERBS[op.verb](PendingKeys({op.key: stored}, {}, bool), op)), None)
+        except PreconditionError:
+            return None
+        return b"" if entry is None else json_body(entry.to_json(with_value=False), pretty=False)
 
     async def key(self, key: bytes) -> ReadResult:
         """Reads one key from the local state. The result is empty if it does not exist."""
@@ -273,21 +327,8 @@ class KeyStore:
 
     async def tree(self, prefix: bytes, charge: ChargeBytes) -> ReadResult:
         """Returns the local entries with a prefix that the client may read, sorted by key."""
-        job = partial(_small_tree, _parts(self._prefix, prefix))
-        revision, bodies = await self._node.kv.read_async(job, linearizable=False)
-        if bodies is None:
-            _, found = await self._tree(prefix, charge, revision=revision)
-        else:
-            charge(sum(map(len, bodies)))
-            values, notes, locks = (RangeResponse.FromString(each).kvs for each in bodies)
-            others, found = {kv.key: stored_value(kv) for kv in (*notes, *locks)}, {}
-            for kv in self._readable(values):
-                key = kv.key[len(self._prefix) :]
-                note, lock = others.get(NOTES + key), others.get(LOCKS + key)
-                found[key] = assemble_entry(key, stored_value(kv), note, lock)
-        return ReadResult(
-            revision, [each.entry for each in found.values() if each.entry is not None]
-        )
+        revision, found = await self._tree(prefix, charge)
+        return ReadResult(revision, [each.entry for each in found.values() if each.entry])
 
     async def names(self, prefix: bytes, separator: bytes) -> tuple[int, list[bytes]]:
         """Returns the local revision and the readable keys with a prefix. With a `separator`, they
@@ -322,15 +363,16 @@ class KeyStore:
         notes: dict[bytes, StoredValue] | None = None
         locks: dict[bytes, StoredValue] = {}
         at = revision
-        cut = len(self._prefix)
-        start = self._prefix + prefix
-        async for newest, kvs in read_pages(self._node, start, charge, revision=revision):
+        async for newest, kvs in read_pages(
+            self._node, self._prefix + prefix, charge, revision=revision
+        ):
             at = revision or newest
             if notes is None:
                 notes = await self._read_auxiliary(NOTES, prefix, charge, at)
                 locks = await self._read_auxiliary(LOCKS, prefix, charge, at)
-            for kv in self._readable(kvs):
-                key = kv.key[cut:]
+            may_read = self._may_read()
+            for kv in [each for each in kvs if may_read(each.key)]:
+                key = kv.key.removeprefix(self._prefix)
                 found[key] = assemble_entry(key, stored_value(kv), notes.get(key), locks.get(key))
         return at, found
 
@@ -345,12 +387,16 @@ class KeyStore:
     # ---- writing -------------------------------------------------------------------------
 
     async def change(
-        self, operations: Sequence[KvOperation], extra: ExtraOperations | None = None
+        self,
+        operations: Sequence[KvOperation],
+        extra: ExtraOperations | None = None,
+        *,
+        caught_up: bool = False,
     ) -> tuple[int, KvOutcome]:
         """Runs the operations atomically and returns the revision and the outcome.
 
         `extra` holds further operations to commit in the same transaction. In the results, the
-        revision is still `PENDING`.
+        revision is still `PENDING`. `caught_up` is the result of `prepare_reads`.
         """
         auth = self._node.users.state
         denied = self._denied(operations)
@@ -368,7 +414,9 @@ class KeyStore:
             if "lock" in verbs and not linearizable:
                 term = self._node.cluster.caught_up_term()
                 linearizable = not term
-            revision, pending = await self._read_state(operations, stale=not linearizable)
+            if linearizable and not caught_up:
+                await self._node.linearize()
+            revision, pending = await self._read_state(operations)
             # The read may have caught up with a change to users.
             if self._node.users.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
@@ -447,12 +495,8 @@ class KeyStore:
                 denied.append((position, DeniedError(to_api_error(error).text)))
         return denied
 
-    async def _read_state(
-        self, operations: Sequence[KvOperation], *, stale: bool
-    ) -> tuple[int, PendingKeys]:
-        """Reads all the state that the operations refer to."""
-        if not stale:
-            await self.linearize()
+    async def _read_state(self, operations: Sequence[KvOperation]) -> tuple[int, PendingKeys]:
+        """Reads all the local state that the operations refer to."""
         keys = {each.key: None for each in operations if each.verb not in TREES}
         sessions = {each.session: None for each in operations if each.verb == "lock"}
         cleared = {each.key: None for each in operations if each.verb == "delete-tree"}
@@ -505,20 +549,6 @@ class KeyStore:
 
 def _parts(prefix: bytes, key: bytes) -> list[bytes]:
     return [prefix + key, NOTES + key, LOCKS + key]
-
-
-def _small_tree(prefixes: Sequence[bytes], view: StateView) -> Job[tuple[int, list[bytes] | None]]:
-    """Reads the keys under each prefix, unless there are too many for one page."""
-    bodies = []
-    for each in prefixes:
-        request = RangeRequest(
-            key=each, range_end=prefix_end(each), limit=limits.INLINE_READ_KEYS_MAX
-        )
-        result = yield from view.range(request)
-        if result.more:
-            return view.revision, None
-        bodies.append(result.body)
-    return view.revision, bodies
 
 
 def _first_keys(

@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.extensions.consul.app import make_app
+from kvstore.extensions.consul.kv.operations import READING
 from kvstore.extensions.consul.kv.store import KeyStore
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
@@ -163,25 +164,28 @@ async def test_key_that_is_created_and_deleted_has_a_valid_index(tmp_path: Path)
 
 @pytest.mark.patches
 @on_loop
-async def test_gets_from_the_index_match_the_general_path(tmp_path: Path) -> None:
+async def test_reads_from_the_index_match_the_general_path(tmp_path: Path) -> None:
     rng, keys = random.Random(76), ["a", "a/b", "a/c", 'é"<', "z"]
-    from_index, indexed_gets = [], KeyStore.indexed_gets
+    from_index, indexed_reads = set(), KeyStore.indexed_reads
 
-    async def recorded(store: KeyStore, operations: Any) -> list[bytes] | None:
-        from_index.append(await indexed_gets(store, operations))
-        return from_index[-1]
+    def recorded(store: KeyStore, operations: Any) -> list[bytes] | None:
+        rows = indexed_reads(store, operations)
+        from_index.update([each.verb for each in operations] if rows else [None])
+        return rows
 
     async with http_frontends(tmp_path, make_app) as frontends:
         await txn(frontends, *(kv("set", key, b"first") for key in keys))
-        for _ in range(15):
-            value = rng.choice((b"", b"v", b"w", bytes(20_000)))
-            verb = rng.choice(("set", "set", "set", "delete"))
-            await txn(frontends, kv(verb, rng.choice(keys), value, Flags=rng.choice((0, 2**63))))
-            gets = [kv(rng.choice(("get", "get-tree")), key) for key in rng.sample([*keys, ""], 2)]
-            with patch.object(KeyStore, "indexed_gets", recorded):
-                response = await frontends.put("/v1/txn", json=gets)
-            with patch.object(KeyStore, "indexed_gets", return_value=None):
-                expected = await frontends.put("/v1/txn", json=gets)
-            assert (response.status, response.body) == (expected.status, expected.body)
-    assert any(from_index)
-    assert None in from_index
+        for number, verb in enumerate([*sorted(READING) * 2, "get"]):
+            value = bytes(20_000) if number == 2 * len(READING) else rng.choice((b"", b"v"))
+            written, deleted = rng.sample(keys, 2)
+            put = kv("set", written, value, Flags=rng.choice((0, 2**63)))
+            (result,) = (await txn(frontends, put, kv("delete", deleted)))["Results"]
+            fields = {"Index": result["KV"]["ModifyIndex"], "Flags": 7}
+            for key in (written, deleted):
+                reads = [kv(verb, key, **fields), kv("get-tree", rng.choice(("a", "")))]
+                with patch.object(KeyStore, "indexed_reads", recorded):
+                    response = await frontends.put("/v1/txn", json=reads)
+                with patch.object(KeyStore, "indexed_reads", return_value=None):
+                    expected = await frontends.put("/v1/txn", json=reads)
+                assert (response.status, response.body) == (expected.status, expected.body)
+    assert from_index == {*READING, None}

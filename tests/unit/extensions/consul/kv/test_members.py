@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from kvstore.errors import TIMEOUT
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
@@ -90,3 +92,34 @@ async def test_a_deposed_leader_does_not_miss_a_lock_delay(tmp_path: Path) -> No
         assert len(runtime_of(old).core.proposals) >= 2
         world.nodes.network.cuts.clear()
         assert await locks == [False, True]
+
+
+@pytest.mark.patches
+@on_loop
+async def test_a_read_does_not_share_a_round_that_has_started(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path) as api:
+        node = (await api.opened.world.leader()).node
+        await put_key(api, "kv/a")
+        rounds: list[asyncio.Future[None]] = []
+
+        def linearize() -> asyncio.Future[None]:
+            rounds.append(asyncio.get_running_loop().create_future())
+            return rounds[-1]
+
+        def read() -> asyncio.Task[Any]:
+            body = [{"KV": {"Verb": "get", "Key": "a"}}]
+            return asyncio.create_task(api.request("PUT", "txn", body))
+
+        with monkeypatch.context() as patch:
+            patch.setattr(node, "linearize", linearize)
+            first = read()
+            await until_async(lambda: len(rounds) == 1)
+            others = [read() for _ in range(3)]
+            await until_async(lambda: len(rounds) == 2)  # although the first has not ended
+            rounds[0].set_result(None)
+            assert (await first).status == 200
+            rounds[1].set_exception(TIMEOUT)
+            assert [each.status for each in await asyncio.gather(*others)] == [500] * 3
+            assert len(rounds) == 2
