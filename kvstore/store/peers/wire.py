@@ -193,7 +193,7 @@ class FrameReader:
             body = start + _HEAD_BYTES
             if len(buffer) < body + size_bytes:
                 break
-            packed = bytes(buffer[body : body + size_bytes])
+            packed = bytes(memoryview(buffer)[body : body + size_bytes])
             if buffer[start + _LENGTH_BYTES : body] != _checksum(length, packed):
                 raise FrameError("frame checksum mismatch")
             start = body + size_bytes

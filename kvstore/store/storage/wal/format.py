@@ -164,9 +164,9 @@ def _header_of(fields: list[Any]) -> SegmentHeader:
 
 def build_record(chain: int, kind: int, first: int, last: int, payload: bytes) -> tuple[bytes, int]:
     """Encodes a record. Returns it and the new chained CRC."""
-    record = RECORD.pack(len(payload), kind, first, last) + payload
-    chain = _extend(chain, record)
-    return record + chain.to_bytes(4, "big"), chain
+    head = RECORD.pack(len(payload), kind, first, last)
+    chain = _extend(_extend(chain, head), payload)
+    return b"".join((head, payload, chain.to_bytes(4, "big"))), chain
 
 
 def build_batch(records: bytes, *, crc: int, seed: int, position: int, synced: int) -> bytes:

@@ -258,36 +258,40 @@ class Wal:
         no I/O, and takes about 0.2 µs per entry.
         """
         chain = previous = self._chain
-        records = b""
+        records: list[bytes] = []
+        size_bytes = 0
         positions: list[tuple[int, int, int, int]] = []
         if hard_state is not None:
             payload = self._pack(hard_state)
             commit = hard_state.commit
-            records, chain = build_record(chain, RecordKind.HARD_STATE, commit, commit, payload)
+            record, chain = build_record(chain, RecordKind.HARD_STATE, commit, commit, payload)
+            records, size_bytes = [record], len(record)
             self._hard_state = hard_state
-            self._marks.add(0, len(records))
+            self._marks.add(0, size_bytes)
         if entries:
             first, last = entries[0].index, entries[-1].index
             assert last - first + 1 == len(entries), (first, last, len(entries))
             assert 0 < first <= self._last[0] + 1, (first, self._last)
             for group, payload in self._split(entries):
                 first, last = group[0].index, group[-1].index
-                positions.append((first, last, len(records), chain))
+                positions.append((first, last, size_bytes, chain))
                 record, chain = build_record(chain, RecordKind.ENTRIES, first, last, payload)
-                records = records + record if records else record
+                records.append(record)
+                size_bytes += len(record)
                 self._marks.add(first, len(record))
             self._last = (last, entries[-1].term)
         self._chain = chain
-        return WalBatch(records, previous, chain, positions, self._last, self._hard_state)
+        return WalBatch(b"".join(records), previous, chain, positions, self._last, self._hard_state)
 
     def _split(self, entries: Sequence[Entry]) -> list[tuple[Sequence[Entry], bytes]]:
         """Splits entries into groups of one record each, and serializes them.
 
         Records are read back whole, so they should be small.
         """
-        payload = self._pack(entries)
-        if len(payload) <= ENTRIES_RECORD_BYTES or len(entries) == 1:
-            return [(entries, payload)]
+        if len(entries) == 1 or sum([len(each.data) for each in entries]) <= ENTRIES_RECORD_BYTES:
+            payload = self._pack(entries)
+            if len(payload) <= ENTRIES_RECORD_BYTES or len(entries) == 1:
+                return [(entries, payload)]
         half = len(entries) // 2
         return [*self._split(entries[:half]), *self._split(entries[half:])]
 
