@@ -291,7 +291,11 @@ class Catalog:
 
     def changed(self, changes: Sequence[Change] | None) -> None:
         """Processes applied changes (see `interfaces.Overlay`)."""
-        ours = [change for change in changes or () if change.key.startswith(self._prefixes)]
+        ours = [
+            change
+            for change in changes or ()
+            if change.key.startswith(_ROOT) and change.key.startswith(self._prefixes)
+        ]
         if changes is None or len(ours) > OBSERVED_CHANGES_MAX:
             self.load()
             return
