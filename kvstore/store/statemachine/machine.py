@@ -81,7 +81,11 @@ class StateMachine:
         self._failure: StorageError | None = None
         """The error that lost held batches, after which the state machine is unusable."""
         self._versions: dict[bytes, Version] = {}
-        """A cache of the latest versions of recently written or compared keys, even absent ones."""
+        """A cache of the latest versions of recently written or compared keys, even absent ones.
+
+        Without it, `etcd-update` takes 1.1 times the CPU time on a two-core host, `zookeeper-set`
+        1.5 times, and `etcd-put` about the same.
+        """
 
         self.lost_locks: list[LostLock] = []
         """The locks that the latest batch took from their sessions."""
