@@ -288,7 +288,8 @@ class PendingState:
         at = revision_key(main, sub)
         self.puts += 1
         txn.put(REVISIONS, at, kv)
-        txn.put(KEYS, ordered + stamp_of(at), version_record(create, version, lease))
+        successor = b"" if before is None else ordered + stamp_of(before.at)
+        txn.put(KEYS, ordered + stamp_of(at), version_record(create, version, lease), successor)
         if lease != old_lease:
             if old_lease:
                 txn.delete(LEASE_KEYS, lease_id(old_lease) + key)

@@ -56,6 +56,8 @@ PREALLOCATE_BYTES_MIN: Final = 1024**2
 PREALLOCATE_BYTES_MAX: Final = 8 * 1024**2
 """The minimum and maximum space preallocated at the end of the store file. It is written on the
 event loop, at about 1 ms per MiB."""
+LARGE_VALUE_BYTES: Final = 64 * 1024
+"""No space is preallocated while the store grows mostly by values of at least this size."""
 
 READERS_MAX: Final = 1024
 """The maximum number of concurrent read transactions."""

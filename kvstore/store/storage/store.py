@@ -102,8 +102,10 @@ class ReadTxn(Protocol):
 class WriteTxn(ReadTxn, Protocol):
     """The single open write transaction. It reads its own writes."""
 
-    def put(self, table: str, key: bytes, value: bytes) -> None:
+    def put(self, table: str, key: bytes, value: bytes, successor: bytes = b"") -> None:
         """Writes a record, replacing any existing one.
+
+        `successor` is the next key in the table, if known. It speeds up the check of the position.
 
         Raises ValueError if the key is invalid for the table. StoreFullError and StoreFailedError
         roll back and end the transaction, and StoreCorruptError may.

@@ -319,10 +319,10 @@ class LmdbStore:
             check=self.check_written,
         )
 
-    def _write_ended(self) -> None:
+    def _write_ended(self, large_bytes: int) -> None:
         self._writing = False
         self._size_bytes = self._in_use_bytes = 0
-        self._preallocator.extend(self.size_bytes())
+        self._preallocator.extend(self.size_bytes(), large_bytes)
 
     def _fail(self, action: str, error: lmdb.Error) -> NoReturn:
         raise self._translate_error(action, error) from error
@@ -381,10 +381,16 @@ class Preallocator:
         self._used_bytes = used_bytes
         self._end = 0
 
-    def extend(self, used_bytes: int) -> None:
-        """Preallocates beyond `used_bytes`. The store must not be written until this returns."""
+    def extend(self, used_bytes: int, large_bytes: int) -> None:
+        """Preallocates beyond `used_bytes`, after a transaction with `large_bytes` of large values.
+
+        The store must not be written until this returns.
+        """
         grown, self._used_bytes = used_bytes - self._used_bytes, used_bytes
         ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX)
+        if large_bytes > grown // 2:
+            # Puts do not modify the pages of such values. One page keeps the file from being short.
+            ahead = len(self._page)
         if self._end < used_bytes + ahead // 2:
             # This is only an optimization. If the disk is full, the next commit reports it.
             with contextlib.suppress(OSError):

@@ -18,7 +18,7 @@ import lmdb
 
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.fault_points import disk_point, store_point
-from kvstore.store.storage.limits import KEY_BYTES_MAX
+from kvstore.store.storage.limits import KEY_BYTES_MAX, LARGE_VALUE_BYTES
 from kvstore.store.storage.lmdb.checksummed import (
     CRC_BYTES,
     RESIDUE,
@@ -315,14 +315,14 @@ class LmdbReadTxn:
 class LmdbWriteTxn(LmdbReadTxn):
     """The write transaction; implements `store.WriteTxn`."""
 
-    __slots__ = ("_on_end", "_open", "_put", "_time_commit")
+    __slots__ = ("_large_bytes", "_on_end", "_open", "_put", "_time_commit")
 
     def __init__(
         self,
         raw: Any,
         tables: dict[str, LmdbTable],
         fail: Fail,
-        on_end: Callable[[], None],
+        on_end: Callable[[int], None],
         time_commit: Callable[[], AbstractContextManager[object]],
     ) -> None:
         super().__init__(raw, tables, fail)
@@ -330,8 +330,9 @@ class LmdbWriteTxn(LmdbReadTxn):
         self._on_end = on_end
         self._time_commit = time_commit
         self._open = True
+        self._large_bytes = 0
 
-    def put(self, table: str, key: bytes, value: bytes) -> None:
+    def put(self, table: str, key: bytes, value: bytes, successor: bytes = b"") -> None:
         spec = self._tables[table]
         try:
             if 0 < len(key) <= KEY_BYTES_MAX:
@@ -339,32 +340,35 @@ class LmdbWriteTxn(LmdbReadTxn):
                     crc = _extend(spec.seed, key + value)
                 else:
                     crc = _extend(_extend(spec.seed, key), value)
+                    self._large_bytes += len(value) if len(value) >= LARGE_VALUE_BYTES else 0
                 stored = value + crc.to_bytes(4, "little")
                 # In append mode, LMDB returns False if the key does not sort last.
                 if not spec.grows or not self._put(key, stored, True, True, True, spec.root):
-                    self._insert(spec, key, stored)
+                    self._insert(spec, key, stored, successor)
             else:
                 _check_long(spec, key)
                 self._long(spec).put(key, value)
         except lmdb.Error as error:
             self._abort_and_fail(f"writing to table {table}", error)
 
-    def _insert(self, spec: LmdbTable, key: bytes, stored: bytes) -> None:
+    def _insert(self, spec: LmdbTable, key: bytes, stored: bytes, successor: bytes) -> None:
         """Writes a record and verifies its neighbors, like `_check_around` but with one search.
 
         A corrupt key could send the record to a position where lookups miss it. The transaction is
-        then aborted.
+        then aborted. A record that directly precedes its expected successor is in its place.
         """
         cursor = self._cursor(spec)
         cursor.put(key, stored)
         try:
-            if cursor.prev():
-                if _verified_key(spec, cursor) >= key:
-                    _raise_out_of_order(spec, key)
-                cursor.next()
+            if not cursor.next():
+                cursor.last()
+            elif successor and cursor.key() == successor:
+                return
+            elif _verified_key(spec, cursor) > key:
+                cursor.prev()
             else:
-                cursor.first()
-            if cursor.next() and _verified_key(spec, cursor) <= key:
+                _raise_out_of_order(spec, key)
+            if cursor.prev() and _verified_key(spec, cursor) >= key:
                 _raise_out_of_order(spec, key)
         except StoreCorruptError:
             self.close()
@@ -428,7 +432,7 @@ class LmdbWriteTxn(LmdbReadTxn):
     def _end(self) -> None:
         if self._open:
             self._open = False
-            self._on_end()
+            self._on_end(self._large_bytes)
 
     def _abort_and_fail(self, action: str, error: lmdb.Error) -> NoReturn:
         self.close()
@@ -450,7 +454,7 @@ class LmdbLongTxn(LmdbWriteTxn):
         raw: Any,
         tables: dict[str, LmdbTable],
         fail: Fail,
-        on_end: Callable[[], None],
+        on_end: Callable[[int], None],
         time_commit: Callable[[], AbstractContextManager[object]],
         thread: Executor,
     ) -> None:

@@ -48,7 +48,7 @@ class DictTxn:
     def count(self, table: str) -> int:
         return len(self._tables[table])
 
-    def put(self, table: str, key: bytes, value: bytes) -> None:
+    def put(self, table: str, key: bytes, value: bytes, successor: bytes = b"") -> None:
         assert self._writable
         self._tables[table][key] = value
 

@@ -19,6 +19,9 @@ MIDDLE = KEYS[15]
 
 WRITES: dict[str, Callable[[WriteTxn, bytes], object]] = {
     "put": lambda txn, key: txn.put("t", key + b"+", b"new"),
+    "put with a successor": lambda txn, key: txn.put(
+        "t", key + b"+", b"new", KEYS[KEYS.index(key) + 1]
+    ),
     "put_many": lambda txn, key: txn.put_many("t", [(key + b"+", b"new")]),
     "put of a long key": lambda txn, key: txn.put("t", key + b"+" * 2000, b"new"),
     "delete": lambda txn, key: txn.delete("t", key),
@@ -54,3 +57,12 @@ def test_misplaced_record_cannot_be_committed(tmp_path: Path) -> None:
             txn.commit()
         with closing(store.read()) as view:
             assert view.count("t") == len(KEYS)
+
+
+@pytest.mark.parametrize("key", [b"a", KEYS[2] + b"+", b"z"])
+@pytest.mark.parametrize("successor", [KEYS[0], KEYS[3], b"missing"])
+def test_successor_is_only_a_hint(tmp_path: Path, key: bytes, successor: bytes) -> None:
+    with closing(LmdbStore(tmp_path / "store", TABLES)) as store, closing(store.write()) as txn:
+        txn.put_many("t", [(each, b"old") for each in KEYS])
+        txn.put("t", key, b"new", successor)
+        assert [each for each, _ in txn.scan("t")] == sorted([*KEYS, key])

@@ -391,9 +391,9 @@ def test_truncated_file_is_rejected_before_reading(path: Path, missing_bytes: in
 
 def test_file_is_preallocated_beyond_last_page(path: Path) -> None:
     store = open_store(path)
-    for grown in (b"v" * 3_000_000, b"v"):
+    for count, value in ((100, b"v" * 30_000), (1, b"v")):
         txn = store.write()
-        txn.put("plain", b"k%d" % len(grown), grown)
+        txn.put_many("plain", [(b"k%d-%d" % (count, number), value) for number in range(count)])
         txn.commit()
     used_bytes, there_bytes = store.size_bytes(), path.stat().st_size
     assert 2 * 3_000_000 < there_bytes - used_bytes <= PREALLOCATE_BYTES_MAX
@@ -407,8 +407,15 @@ def test_file_is_preallocated_beyond_last_page(path: Path) -> None:
     txn.commit()
     assert path.stat().st_size == there_bytes, "it is already long enough"
     view = store.read()
-    assert view.get("plain", b"k3000000") == b"v" * 3_000_000
+    assert view.get("plain", b"k100-99") == b"v" * 30_000
     view.close()
+    store.close()
+
+
+def test_one_page_is_preallocated_after_large_values(path: Path) -> None:
+    store = open_store(path)
+    fill(store, 2)
+    assert path.stat().st_size == store.size_bytes() + store.engine.page_bytes
     store.close()
 
 
