@@ -28,6 +28,7 @@ from kvstore.errors import (
 from kvstore.frontends.grpc.limits import TXN_CHECK_BATCH_SIZE, TXN_LEVELS_MAX
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine.wire import simple_puts
 
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
@@ -147,22 +148,26 @@ class _YieldCounter:
         return True
 
 
-def check_simple_txn(node: Node, request: rpc_pb2.TxnRequest, max_ops: int) -> bool:
-    """Fast path: validates a transaction with at most one operation per branch and checks the
-    quota.
+def check_simple_txn(node: Node, request: rpc_pb2.TxnRequest, payload: bytes, max_ops: int) -> bool:
+    """Fast path: validates a transaction, encoded as `payload`, and checks the quota.
 
-    Returns False, without checking anything, if the transaction has more operations or a nested
-    one.
+    Returns False, without checking anything, unless each branch is one operation that is not a
+    transaction, or only puts of different keys.
     """
     # Each access to a nested message allocates a wrapper, and iterating over a repeated field ends
     # with an exception. This function avoids both where it can.
     cost_bytes = 0
     ops: list[tuple[str | None, Any]] = []
-    for branch in (request.success, request.failure):
+    for success in (True, False):
+        branch = request.success if success else request.failure
         count = len(branch)
         if count > 1:
-            return False
-        if count:
+            puts = simple_puts(payload, success)
+            if puts is None or count > max_ops or len({key for key, _, _ in puts}) < count:
+                return False
+            sizes = [len(key) + len(value) for key, value, _ in puts]
+            cost_bytes = max(cost_bytes, count * _KEY_OVERHEAD_BYTES + sum(sizes))
+        elif count:
             op = branch[0]
             which = op.WhichOneof("request")
             if which == "request_txn":
@@ -339,8 +344,8 @@ def is_read_only(request: rpc_pb2.TxnRequest) -> bool:
 
 
 def _only_ranges(ops: Sequence[rpc_pb2.RequestOp]) -> bool:
-    for op in ops[:]:  # noqa: SIM110 (a generator costs more than the check)
-        if not op.HasField("request_range"):
+    for position in range(len(ops)):  # noqa: SIM110 (a generator costs more than the check)
+        if not ops[position].HasField("request_range"):
             return False
     return True
 

@@ -72,15 +72,15 @@ def _txn(pending: PendingState, payload: bytes) -> bytes | Job[bytes]:
         if AlarmType.NOSPACE in types:
             raise errors.NO_SPACE
     if pending.permissions is not None:
-        return _checked_txn(pending, request, pending.permissions)
-    return txn.write_txn(pending, request)
+        return _checked_txn(pending, request, payload, pending.permissions)
+    return txn.write_txn(pending, request, payload)
 
 
 def _checked_txn(
-    pending: PendingState, request: TxnRequest, permissions: UserPermissions
+    pending: PendingState, request: TxnRequest, payload: bytes, permissions: UserPermissions
 ) -> Job[bytes]:
     yield from checks.check_txn(permissions, pending.txn, request)
-    outcome = txn.write_txn(pending, request)
+    outcome = txn.write_txn(pending, request, payload)
     if isinstance(outcome, bytes):
         return outcome
     return (yield from outcome)

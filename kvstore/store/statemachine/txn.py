@@ -25,6 +25,7 @@ from kvstore.store.statemachine.limits import SLICE_BYTES, SLICE_OPERATIONS, SLI
 from kvstore.store.statemachine.mvcc import fetch, newest, stored
 from kvstore.store.statemachine.reads.ranges import RangeReader, select
 from kvstore.store.statemachine.tables import Version, range_bounds, read_version
+from kvstore.store.statemachine.wire import simple_puts
 from kvstore.store.statemachine.write_txn import ABSENT, PendingState
 
 _HEADER: Final = 1
@@ -35,7 +36,6 @@ _SUCCEEDED: Final = b"\x10\x01"
 _RESPONSES_FIELD: Final = 3
 _REVISION_FIELD: Final = 3
 _PUT_FIELD: Final = 2
-_INLINE_PUTS_MAX: Final = 128
 _OPERATION_BYTES: Final = SLICE_BYTES // SLICE_OPERATIONS
 """Reading this many bytes takes as long as an operation."""
 _OP_FIELD: Final = {
@@ -204,29 +204,23 @@ def _check_revisions(reader: RangeReader, revisions: list[int]) -> None:
             raise errors.COMPACTED
 
 
-def write_txn(pending: PendingState, request: TxnRequest) -> bytes | Job[bytes]:
-    """Applies a transaction and returns its TxnResponse without the header.
+def write_txn(pending: PendingState, request: TxnRequest, payload: bytes) -> bytes | Job[bytes]:
+    """Applies a transaction, encoded as `payload`, and returns its TxnResponse without the header.
 
     Most transactions only compare and put keys. Those take a fast path without a job.
     """
     compare_result = _compare_fast(pending, request)
-    if compare_result is None:
-        return _write_txn(pending, request, None)
-    ops = request.success if compare_result else request.failure
-    puts = [op.request_put for op in ops[:_INLINE_PUTS_MAX] if op.HasField("request_put")]
-    # Only a few puts may read the previous value, which can be large.
-    if len(puts) != len(ops) or [each for each in puts[3:] if each.prev_kv or each.ignore_value]:
+    puts = None if compare_result is None else simple_puts(payload, compare_result)
+    if puts is None:
         return _write_txn(pending, request, compare_result)
-    for each in puts:
-        _check_put(pending, each)
-    bodies = [put(pending, each, pending.newest(each.key)) for each in puts]
+    for _, _, lease in puts:
+        if lease and pending.lease(lease) is None:
+            raise errors.LEASE_NOT_FOUND
+    for key, value, lease in puts:
+        pending.put(key, value, lease, pending.newest(key))
     if not pending.needs_response:
         return b""
-    header = _nested_header(pending.reading_revision)
-    empty = _response_start(_PUT_FIELD, header, 0)
-    response = b"".join(
-        [_response_start(_PUT_FIELD, header, len(kv)) + kv if kv else empty for kv in bodies]
-    )
+    response = _response_start(_PUT_FIELD, _nested_header(pending.reading_revision), 0) * len(puts)
     return _SUCCEEDED + response if compare_result else response
 
 

@@ -1,4 +1,4 @@
-"""A minimal protobuf encoder for building responses from stored bytes.
+"""A minimal protobuf codec for stored pairs, responses and the puts of a transaction.
 
 A message is the concatenation of its fields, and a stored pair is already an encoded field body. A
 response with a thousand pairs thus costs a thousand short joins instead of a thousand message
@@ -15,6 +15,8 @@ _MOD: Final = 0x18
 """The tag of a pair's mod_revision field."""
 _SHORT_KEY_END: Final = 2 + 0x7F
 """A pair's key ends at offset (second byte + 2), provided that the result does not exceed this."""
+_TXN_FIELDS_MAX: Final = 3 * 128
+"""The compares and operations that `simple_puts` reads: three lists of the default maximum."""
 
 
 def pair(key: bytes, value: bytes, *, create: int, mod: int, version: int, lease: int) -> bytes:
@@ -23,21 +25,16 @@ def pair(key: bytes, value: bytes, *, create: int, mod: int, version: int, lease
     The key must be non-empty and `create`, `mod` and `version` nonzero, because protobuf would omit
     those fields.
     """
-    return b"".join(
-        (
-            b"\x0a",
-            varint(len(key)),
-            key,
-            b"\x10",
-            varint(create),
-            b"\x18",
-            varint(mod),
-            b"\x20",
-            varint(version),
-            b"\x2a" + varint(len(value)) if value else b"",
-            value,
-            b"\x30" + varint(lease) if lease else b"",
-        )
+    # The compiled build formats these bytes faster than it joins them.
+    return b"\x0a%b%b\x10%b\x18%b\x20%b%b%b%b" % (
+        varint(len(key)),
+        key,
+        varint(create),
+        varint(mod),
+        varint(version),
+        b"\x2a" + varint(len(value)) if value else b"",
+        value,
+        b"\x30" + varint(lease) if lease else b"",
     )
 
 
@@ -84,3 +81,41 @@ def is_first_version(kv: bytes, mod_bytes: int) -> bool:
     if key_end > _SHORT_KEY_END:
         key_end = key_span(kv)[1]
     return kv[key_end + mod_bytes + 1] == _MOD and kv[key_end + 2 * mod_bytes + 3] == 1
+
+
+def simple_puts(txn: bytes, success: bool) -> list[tuple[bytes, bytes, int]] | None:
+    """Returns the key, value and lease of each put in one branch of a well-formed TxnRequest.
+
+    Returns None if the branch has other operations or options, or if the request is long or has an
+    unusual encoding. Protobuf allocates two objects per put, and looks up each field by name.
+    """
+    puts: list[tuple[bytes, bytes, int]] = []
+    end = 0
+    for _ in range(_TXN_FIELDS_MAX + 1):
+        if end == len(txn):
+            return puts
+        tag = txn[end]
+        if tag not in (0x0A, 0x12, 0x1A):  # compare, success, failure
+            break
+        at, end = _field_span(txn, end, len(txn), tag)
+        if tag == (0x12 if success else 0x1A):
+            at, put_end = _field_span(txn, at, end, 0x12)
+            key_at, key_end = _field_span(txn, at, end, 0x0A)
+            value_at, value_end = _field_span(txn, key_end, end, 0x12)
+            has_lease = value_end < end and txn[value_end] == 0x18
+            lease, at = read_varint(txn, value_end + 1, end) if has_lease else (0, value_end)
+            if at != end or put_end != end or key_at == key_end or lease >> 63:
+                break
+            puts.append((txn[key_at:key_end], txn[value_at:value_end], lease))
+    return None
+
+
+def _field_span(data: bytes, at: int, end: int, tag: int) -> tuple[int, int]:
+    """Returns the offsets of the body of the field at `at`, or `at` twice if it has another tag."""
+    if at >= end or data[at] != tag:
+        return at, at
+    size, at, shift = data[at + 1] & 0x7F, at + 2, 7  # inline, as in `key_span`
+    while data[at - 1] > 0x7F:
+        size |= (data[at] & 0x7F) << shift
+        at, shift = at + 1, shift + 7
+    return at, at + size

@@ -74,7 +74,7 @@ class KVService:
         request = validation.parse_txn(call.payload)
         if len(call.payload) > limits.TXN_INLINE_BYTES:
             return self._large_txn(call, request)
-        if not validation.check_simple_txn(self._node, request, self._max_txn_ops):
+        if not validation.check_simple_txn(self._node, request, call.payload, self._max_txn_ops):
             for _ in self._check_txn(request):
                 pass
         self._run_txn(call, request, reply_callback(call, self._node.header))
@@ -82,10 +82,11 @@ class KVService:
 
     async def _large_txn(self, call: Call, request: rpc_pb2.TxnRequest) -> bytes:
         """Runs a large transaction, yielding to the event loop during validation."""
-        full = False
+        full, payload = False, call.payload
         try:
-            for _ in self._check_txn(request):
-                await asyncio.sleep(0)
+            if not validation.check_simple_txn(self._node, request, payload, self._max_txn_ops):
+                for _ in self._check_txn(request):
+                    await asyncio.sleep(0)
         except EtcdError as error:
             full = error == NO_SPACE
             if not full:

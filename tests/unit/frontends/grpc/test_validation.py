@@ -93,7 +93,7 @@ def outcome(request: rpc_pb2.TxnRequest, room_bytes: int, max_ops: int, *, plain
     node: Any = FakeNode(room_bytes)
     try:
         if plain:
-            return validation.check_simple_txn(node, request, max_ops)
+            return validation.check_simple_txn(node, request, request.SerializeToString(), max_ops)
         validation.check_quota(node, run(validation.txn_cost(request)))
         run(validation.check_txn(request, max_ops))
     except EtcdError as error:
@@ -104,18 +104,29 @@ def outcome(request: rpc_pb2.TxnRequest, room_bytes: int, max_ops: int, *, plain
 def test_fast_path_agrees_with_general_validation() -> None:
     one = [op_put(A, b"1"), op_put(b""), op_put(A, b"v", ignore_value=True), op_range(A)]
     one += [op_range(A, sort_order=9), op_delete(A), op_delete(b""), rpc_pb2.RequestOp()]
-    lists = [[], *([op] for op in one)]
+    lists = [[], *([op] for op in one), [op_put(A), op_put(B, b"22")]]
     compares = [[], [created(A, 0)], [created(b"", 0)], [created(A, 0)] * 3]
     found = set()
     for success, failure, compare in itertools.product(lists, lists, compares):
         request = rpc_pb2.TxnRequest(compare=compare, success=success, failure=failure)
         for room_bytes, max_ops in ((10**9, 128), (257, 128), (10**9, 2), (10**9, 0)):
             result = outcome(request, room_bytes, max_ops, plain=True)
+            if max(len(success), len(failure)) > max(max_ops, 1):
+                assert result is False
+                continue
             assert result == outcome(request, room_bytes, max_ops, plain=False), request
             found.add(result)
     assert len(found) == 7, "success and every error except duplicate key"
-    for ops in ([op_put(A), op_put(A)], [op_txn([], [op_put(b"")])]):
-        assert outcome(rpc_pb2.TxnRequest(failure=ops), 0, 0, plain=True) is False
+    for last in (op_put(A), op_put(b""), op_put(B, b"v", ignore_value=True), op_delete(A)):
+        assert outcome(rpc_pb2.TxnRequest(failure=[op_put(A), last]), 0, 9, plain=True) is False
+    nested = rpc_pb2.TxnRequest(failure=[op_txn([], [op_put(b"")])])
+    assert outcome(nested, 0, 0, plain=True) is False
+
+
+def test_fast_path_counts_the_cost_of_all_puts() -> None:
+    request = rpc_pb2.TxnRequest(success=[op_put(A), op_put(B, b"22")], failure=[op_put(A)])
+    assert outcome(request, 257 + 259, 128, plain=True) is True
+    assert outcome(request, 257 + 258, 128, plain=True) == errors.NO_SPACE
 
 
 def test_branches_are_independent() -> None:

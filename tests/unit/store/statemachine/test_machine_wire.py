@@ -1,17 +1,20 @@
-"""Tests that the hand-written encoder matches the protobuf library."""
+"""Tests that the hand-written codec matches the protobuf library."""
 
 from __future__ import annotations
+
+from itertools import product
 
 import pytest
 from hypothesis import strategies as st
 
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint, varint_bytes
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import RangeResponse
+from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeResponse, RequestOp, TxnRequest
 from kvstore.store.statemachine.wire import (
     is_first_version,
     key_span,
     pair,
+    simple_puts,
     tombstone,
     tombstone_event,
 )
@@ -90,3 +93,31 @@ def test_key_span_and_first_version_detection(
         assert not is_first_version(kv, varint_bytes(mod))
     first = pair(key, value, create=mod, mod=mod, version=1, lease=lease)
     assert is_first_version(first, varint_bytes(mod))
+
+
+def test_simple_puts_reads_either_branch() -> None:
+    sizes = [(1, 0, 0), (127, 128, 1), (128, 20_000, 2**63 - 1), (3, 0, 300)]
+    puts = [(b"k" * key, b"\x18" * value, lease) for key, value, lease in sizes]
+    ops = [RequestOp(request_put=PutRequest(key=k, value=v, lease=n)) for k, v, n in puts]
+    txn = TxnRequest(compare=[Compare(key=b"k")], success=ops, failure=ops[1:2])
+    assert simple_puts(txn.SerializeToString(), True) == puts
+    assert simple_puts(txn.SerializeToString(), False) == puts[1:2]
+    assert simple_puts(TxnRequest(failure=[RequestOp()]).SerializeToString(), True) == []
+    assert simple_puts(TxnRequest(success=ops[:1] * 385).SerializeToString(), True) is None
+
+
+def test_simple_puts_agrees_with_protobuf_on_any_order_of_fields() -> None:
+    fields = [b"", b"\x0a\x01k", b"\x0a\x81\x00K", b"\x12\x01v", b"\x18\x07", int_field(3, -1)]
+    fields += [int_field(number, 1) for number in (4, 5, 6, 7)]
+    others = [(b"", b""), (b"\x0a\x00", b""), (b"", b"\x1a\x00"), (b"", b"\x12\x02\x20\x01")]
+    accepted = 0
+    for chosen, (before, after) in product(product(fields, repeat=3), others):
+        txn = bytes_field(2, before + bytes_field(2, b"".join(chosen)) + after)
+        if (puts := simple_puts(txn, True)) is not None:
+            ((key, value, lease),) = puts
+            expected = RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))
+            assert key
+            assert TxnRequest.FromString(txn) == TxnRequest(success=[expected]), txn
+            accepted += 1
+    assert accepted == 20
+    assert simple_puts(b"\x12\x05\x12\x03\x0a\x01k\x20\x01", True) is None, "an unknown field"
