@@ -50,14 +50,7 @@ def tombstone_event(key: bytes, mod: int) -> bytes:
 
 def key_span(kv: bytes) -> tuple[int, int]:
     """Returns the start and end offsets of the key, the first field of a pair or tombstone."""
-    if not kv:  # a placeholder (see `tables`)
-        return 0, 0
-    # Inline, because scans call this for every key, and with `read_varint` it takes 70% longer.
-    size, at, shift = kv[1] & 0x7F, 2, 7
-    while kv[at - 1] > 0x7F:
-        size |= (kv[at] & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-    return at, at + size
+    return _field_span(kv, 0, len(kv), 0x0A)  # A placeholder has none (see `tables`).
 
 
 def without_value(kv: bytes, lease: int) -> bytes:
@@ -114,7 +107,8 @@ def _field_span(data: bytes, at: int, end: int, tag: int) -> tuple[int, int]:
     """Returns the offsets of the body of the field at `at`, or `at` twice if it has another tag."""
     if at >= end or data[at] != tag:
         return at, at
-    size, at, shift = data[at + 1] & 0x7F, at + 2, 7  # inline, as in `key_span`
+    # Inline, because scans call this for every key, and with `read_varint` it takes 70% longer.
+    size, at, shift = data[at + 1] & 0x7F, at + 2, 7
     while data[at - 1] > 0x7F:
         size |= (data[at] & 0x7F) << shift
         at, shift = at + 1, shift + 7
