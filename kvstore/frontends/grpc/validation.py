@@ -27,8 +27,7 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.limits import TXN_CHECK_BATCH_SIZE, TXN_LEVELS_MAX
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.node import Node
-from kvstore.store.statemachine.wire import simple_puts
+from kvstore.store.node.node import Node, simple_puts
 
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")

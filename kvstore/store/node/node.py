@@ -27,8 +27,9 @@ from kvstore.store.node.users import Users
 from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.leases import with_final_ttl
+from kvstore.store.statemachine.wire import simple_puts
 
-__all__ = ("CommandKind", "Node")
+__all__ = ("CommandKind", "Node", "simple_puts")
 
 
 class Node:
