@@ -84,8 +84,8 @@ class BodyReader:
                 if data is None:
                     break
                 time_slice.restart()
-                for start in range(0, len(data), limits.SPLIT_BYTES):
-                    for text in splitter.feed(data[start : start + limits.SPLIT_BYTES]):
+                for at in range(0, len(data), limits.SPLIT_BYTES):
+                    for text in splitter.feed(data[at : at + limits.SPLIT_BYTES]):
                         yield text
                         buffered = 0
                     if time_slice.expired:

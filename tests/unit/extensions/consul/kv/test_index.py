@@ -51,6 +51,7 @@ async def test_changes_during_the_load_are_kept(tmp_path):
     async with serving(tmp_path) as api:
         node = (await api.opened.world.leader()).node
         await write(node, TxnRequest(success=[put_op(each, bytes(300)) for each in keys]))
+        await node.linearize()  # The response to a long write can precede its commit.
         index, writes = KeyIndex(node, b"/k/"), 0
         task = asyncio.create_task(index.run())
         while not index.ready:
