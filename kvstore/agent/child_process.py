@@ -26,6 +26,14 @@ def exit_code_of(returncode: int) -> int:
     return returncode if returncode >= 0 else 128 - returncode
 
 
+def _describe_exit(returncode: int) -> str:
+    if returncode >= 0:
+        return f"exited with code {returncode}"
+    with contextlib.suppress(ValueError):
+        return f"was killed by {signal.Signals(-returncode).name}"
+    return f"was killed by signal {-returncode}"
+
+
 class ChildProcess:
     """A child process."""
 
@@ -88,13 +96,8 @@ class ChildProcess:
     def exit_description(self) -> str:
         """A description of how the process exited, such as "exited with code 1"."""
         assert self._process is not None
-        returncode = self._process.returncode
-        assert returncode is not None
-        if returncode >= 0:
-            return f"exited with code {returncode}"
-        with contextlib.suppress(ValueError):
-            return f"was killed by {signal.Signals(-returncode).name}"
-        return f"was killed by signal {-returncode}"
+        assert self._process.returncode is not None
+        return _describe_exit(self._process.returncode)
 
     async def start(self) -> None:
         """Starts the process. Raises StartError."""
@@ -132,9 +135,10 @@ class ChildProcess:
 
     def signal(self, number: int) -> None:
         """Sends a signal to the whole process group."""
-        if self.running:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, number)
+        if self._process is None or self._process.returncode is not None:
+            return
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._process.pid, number)
 
     async def wait(self) -> int:
         """Waits for the process to exit and returns its shell-style exit code."""
