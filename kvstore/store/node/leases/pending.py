@@ -69,10 +69,10 @@ class _Batch:
     change that was acknowledged before the renewal arrived.
     """
 
-    __slots__ = ("checks", "first", "rounds_started", "waiting")
+    __slots__ = ("checks", "closes_at", "rounds_started", "waiting")
 
     def __init__(self, first: _Pending, rounds_started: int) -> None:
-        self.first = first
+        self.closes_at = first.due + RENEWAL_BATCH_AGE_S
         self.rounds_started = rounds_started
         self.checks: list[tuple[Principal | None, int]] = []
         self.waiting: list[tuple[_Pending, int, Caller, Done[int]]] = []
@@ -81,7 +81,7 @@ class _Batch:
         return (
             rounds_started == self.rounds_started
             and len(self.checks) < RENEWAL_BATCH
-            and renewal.due - self.first.due < RENEWAL_BATCH_AGE_S
+            and renewal.due < self.closes_at
         )
 
 
@@ -166,7 +166,7 @@ class PendingRenewals:
             batch = self._batch = _Batch(renewal, self._rounds.started)
         batch.checks.append((caller.principal, lease_id))
         batch.waiting.append((renewal, lease_id, caller, done))
-        if renewal is batch.first:
+        if len(batch.waiting) == 1:
             self._users.check_renewals(batch.checks, partial(self._checked, batch))
 
     def _checked(
