@@ -91,6 +91,8 @@ def simple_puts(txn: bytes, success: bool) -> list[tuple[bytes, bytes, int]] | N
         if tag not in (0x0A, 0x12, 0x1A):  # compare, success, failure
             break
         at, end = _field_span(txn, end, len(txn), tag)
+        if end > len(txn):  # Protobuf ignores the highest bits of a length.
+            break
         if tag == (0x12 if success else 0x1A):
             at, put_end = _field_span(txn, at, end, 0x12)
             key_at, key_end = _field_span(txn, at, end, 0x0A)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
+from google.protobuf.message import DecodeError
 from hypothesis import strategies as st
 
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint, varint_bytes
@@ -121,3 +122,24 @@ def test_simple_puts_agrees_with_protobuf_on_any_order_of_fields() -> None:
             accepted += 1
     assert accepted == 20
     assert simple_puts(b"\x12\x05\x12\x03\x0a\x01k\x20\x01", True) is None, "an unknown field"
+
+
+def test_simple_puts_agrees_with_protobuf_on_overlong_numbers() -> None:
+    def spellings(number: int) -> list[bytes]:
+        padded = [bytes([number | 0x80, *[0x80] * count]) for count in (0, 3, 8)]
+        return [bytes([number]), *(start + end for start in padded for end in (b"\0", b"\2", b"~"))]
+
+    parsed = 0
+    for a, b, c, d in product(range(10), repeat=4):
+        put = b"\x0a" + spellings(1)[a] + b"k\x18" + spellings(7)[b]
+        op = b"\x12" + spellings(len(put))[c] + put
+        txn = b"\x12" + spellings(len(op))[d] + op
+        try:
+            (expected,) = TxnRequest.FromString(txn).success
+        except DecodeError:
+            continue
+        parsed += 1
+        fields = expected.request_put.key, b"", expected.request_put.lease
+        assert simple_puts(txn, True) in (None, [fields]), txn
+        assert simple_puts(txn, False) in (None, []), txn
+    assert parsed > 100
