@@ -68,7 +68,7 @@ def resolved(
 
     Raises INVALID_ACL, also for an entry with one of the `disabled` schemes.
     """
-    if acl == OPEN_ACL:
+    if acl is OPEN_ACL or acl == OPEN_ACL:
         return OPEN_ACL
     entries: list[Acl] = []
     for entry in dict.fromkeys(acl):

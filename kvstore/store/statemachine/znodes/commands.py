@@ -182,10 +182,10 @@ def _delete_ephemerals(pending: PendingState, keys: Keys, number: int) -> Job[No
     """Deletes any number of nodes in one revision, holding only a slice of them in memory."""
     prefix = keys.owned_by(number)
     last = b""
-    transaction = TreeTransaction(pending, keys, number, SUPER, 0)
     while True:
         revision = pending.reading_revision
         found = yield from live_keys(pending.txn, revision, prefix, _SLICE_OPERATIONS, last)
+        transaction = TreeTransaction(pending, keys, number, SUPER, 0)
         transaction.begin()
         for last in found:
             transaction.delete_ephemeral(last, decoded_path(last[len(prefix) :]))

@@ -60,7 +60,7 @@ def range_end_of(prefix: bytes) -> bytes:
 class Keys:
     """Builds the keys under one prefix."""
 
-    __slots__ = ("_key", "_path", "ephemerals", "expiring", "nodes", "owners", "prefix", "sessions")
+    __slots__ = ("ephemerals", "expiring", "nodes", "owners", "prefix", "sessions")
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
@@ -69,16 +69,10 @@ class Keys:
         self.ephemerals = prefix + b"ephemerals/"
         self.owners = prefix + b"owners/"
         self.expiring = prefix + b"expiring"
-        self._path: str | None = None
-        self._key = b""
-        """The last result of `node`. An operation needs its key to read and again to write."""
 
     def node(self, path: str) -> bytes:
         """Returns the key of a node."""
-        if path is not self._path:
-            self._path = path
-            self._key = self.nodes + f"{depth_of(path)}{path}".encode("utf-8", "surrogatepass")
-        return self._key
+        return self.nodes + f"{depth_of(path)}{path}".encode("utf-8", "surrogatepass")
 
     def path_of(self, key: bytes) -> str | None:
         """Returns the path of the node that a key stores, or None."""

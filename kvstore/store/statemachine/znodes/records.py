@@ -31,6 +31,8 @@ _NODE: Final = struct.Struct(">4sB?qqqiiqI")
 the length of the ACL. The ACL (empty if it is open) and the data follow."""
 _COUNTERS: Final = struct.Struct(">4sii")
 _SESSION: Final = struct.Struct(">4si")
+_pack_node: Final = _NODE.pack
+_pack_counters: Final = _COUNTERS.pack
 _THIS_REVISION: Final = -1
 """The stored mzxid of a put that changed the data."""
 new_tuple: Final[Any] = tuple.__new__
@@ -121,8 +123,8 @@ def is_due(node: NodeRecord, counters: Counters, time_ms: int) -> bool:
 
 def node_value(node: NodeRecord, zxid: int) -> bytes:
     """Encodes a node for a put at revision `zxid`."""
-    acl: bytes = b"" if node.acl == OPEN_ACL else msgpack.packb(node.acl)
-    header = _NODE.pack(
+    acl: bytes = b"" if node.acl is OPEN_ACL or node.acl == OPEN_ACL else msgpack.packb(node.acl)
+    header = _pack_node(
         _MAGIC,
         node.kind,
         node.data is None,
@@ -180,7 +182,7 @@ def _read_acl(encoded: bytes) -> tuple[Acl, ...]:
 
 def counters_value(counters: Counters) -> bytes:
     """Encodes child counters. The pzxid is the revision of the put."""
-    return _COUNTERS.pack(_MAGIC, counters.sequence, min(counters.children, 0x7FFFFFFF))
+    return _pack_counters(_MAGIC, counters.sequence, min(counters.children, 0x7FFFFFFF))
 
 
 def read_counters(path: str, stored: bytes | None) -> Counters:

@@ -101,6 +101,14 @@ class TreeTransaction:
         # Older versions log `x509` identities too, and ignore them.
         self._identities = [each for each in identities if each.scheme not in self._disabled]
         self._time_ms = time_ms
+        self._granted: dict[tuple[int, int], tuple[Acl, ...]] = {}
+        """The checks that the write has passed, by the ACL's `id` and the permission."""
+        self._node_keys: dict[str, bytes] = {}
+        self._counter_keys: dict[str, bytes] = {}
+        """The keys of valid paths. An operation needs them to read and again to write, and the
+        operations of an entry mostly have the same parent."""
+        self._owner_key = self._owned_prefix = b""
+        """The session's `Keys.owner` and `Keys.owned_by`, once it has created an ephemeral node."""
 
     def begin(self) -> None:
         """Starts a write, and discards the previous one if it was not stored."""
@@ -110,8 +118,7 @@ class TreeTransaction:
         """The size of the node values to store."""
         self.work = 0
         """The bytes read and staged, or their equivalent. It only decides when to yield."""
-        self._granted: dict[tuple[int, int], tuple[Acl, ...]] = {}
-        """The checks that have passed, by the ACL's `id` and the permission."""
+        self._granted.clear()
         self._nodes: dict[str, NodeRecord | None] = {}
         """Only the nodes in `_staged` have their data."""
         self._staged: set[str] = set()
@@ -166,7 +173,7 @@ class TreeTransaction:
         for path, exists in self._changed_counters.items():
             counters = self._counters[path]
             value = counters_value(counters) if exists else None
-            writes.append((self._keys.counters(path), value, counters))
+            writes.append((self._counter_keys[path], value, counters))
         size = 0
         for at, (key, value, record) in enumerate(writes):  # mypyc is slow with a start value.
             before = pending.newest(key)
@@ -209,9 +216,11 @@ class TreeTransaction:
         self._add(path, node, parent, 1)
         if kind == EPHEMERAL and not self._owner_marked:
             self._owner_marked = True
-            key = self._keys.owner(self._session_id)
-            if self._pending.newest(key) is None:
-                self._writes.append((key, b"", None))
+            if not self._owner_key:
+                self._owner_key = self._keys.owner(self._session_id)
+                self._owned_prefix = self._keys.owned_by(self._session_id)
+            if self._pending.newest(self._owner_key) is None:
+                self._writes.append((self._owner_key, b"", None))
         return self._result(path, node, path)
 
     def _delete(self, operation: Delete) -> OpResult:
@@ -305,9 +314,13 @@ class TreeTransaction:
         return read_node(path, stored)
 
     def _node(self, path: str) -> NodeRecord | None:
-        if path in self._nodes or not is_valid(path):
-            return self._nodes.get(path)
-        key = self._keys.node(path)
+        if path in self._nodes:
+            return self._nodes[path]
+        key = self._node_keys.get(path)
+        if key is None:
+            if not is_valid(path):
+                return None
+            key = self._node_keys[path] = self._keys.node(path)
         version = self._pending.newest(key)
         node = None if version is None or path in BUILT_IN else version.decoded
         if not isinstance(node, NodeRecord):
@@ -334,7 +347,10 @@ class TreeTransaction:
     def _counters_of(self, path: str) -> Counters:
         counters = self._counters.get(path)
         if counters is None:
-            version = self._pending.newest(self._keys.counters(path))
+            key = self._counter_keys.get(path)
+            if key is None:
+                key = self._counter_keys[path] = self._keys.counters(path)
+            version = self._pending.newest(key)
             if version is not None and isinstance(last := version.decoded, Counters):
                 counters = Counters(last.sequence, min(last.children, 0x7FFFFFFF), last.pzxid)
             else:
@@ -362,7 +378,7 @@ class TreeTransaction:
             raise ZnodeError(Code.BAD_ARGUMENTS)
         self._nodes[path] = node
         self._staged.add(path)
-        self._writes.append((self._keys.node(path), value, _cacheable(path, node)))
+        self._writes.append((self._node_keys[path], value, _cacheable(path, node)))
 
     def _add(self, path: str, node: NodeRecord, parent: NodeRecord, sequence_step: int) -> None:
         if parent.kind == EPHEMERAL:
@@ -378,7 +394,7 @@ class TreeTransaction:
 
     def _remove(self, path: str, node: NodeRecord) -> None:
         self._nodes[path] = None
-        self._writes.append((self._keys.node(path), None, None))
+        self._writes.append((self._node_keys[path], None, None))
         self._index(path, node, None)
         if self._counters_of(path).pzxid:
             self._changed_counters[path] = False
@@ -389,7 +405,9 @@ class TreeTransaction:
     def _index(self, path: str, node: NodeRecord, value: bytes | None) -> None:
         """Puts or deletes (None) a node's index entry, if its kind has one."""
         if node.kind == EPHEMERAL:
-            self._writes.append((self._keys.owned_by(node.owner) + path.encode(), value, None))
+            prefix = self._owned_prefix if node.owner == self._session_id else b""
+            key = (prefix or self._keys.owned_by(node.owner)) + path.encode()
+            self._writes.append((key, value, None))
         elif node.kind != PERSISTENT:
             self._writes.append((self._keys.expiring + path.encode(), value, None))
 
