@@ -315,7 +315,7 @@ class LmdbReadTxn:
 class LmdbWriteTxn(LmdbReadTxn):
     """The write transaction; implements `store.WriteTxn`."""
 
-    __slots__ = ("_large_bytes", "_on_end", "_open", "_put", "_time_commit")
+    __slots__ = ("_large_bytes", "_on_end", "_open", "_time_commit")
 
     def __init__(
         self,
@@ -326,7 +326,6 @@ class LmdbWriteTxn(LmdbReadTxn):
         time_commit: Callable[[], AbstractContextManager[object]],
     ) -> None:
         super().__init__(raw, tables, fail)
-        self._put = raw.put
         self._on_end = on_end
         self._time_commit = time_commit
         self._open = True
@@ -337,27 +336,29 @@ class LmdbWriteTxn(LmdbReadTxn):
         try:
             if 0 < len(key) <= KEY_BYTES_MAX:
                 if len(value) <= _COPIED_BYTES_MAX:
-                    crc = _extend(spec.seed, key + value)
+                    crc: int = _extend(spec.seed, key + value)
                 else:
                     crc = _extend(_extend(spec.seed, key), value)
                     self._large_bytes += len(value) if len(value) >= LARGE_VALUE_BYTES else 0
                 stored = value + crc.to_bytes(4, "little")
+                cursor = self._cursor(spec)
                 # In append mode, LMDB returns False if the key does not sort last.
-                if not spec.grows or not self._put(key, stored, True, True, True, spec.root):
-                    self._insert(spec, key, stored, successor)
+                if not spec.grows or not cursor.put(key, stored, True, True, True):
+                    self._insert(spec, cursor, key, stored, successor)
             else:
                 _check_long(spec, key)
                 self._long(spec).put(key, value)
         except lmdb.Error as error:
             self._abort_and_fail(f"writing to table {table}", error)
 
-    def _insert(self, spec: LmdbTable, key: bytes, stored: bytes, successor: bytes) -> None:
+    def _insert(
+        self, spec: LmdbTable, cursor: Any, key: bytes, stored: bytes, successor: bytes
+    ) -> None:
         """Writes a record and verifies its neighbors, like `_check_around` but with one search.
 
         A corrupt key could send the record to a position where lookups miss it. The transaction is
         then aborted. A record that directly precedes its expected successor is in its place.
         """
-        cursor = self._cursor(spec)
         cursor.put(key, stored)
         try:
             if not cursor.next():
