@@ -50,7 +50,7 @@ DEAD_STEP_KEYS = SLICE_RECORDS // 2
 VERSION_CACHE_ENTRIES = 16_384
 VERSION_KEY_BYTES = 256
 """The capacity and maximum key length of the cache of latest versions, which speeds up the next
-write to a key. It takes at most about 6 MB, or 20 MB with decoded znodes."""
+write to a key. It takes at most about 12 MB, or 26 MB with decoded znodes."""
 
 COUNT_CACHE_ENTRIES = 256
 """The number of cached range counts. A client may page through a range at a much older revision."""

@@ -54,6 +54,8 @@ TOMBSTONE_MARK: Final = b"t"
 """The suffix after main and sub that marks a deletion in `revisions`, as in etcd."""
 
 STAMP_BYTES: Final = 16
+FLOOR_BYTES: Final = 8
+"""A stamp starts with the `floor_of` its main revision, which has this length."""
 AFTER_ALL_STAMPS: Final = b"\xff" * (STAMP_BYTES + 1)
 """Appended to an ordered key, this sorts after all versions of the key and before the next key."""
 FIRST_KEY: Final = b"\x00\x01"
@@ -74,6 +76,7 @@ revision_key: Final = _REVISION.pack
 
 lease_id: Final = _LEASE_ID.pack
 member_id: Final = _MEMBER_ID.pack
+_pack_plain: Final = _PLAIN.pack
 
 
 class Version:
@@ -83,15 +86,19 @@ class Version:
     constructor is Python code even in the compiled build.
     """
 
-    __slots__ = ("at", "create", "decoded", "lease", "version")
+    __slots__ = ("at", "create", "decoded", "lease", "record_key", "version")
 
-    def __init__(self, at: bytes, create: int, version: int, lease: int) -> None:
+    def __init__(
+        self, at: bytes, create: int, version: int, lease: int, record_key: bytes = b""
+    ) -> None:
         self.at = at
         """Main and sub, encoded by `revision_key`."""
         self.create = create
         self.version = version
         """The number of puts since the key was created; 0 for a deletion."""
         self.lease = lease
+        self.record_key = record_key
+        """The key of this version in `keys`, which the next version directly precedes."""
         self.decoded: object = None
         """A small, decoded form of the value, for the next command that finds this version."""
 
@@ -111,18 +118,18 @@ def read_version(record_key: bytes, record: bytes) -> Version:
     at = record_key[-STAMP_BYTES:].translate(_FLIP)
     if len(record) == _PLAIN_BYTES:
         create, version = _PLAIN.unpack(record)
-        return Version(at, create, version, 0)
+        return Version(at, create, version, 0, record_key)
     if not record:
-        return Version(at, 0, 0, 0)
+        return Version(at, 0, 0, 0, record_key)
     create, version, lease = _LEASED.unpack(record)
-    return Version(at, create, version, lease)
+    return Version(at, create, version, lease, record_key)
 
 
 def version_record(create: int, version: int, lease: int) -> bytes:
     """Encodes the record in `keys` for a put."""
     if lease:
         return _LEASED.pack(create, version, lease)
-    return _PLAIN.pack(create, version)
+    return _pack_plain(create, version)
 
 
 def lease_bytes(record: bytes) -> bytes:

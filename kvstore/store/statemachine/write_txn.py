@@ -30,10 +30,11 @@ from kvstore.store.statemachine.limits import (
     VERSION_KEY_BYTES,
 )
 from kvstore.store.statemachine.membership import Member
-from kvstore.store.statemachine.mvcc import fetch, index_deleted_keys, newest, stored, walk
+from kvstore.store.statemachine.mvcc import fetch, index_deleted_keys, newest_any, stored, walk
 from kvstore.store.statemachine.reads.ranges import RangeReader
 from kvstore.store.statemachine.results import DELETE, PUT, Change, Login, new_change
 from kvstore.store.statemachine.tables import (
+    FLOOR_BYTES,
     KEYS,
     LEASE_KEYS,
     REVISIONS,
@@ -255,12 +256,12 @@ class PendingState:
         """Returns the live version of `key`, including the current request's changes."""
         version = self._versions.get(key)
         if version is None:
-            version = newest(self.txn, key) or ABSENT
+            version = newest_any(self.txn, key) or ABSENT
             self.remember(key, version)
         return version if version.version else None
 
     def remember(self, key: bytes, version: Version) -> None:
-        """Caches the live version of `key` for `newest`."""
+        """Caches the latest version of `key`, even a tombstone, for `newest`."""
         if len(key) <= VERSION_KEY_BYTES:
             if len(self._versions) >= VERSION_CACHE_ENTRIES:
                 self._versions.clear()
@@ -274,7 +275,8 @@ class PendingState:
         """Writes a key. `before` must be `newest(key)`, and `lease` must exist or be 0."""
         main = self.revision + 1
         sub = self.sub
-        ordered = ordered_key(key)
+        successor = (before or self._versions.get(key) or ABSENT).record_key
+        ordered = successor[:-STAMP_BYTES] if successor else ordered_key(key)
         if before is None:
             create, version, old_lease = main, 1, 0
             self._dead.created(ordered)
@@ -288,8 +290,8 @@ class PendingState:
         at = revision_key(main, sub)
         self.puts += 1
         txn.put(REVISIONS, at, kv)
-        successor = b"" if before is None else ordered + stamp_of(before.at)
-        txn.put(KEYS, ordered + stamp_of(at), version_record(create, version, lease), successor)
+        written = Version(at, create, version, lease, ordered + stamp_of(at))
+        txn.put(KEYS, written.record_key, version_record(create, version, lease), successor)
         if lease != old_lease:
             if old_lease:
                 txn.delete(LEASE_KEYS, lease_id(old_lease) + key)
@@ -297,7 +299,6 @@ class PendingState:
                 txn.put(LEASE_KEYS, lease_id(lease) + key, b"")
 
         # Update the version cache, the journal and the events for watchers.
-        written = Version(at, create, version, lease)
         self.remember(key, written)
         self.sub = sub + 1
         if key.startswith(self._journaled):
@@ -316,10 +317,13 @@ class PendingState:
             self.journal.append(main, sub, DELETE, key, self._last_value(key))
         self.keys_change -= 1
         txn.put(REVISIONS, at + TOMBSTONE_MARK, tombstone(key))
-        ordered = ordered_key(key)
-        txn.put(KEYS, ordered + stamp_of(at), b"")
-        self._dead.deleted(ordered, main)
-        self.remember(key, ABSENT)
+        successor = (self._versions.get(key) or ABSENT).record_key
+        ordered = successor[:-STAMP_BYTES] if successor else ordered_key(key)
+        stamp = stamp_of(at)
+        written = Version(at, 0, 0, 0, ordered + stamp)
+        txn.put(KEYS, written.record_key, b"", successor)
+        self._dead.deleted(ordered, stamp[:FLOOR_BYTES])
+        self.remember(key, written)
         if lease:
             txn.delete(LEASE_KEYS, lease_id(lease) + key)
         self.sub = sub + 1
@@ -338,9 +342,9 @@ class PendingState:
         stamps = [revision_key(main, sub) for sub in range(first, first + len(victims))]
         self.keys_change -= len(victims)
         txn = self.txn
-        journaled = self._journaled
+        journaled, floor = self._journaled, floor_of(main)
         for sub, (key, ordered) in enumerate(victims, first):
-            self._dead.deleted(ordered, main)
+            self._dead.deleted(ordered, floor)
             if key.startswith(journaled):
                 self.journal.append(main, sub, DELETE, key, self._last_value(key))
         txn.put_many(

@@ -107,14 +107,13 @@ class DeadRanges:
         if len(ordered) > DEAD_BOUND_BYTES:
             self._replace(at, at + 1, [])
         elif len(self._starts) < 2 * DEAD_RANGES:
-            self._split(ordered)
-            self._starts[bisect_left(self._starts, ordered)] = ordered + AFTER_ALL_STAMPS
+            self._starts[self._split(ordered)] = ordered + AFTER_ALL_STAMPS
         else:
             self._ends[at] = ordered
 
-    def deleted(self, ordered: bytes, revision: int) -> None:
-        """Adds a deleted key to the adjacent ranges."""
-        after, floor = ordered + AFTER_ALL_STAMPS, floor_of(revision)
+    def deleted(self, ordered: bytes, floor: bytes) -> None:
+        """Adds a deleted key to the adjacent ranges, given the `floor_of` its deletion."""
+        after = ordered + AFTER_ALL_STAMPS
         self._recent.append((floor, ordered))
         self._deleted_after = None
         if len(self._recent) >= 2 * DEAD_RECENT or len(ordered) > DEAD_BOUND_BYTES:
@@ -122,9 +121,13 @@ class DeadRanges:
             self._recent_since = min(self._recent_since, min(self._recent[:count])[0])
             del self._recent[:count]
         at = bisect_left(self._starts, after)
-        if (at and self._ends[at - 1] == ordered) or self._starts[at : at + 1] == [after]:
+        if at and self._ends[at - 1] == ordered:
             self.save()
-            self._insert(at, [(ordered, after)], floor)
+            self._ends[at - 1], self._since[at - 1] = after, floor
+            self._join(at, floor)
+        elif at < len(self._starts) and self._starts[at] == after:
+            self.save()
+            self._starts[at], self._since[at] = ordered, floor
         else:
             self._deletions += 1
 
@@ -156,27 +159,28 @@ class DeadRanges:
             high = records[at][:-STAMP_BYTES] if at < len(records) else stop
             if max(len(low), len(high)) <= DEAD_BOUND_BYTES:
                 found.append((low, high))
-        self._split(start)
-        self._split(stop)
-        first = bisect_left(self._starts, start)
-        self._replace(first, bisect_left(self._starts, stop), [])
-        if len(self._starts) < DEAD_RANGES:
-            self._insert(first, found, floor_of(revision))
+        first = self._split(start)
+        self._replace(first, self._split(stop), [])
+        if found and len(self._starts) < DEAD_RANGES:
+            self._replace(first, first, found, floor := floor_of(revision))
+            self._join(first + len(found), floor)
+            self._join(first, floor)
 
-    def _split(self, bound: bytes) -> None:
-        """Divides the range that contains `bound`, if it does not start there."""
-        at = bisect_left(self._starts, bound) - 1
-        if at >= 0 and bound < self._ends[at]:
-            parts = [(self._starts[at], bound), (bound, self._ends[at])]
-            self._replace(at, at + 1, parts, self._since[at])
+    def _split(self, bound: bytes) -> int:
+        """Divides the range that contains `bound`, if it does not start there. Returns the index of
+        the first range at or after `bound`."""
+        at = bisect_left(self._starts, bound)
+        if at and bound < self._ends[at - 1]:
+            self._starts.insert(at, bound)
+            self._ends.insert(at - 1, bound)
+            self._since.insert(at, self._since[at - 1])
+        return at
 
-    def _insert(self, at: int, ranges: list[tuple[bytes, bytes]], since: bytes) -> None:
-        """Adds ranges at an index, and joins the outer ones with the neighbors that they touch."""
-        self._replace(at, at, ranges, since)
-        for right in (at + len(ranges), at) if ranges else ():
-            if 0 < right < len(self._starts) and self._ends[right - 1] == self._starts[right]:
-                joined = [(self._starts[right - 1], self._ends[right])]
-                self._replace(right - 1, right + 1, joined, since)
+    def _join(self, at: int, since: bytes) -> None:
+        """Joins the range at an index with the previous one, if they touch."""
+        if 0 < at < len(self._starts) and self._ends[at - 1] == self._starts[at]:
+            del self._starts[at], self._ends[at - 1], self._since[at]
+            self._since[at - 1] = since
 
     def _replace(
         self, first: int, stop: int, ranges: list[tuple[bytes, bytes]], since: bytes = b""
