@@ -60,7 +60,7 @@ def _clear_counts(view: Any) -> None:
         ({"keys_only": True}, 9),
         ({"sort_target": "VALUE"}, 18),
         ({"sort_order": "DESCEND", "limit": 10}, 2),
-        ({"min_mod_revision": KEYS, "limit": 10}, 2),
+        ({"min_mod_revision": KEYS, "limit": 10}, 9),
         ({"key": b"00010", "range_end": b""}, 0),
         ({"range_end": b"00900"}, 0),
     ],
