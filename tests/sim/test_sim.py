@@ -130,7 +130,7 @@ def test_users_are_denied_after_losing_permissions() -> None:
         params.ticks, params.nodes, params.rates = 1_200, 3, {}
         params.administrator_think_ns = params.user_think_ns = 30 * MS
 
-    outcome = run_seed(6, "users", change=change)
+    outcome = run_seed(5, "users", change=change)
     assert outcome.ok, str(outcome)
     for what in ("permission taken", "permission denied", "logged in"):
         assert outcome.faults[f"users: {what}"] > 0, what

@@ -53,8 +53,8 @@ def test_remote_datacenter_flags_are_parsed() -> None:
         ca_file="ca.pem",
         token_files={"dc2": "/token"},
     )
-    consul = config(DC2, DNS, "--datacenter=West").dns.settings.zones[b"\6consul\0"]
-    assert consul.datacenter == "west"
+    dns = config(DC2, DNS, "--datacenter=West").dns.settings
+    assert (dns.consul_domain, dns.datacenter) == (b"\6consul\0", "west")
     nearest = remotes(DC2, DNS, "--failover-datacenters=nearest")
     assert nearest is not None
     assert nearest.failover == (NEAREST,)
