@@ -927,11 +927,13 @@ def test_lease_with_many_or_long_keys(client: Client, keys: int, size: int) -> N
     assert client.member.rpc(KV + "Range", **span).count == 0
 
 
-@pytest.mark.parametrize("nodes", [nightly(16), nightly(63)])
-def test_small_multi_on_large_znodes(client: Client, nodes: int) -> None:
+@pytest.mark.parametrize(
+    ("nodes", "entries"), [nightly(2, 1024), nightly(16, 1024), nightly(63, 20)]
+)
+def test_small_multi_on_large_znodes(client: Client, nodes: int, entries: int) -> None:
     paths = [f"/{new_name()}" for _ in range(nodes)]
     for path in paths:  # A node with a long ACL is not cached.
-        assert client.zookeeper(zk.create(path, bytes(1_000_000), acl=addresses(20)))
+        assert client.zookeeper(zk.create(path, bytes(1_000_000), acl=addresses(entries)))
     with client.within_budget(counts=False):
         assert client.zookeeper(zk.multi(map(zk.check, paths)))
 

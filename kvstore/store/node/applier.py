@@ -331,7 +331,7 @@ class Applier:
 
         Holding batches makes one client's puts 1.2 times as fast on a two-core host.
         """
-        entries = self._entries
+        entries, machine = self._entries, self.machine
         size_bytes = self._batch_bytes
         if len(entries) > HELD_BATCH_ENTRIES or size_bytes > HELD_BATCH_BYTES:
             return False
@@ -339,7 +339,9 @@ class Applier:
         for entry in entries:
             named = 1
             if entry.data[:1] != _PUT or entry.kind != EntryKind.NORMAL:
-                named = keys_named(entry, self._is_cheap_read, self.machine.is_indexing)
+                named = keys_named(
+                    entry, self._is_cheap_read, machine.is_indexing, machine.is_cached
+                )
             changes += named
             if not named or changes > HELD_BATCH_ENTRIES:
                 return False

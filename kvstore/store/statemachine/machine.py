@@ -406,6 +406,11 @@ class StateMachine:
         """Whether that scan has begun and needs more slices."""
         return bool(self._dead.position)
 
+    def is_cached(self, key: bytes) -> bool:
+        """Returns whether a command can find a key absent, or its value decoded, without a read."""
+        version = self._versions.get(key)
+        return version is not None and (not version.version or version.decoded is not None)
+
     @property
     def swept(self) -> bool:
         """Whether all versions made unreadable by the last compaction have been deleted."""

@@ -102,6 +102,7 @@ def keys_named(
     entry: Entry,
     is_cheap: Callable[[int, bytes, bytes], bool] | None = None,
     is_indexing: bool = False,
+    is_cached: Callable[[bytes], bool] = lambda _key: False,
 ) -> int:
     """Returns an upper bound on the keys that an entry changes, if it lists them individually.
 
@@ -110,7 +111,7 @@ def keys_named(
     transaction may read a range if `is_cheap` accepts the request ID, key and range end. While
     the member `is_indexing` deleted keys, deleting a znode may have to pass its former children.
 
-    For ZooKeeper operations, see `payload_weight`.
+    For ZooKeeper operations and `is_cached`, see `payload_weight`.
     """
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
     if command is None:
@@ -123,7 +124,7 @@ def keys_named(
     if kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH):
         return batch_length(payload)
     if kind == CommandKind.ZNODES:
-        return payload_weight(payload) if payload and not is_indexing else 0
+        return payload_weight(payload, is_cached) if payload and not is_indexing else 0
     try:
         if kind == CommandKind.DELETE_RANGE:
             return 0 if DeleteRangeRequest.FromString(payload).range_end else 1

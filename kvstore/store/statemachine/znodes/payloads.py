@@ -6,7 +6,7 @@ arguments...].
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
@@ -16,6 +16,7 @@ from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.jobs import Job, run
 from kvstore.store.statemachine.limits import ZNODE_KEYS_MAX
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
+from kvstore.store.statemachine.znodes.paths import Keys, parent_of
 from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
@@ -95,11 +96,12 @@ _OPERATIONS: Final[_Table] = (
 )
 _SLICE_ITEMS: Final = 1024
 """The operations, ACL entries or results that are converted per slice."""
-_SLICE_BYTES: Final = 8 * 1024
+_SLICE_BYTES: Final = 20 * 1024
 """Larger results are unpacked one by one, and larger payloads are not cached."""
 _CACHED_PAYLOADS: Final = 32
-_HELD_NODES_MAX: Final = 16
-"""A held batch cannot yield, and each node that it reads may have a megabyte."""
+_HELD_READS_MAX: Final = 2
+"""A held batch cannot yield, and a node with a megabyte and the longest ACL takes over 10 ms."""
+_WITH_PARENT: Final = (Create, Delete)
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
 }
@@ -107,21 +109,26 @@ _SET_ACL_START: Final = bytes((0x90 + 1 + len(SetAcl._fields), _TAGS[SetAcl]))
 """The array header and tag of an encoded SetAcl. Other fields can contain the same bytes."""
 
 
-def payload_weight(payload: bytes) -> int:
+def payload_weight(payload: bytes, is_cached: Callable[[bytes], bool]) -> int:
     """Returns the number of keys that a payload counts as in a held batch.
 
     An operation counts as one. The others that it may change, its index entry and counters, mostly
     share their pages with those of the neighboring operations. If there may be a SetAcl, each
     counts as 64, because it rewrites up to a megabyte that is not in the payload. The result is 0
-    if the operations read too many nodes to hold. A multi reads each of its nodes once.
+    if the operations may read too many nodes from the store.
     """
-    nodes = payload[0] // ZNODE_KEYS_MAX
-    if _SET_ACL_START in payload:
-        return 64 * nodes if nodes <= _HELD_NODES_MAX else 0
-    if _HELD_NODES_MAX < nodes <= 2 * _HELD_NODES_MAX and len(payload) <= _SLICE_BYTES:
-        writes = cast("Writes", _decode_small(payload)).writes
-        nodes = sum([len({each.path for each in operations}) for operations in writes])
-    return nodes if nodes <= _HELD_NODES_MAX else 0
+    count = payload[0] // ZNODE_KEYS_MAX
+    weight = 64 * count if _SET_ACL_START in payload else count
+    if count <= 1 or len(payload) > _SLICE_BYTES:
+        return weight if count == 1 else 0
+    request = cast("Writes", _decode_small(payload))
+    keys, reads = Keys(request.prefix), 0
+    for operations in request.writes:
+        # A write reads each of its nodes once. A create that finds its own node ends the write.
+        paths = {each.path for each in operations if type(each) is not Create}
+        paths.update([parent_of(each.path) for each in operations if type(each) in _WITH_PARENT])
+        reads += len([path for path in paths if not is_cached(keys.node(path))])
+    return weight if reads <= _HELD_READS_MAX else 0
 
 
 def write_payload(

@@ -234,16 +234,24 @@ def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
 @pytest.mark.parametrize(
     ("writes", "weight"),
     [
-        ([[Check("/a"), SetData("/a", b"")]] * 16, 16),
-        ([[Check("/a"), SetData("/b", b"")]] * 9, 0),
-        ([[SetData("/a", b"")]] * 17, 0),
-        ([[SetData("/a", b"")] * 33], 0),
-        ([[SetAcl("/a", OPEN_ACL)] * 17], 0),
+        ([[Check("/a"), SetData("/a", b"")]] * 16, 32),
+        ([[Create("/a/b"), Delete("/a/b")]] * 2, 4),
+        ([[SetData("/long", b"")] * 33], 33),
+        ([[SetData("/long", b"")]] * 4, 0),
+        ([[Create("/long/b")]] * 4, 0),
+        ([[Check(f"/{at}") for at in range(4)]], 0),
+        ([[SetData("/a", bytes(30_000))]], 1),
+        ([[SetData("/a", bytes(30_000))]] * 2, 0),
+        ([[SetAcl("/a", OPEN_ACL)] * 17], 17 * 64),
     ],
 )
 def test_an_entry_is_held_if_it_reads_few_nodes(writes: list[list[Operation]], weight: int) -> None:
-    payload = znodes.writes_payload(PREFIX, 0, 1, (), writes)
-    assert keys_named(new_bench().entry(payload, kind=CommandKind.ZNODES)) == weight
+    bench = new_bench()
+    bench.write(
+        Create("/a"), Create("/long", acl=(*OPEN_ACL, znodes.Acl(1, "digest", "a" * 999 + ":b")))
+    )
+    entry = bench.entry(znodes.writes_payload(PREFIX, 0, 1, (), writes), kind=CommandKind.ZNODES)
+    assert keys_named(entry, is_cached=bench.machine.is_cached) == weight
 
 
 def test_nodes_share_the_open_acl() -> None:
