@@ -77,7 +77,7 @@ within OBSERVED_CHANGES_MAX, so that many small requests make no subscriber relo
 
 APPLY_SLICE_OPERATIONS = 512
 """The number of key operations per apply slice (about 5 ms)."""
-APPLY_SLICE_S = 0.02
+APPLY_SLICE_S = 0.01
 """A slice, or a held batch, also ends after this time. Small entries can read large values."""
 
 HELD_BATCH_ENTRIES = APPLY_SLICE_OPERATIONS // 2

@@ -112,7 +112,7 @@ def _scan_run(
             if record_key[-STAMP_BYTES:] >= floor:
                 # The key's latest version at the revision. It is live unless it is a tombstone.
                 seen = ordered
-                left -= len(ordered) >> 9  # A long key takes many lookups.
+                left -= 4 * (len(ordered) >> 9)  # A long key takes a lookup for each segment.
                 stale = 0
                 dead = 0 if record else dead + 1
                 if record:
