@@ -112,8 +112,13 @@ def test_pipelined_znode_writes_of_several_sessions_are_held() -> None:
     cluster.settle()
     while machine.index_deleted_keys():
         pass
+    create = znodes.write_payload(b"/zookeeper/", 0, 0, (), [znodes.Create("/a")])
+    cluster.command(leader, CommandKind.ZNODES, create)
+    cluster.settle()
+    cluster.tick(2)
     before = machine.revision
-    payload = znodes.writes_payload(b"/zookeeper/", 0, 0, (), [[znodes.SetData("/", b"")]] * 16)
+    assert not machine.holds
+    payload = znodes.writes_payload(b"/zookeeper/", 0, 0, (), [[znodes.SetData("/a", b"")]] * 16)
     for _ in range(9):
         cluster.command(leader, CommandKind.ZNODES, payload)
     cluster.settle()
