@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import binascii
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
 from heapq import merge
 from http import HTTPStatus
 from itertools import starmap
@@ -25,7 +28,7 @@ from kvstore.extensions.consul.catalog.operations import (
 )
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
-from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.extensions.consul.http.request import ConsulRequest, json_of
 from kvstore.extensions.consul.http.response import ConsulResult, bytes_of, json_body, to_api_error
 from kvstore.extensions.consul.kv.operations import (
     READING,
@@ -37,7 +40,13 @@ from kvstore.extensions.consul.kv.operations import (
 from kvstore.extensions.consul.kv.store import KeyStore
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext, rule_out_disconnect
+from kvstore.frontends.http.interface import (
+    Render,
+    ServerContext,
+    accepts_gzip,
+    offer_callback,
+    rule_out_disconnect,
+)
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.interface import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
@@ -45,6 +54,7 @@ from kvstore.registry.interface import PRINCIPAL, CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
 
 _PART_BYTES: Final = 2048
+_ANY_SIZE: Final = 1 << 40
 _FAILED: Final = "Failed to parse body"
 _READS_BODY: Final = (
     b'{"Results":[{"KV":%b}],"Errors":null,"Index":%d,"LastContact":0,"KnownLeader":true}'
@@ -77,11 +87,40 @@ class TxnEndpoint:
             operations = [each async for item in items for each in read_operations([item])]
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
-        reads = [op for op in operations if isinstance(op, KvOperation) and op.verb in READING]
-        caught_up = len(reads) == len(operations) and await self._store.prepare_reads(reads)
-        if caught_up and not req.has("pretty") and (rows := self._store.indexed_reads(reads)):
-            return ConsulResult(body=_READS_BODY % (b'},{"KV":'.join(rows), self._node.revision))
+        reads = _only_reads(operations)
+        caught_up = bool(reads) and await self._store.prepare_reads(reads)
+        if caught_up and not req.has("pretty") and (text := self._render(reads, _ANY_SIZE)):
+            size_max = limits.GZIP_BYTES_MIN if accepts_gzip(req.request) else _ANY_SIZE
+            if len(text) < size_max and not req.index:
+                context = Context()
+                context.run(PRINCIPAL.set, PRINCIPAL.get())
+                offer_callback(req.request, partial(self._read, context, size_max), lambda: True)
+            return ConsulResult(body=text)
         return await self._evaluate(req, operations, caught_up, may_retry)
+
+    def _read(
+        self,
+        context: Context,
+        size_max: int,
+        body: bytes,
+        _peer: str,
+        done: Callable[[Render | None, EtcdError | None], None],
+    ) -> None:
+        """Serves a read-only transaction for the HTTP fast path. `context` has the principal."""
+        reads: list[KvOperation] = []
+        with suppress(ApiError):
+            reads = _only_reads(read_operations(json_of(body)))
+        if reads:
+            render = partial(context.run, self._render, reads, size_max)
+            self._store.confirm(lambda error: done(None if error else render, error))
+        else:
+            done(None, None)
+
+    def _render(self, reads: list[KvOperation], size_max: int) -> bytes | None:
+        """Returns the response to reads if the index has it, and it is below `size_max` bytes."""
+        rows = self._store.indexed_reads(reads)
+        text = _READS_BODY % (b'},{"KV":'.join(rows), self._node.revision) if rows else b""
+        return text if 0 < len(text) < size_max else None
 
     async def _evaluate(
         self,
@@ -149,6 +188,12 @@ class TxnEndpoint:
             return ConsulResult(fields)
         results = merge(pairs, objects, key=itemgetter(0))
         return ConsulResult(body=await _body(fields, results, pretty=req.has("pretty")))
+
+
+def _only_reads(operations: list[KvOperation | ObjectOperation]) -> list[KvOperation]:
+    """Returns the operations if all of them read keys, and otherwise an empty list."""
+    reads = [op for op in operations if isinstance(op, KvOperation) and op.verb in READING]
+    return reads if len(reads) == len(operations) else []
 
 
 async def _body(

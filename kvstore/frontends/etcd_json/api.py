@@ -27,11 +27,14 @@ from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, take_buffered
+from kvstore.frontends.http.fast_path import exchange_of, offer_callback
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.messages import exempt_from_slow_log, make_response, start_stream
+from kvstore.frontends.http.replays import Render
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.security.settings import certificate_user
+from kvstore.store.node.callbacks import Done, converted
 
 _NOT_FOUND = EtcdError(Code.NOT_FOUND, "Not Found")
 _NOT_POST = EtcdError(Code.UNIMPLEMENTED, "Method Not Allowed")
@@ -67,8 +70,10 @@ class EtcdJsonApi(HttpApi):
         self.handlers = (("/v3", _redirect_to_slash), ("/v3{beta:(beta)?}/{path:.*}", self.handle))
         """(path, handler) pairs, for all HTTP methods."""
 
-    def _error_response(self, _request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
         match error:
+            case EtcdError() if (exchange := exchange_of(request)) and error is exchange.failure:
+                return stream_error_response(error)  # from `_keep_alive`
             case EtcdError():
                 return error_response(error)
             case BodyTooLargeError():
@@ -138,6 +143,8 @@ class EtcdJsonApi(HttpApi):
                 await self._calls.stream(cast("StreamMethod", method), data, caller, lines.send)
             elif FLAT_OBJECT.fullmatch(data):
                 await self._calls.session(method, _encoded(route.request, data), caller, lines.send)
+                if method.name == "LeaseKeepAlive" and caller.timeout_s is None:
+                    self._offer_keep_alive(request, route, caller.metadata)
             else:
                 requests = self._payloads(route, self._bodies.objects(request, caller, data))
                 await self._calls.session(method, requests, caller, lines.send)
@@ -147,6 +154,31 @@ class EtcdJsonApi(HttpApi):
                 return stream_error_response(error)
             await lines.write(f'{{"error":{error_text(error)}}}\n'.encode())
         return lines.response or web.Response()
+
+    def _offer_keep_alive(
+        self, request: web.Request, route: JsonRoute, metadata: Mapping[str, str | bytes]
+    ) -> None:
+        """Lets the fast path serve later keep-alives with the same headers."""
+
+        def keep_alive(text: bytes, peer: str, done: Done[Render]) -> None:
+            try:
+                is_usable = FLAT_OBJECT.fullmatch(text) and not self._calls.stopped
+                payload = _encoded(route.request, text) if is_usable else None
+            except EtcdError as error:
+                detach(error)
+                payload = None
+            if payload is None:
+                done(None, None)
+                return
+            respond = converted(lambda message: partial(_line, route.response, message), done)
+            caller = CallerInfo(metadata, peer, None)
+            self._calls.single_request(cast("BidiMethod", route.method), payload, caller, respond)
+
+        if (exchange := exchange_of(request)) is not None:
+            exchange.is_authorized = lambda: True  # each call verifies its token
+            # This decides whether a client certificate and an origin are accepted.
+            was_enabled = self._auth_enabled()
+            offer_callback(request, keep_alive, lambda: self._auth_enabled() == was_enabled)
 
     async def _serve_websocket(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
         """Serves a method over a WebSocket, with one message per text frame in both directions."""
@@ -213,10 +245,14 @@ class _LineWriter:
             self.response = _ok(self._request, None)
             self.write = await start_stream(self._request, self.response)
         if len(message) <= limits.CHUNK_BYTES:
-            text = write(self._kind.FromString(message))
+            await self.write(_line(self._kind, message))
         else:
-            text = await _to_json(self._kind, message)
-        await self.write(f'{{"result":{text}}}\n'.encode())
+            await self.write(f'{{"result":{await _to_json(self._kind, message)}}}\n'.encode())
+
+
+def _line(kind: type[Message], message: bytes) -> bytes:
+    """Returns a stream's line for a small message."""
+    return f'{{"result":{write(kind.FromString(message))}}}\n'.encode()
 
 
 def _encoded(kind: type[Message], text: bytes) -> bytes:

@@ -30,6 +30,7 @@ from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.grpc.slow_calls import record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
+from kvstore.store.node.callbacks import Done
 
 _LEADER_CHANGES_MAX: Final = 3
 """The number of leader changes that a call survives."""
@@ -112,6 +113,36 @@ class _InProcessWriter:
                 detach(error)
             self.closed, self.error = True, error
             self.wake()
+
+
+class _SingleResponseWriter(_InProcessWriter):
+    """The transport side of a stream that has one request and one response."""
+
+    def __init__(
+        self, table: MethodTable, method: BidiMethod, caller: CallerInfo, done: Done[bytes]
+    ) -> None:
+        super().__init__(caller)
+        self._table, self._method, self._done, self._start = table, method, done, monotonic()
+        self.session: Session | None = None
+        self._response: bytes | None = None
+
+    def offer(self, message: bytes) -> bool:
+        self._response = message
+        self._method.sent += 1
+        self._table.sent_bytes += len(message)
+        return True
+
+    def finish(self, error: EtcdError | None) -> None:
+        if self.closed:
+            return
+        super().finish(error)
+        session, self.session = self.session, None  # breaks a reference cycle
+        if session is not None:
+            session.closed()
+        if self._method.durations is not None:
+            self._method.durations.add(monotonic() - self._start)
+        self._method.handled[Code.OK if error is None else error.code] += 1
+        self._done(self._response if error is None else None, error)
 
 
 class InProcessCalls:
@@ -222,6 +253,21 @@ class InProcessCalls:
                     reader.cancel()
                     await asyncio.wait((reader,))
                 session.closed()
+
+    def single_request(
+        self, method: BidiMethod, payload: bytes, caller: CallerInfo, done: Done[bytes]
+    ) -> None:
+        """Like `session` for one request, but without a task or a deadline. The session must
+        respond with `StreamWriter.offer`, as an `OrderedSession` does."""
+        method.started += 1
+        writer = _SingleResponseWriter(self.table, method, caller, done)
+        try:
+            session = writer.session = method.handler(writer)
+            self._received(method, payload)
+            session.received(payload)
+            session.half_closed()
+        except Exception as error:
+            writer.finish(handler_error(method, error))
 
     async def _read(
         self,

@@ -13,6 +13,7 @@ import logging
 import re
 from collections.abc import Callable
 from contextvars import Context
+from functools import partial
 from time import monotonic
 from typing import Any, Final, NamedTuple, cast
 
@@ -54,6 +55,7 @@ _LOG = logging.getLogger(__name__)
 PIPELINED_MAX: Final = 16
 """Responses written per event loop iteration, so that one client cannot block the others."""
 _NO_HEADERS: Final = RequestHead(b"")
+_CHUNKED_LINE: Final = b"\r\nTransfer-Encoding: chunked"
 _EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
 
 
@@ -270,19 +272,27 @@ class HttpConnection(asyncio.Protocol):
 
     def _serve(self) -> None:
         """Responds to the current request from the cache, parks it, or starts its handler."""
-        fast, line = self._fast, self._line
-        if not (self._head.key and line.startswith(b"GET /") and line.endswith(b"1")):
+        fast, line, size = self._fast, self._line, self._head.body_bytes
+        may_repeat = 0 < size <= len(self._channel.input) or (not size and line[:5] == b"GET /")
+        if not (may_repeat and self._head.key and line.endswith(b"1")):
             self._start(None)
             return
         key = self._key()
         if fast.sample is not None and (trace := fast.sample(self._head.headers)) is not None:
             self._start(Exchange(key, trace))
         elif (replay := fast.replays.find(key)) is not None:
-            if replay.barrier is None:
-                self._replay(replay)
+            if replay.callback is not None:
+                query = self._parked = ParkedQuery(self)
+                fast.waits.in_callbacks[query] = replay
+                done = partial(fast.waits.finish_callback, query)
+                replay.callback(bytes(self._channel.input[:size]), self._peer, done)
+            elif replay.barrier is None:
+                self._replay(replay, replay.head, replay.body)
             else:
                 self._parked = ParkedQuery(self)
                 fast.waits.park_behind(replay.barrier, self._parked)
+        elif size:
+            self._start(Exchange(key))
         elif (group := fast.waits.groups.get(key)) is not None and group.admits():
             self._parked = ParkedQuery(self)
             group.park(self._parked)
@@ -296,10 +306,10 @@ class HttpConnection(asyncio.Protocol):
     def _key(self) -> ReplayKey:
         return self._line + self._head.key, self._channel.secure, self._channel.user
 
-    def _replay(self, replay: Replay) -> None:
+    def _replay(self, replay: Replay, head: bytes, body: bytes | bytearray) -> None:
         if not self._transport.is_closing():
             replay.used = True
-            send(self._transport, replay.head, replay.body)
+            send(self._transport, head, body)
             self._fast.served += 1
             self._idle_since = self._loop.time()
 
@@ -391,6 +401,9 @@ class HttpConnection(asyncio.Protocol):
         if request.is_responding:
             if request.unsent == CHUNKED:
                 self._transport.write(b"0\r\n\r\n")
+                if request.exchange is not None and request.exchange.callback is not None:
+                    head = request.response_head
+                    self._fast.record(request.exchange, head, b"", len(self._head.raw))
             return request.keep_alive and request.unsent in (0, CHUNKED)
         request.keep_alive &= not self._fast.closed
         body = getattr(response, "body", None) or b""
@@ -424,10 +437,23 @@ class HttpConnection(asyncio.Protocol):
             replay = None
         if replay is None or (replay.barrier is not None and not query.has_passed_barrier):
             self.hand_over(query, None)
+        elif replay.callback is None:
+            self._respond_to_parked(replay, replay.head, replay.body)
+        elif query.render is None or not (body := query.render()):
+            self._fast.replays.drop(self._key())  # so that requests like this one wait only once
+            self.hand_over(query, None)
+        elif _CHUNKED_LINE in replay.head:
+            chunks = b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
+            self._respond_to_parked(replay, replay.head, chunks)
         else:
-            self._unpark()
-            self._replay(replay)
-            self._serve_input()
+            head = b"%b\r\nContent-Length: %d" % (replay.head, len(body))
+            self._respond_to_parked(replay, head, body)
+
+    def _respond_to_parked(self, replay: Replay, head: bytes, body: bytes | bytearray) -> None:
+        self._unpark()
+        self._channel.take(self._head.body_bytes)
+        self._replay(replay, head, body)
+        self._serve_input()
 
     def hand_over(self, query: ParkedQuery, group: WaitGroup | None) -> None:
         """Starts the handler of a parked query, optionally as the carrier of a group."""

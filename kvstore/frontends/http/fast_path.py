@@ -1,7 +1,8 @@
 """The response cache in front of the HTTP handlers, and the interface through which they use it.
 
 The fast path records a response that a handler has offered, and writes the same bytes again for
-equivalent requests. It has no routes, rendering or authorization rules of its own.
+equivalent requests. If they have a body, it repeats only the head, and a callback from the handler
+computes the rest. It has no routes, rendering or authorization rules of its own.
 
 Requests are equivalent if they have the same target, the same headers (apart from trace and request
 IDs), the same use of TLS and the same certificate user. Host and origin checks depend on nothing
@@ -11,6 +12,7 @@ else. Credentials are verified again for every request.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, TypeAlias
@@ -23,6 +25,7 @@ from kvstore.frontends.http.replays import (
     PARSED_TARGET_FACTOR,
     REPLAY_OVERHEAD_BYTES,
     Barrier,
+    Callback,
     Check,
     Replay,
     ReplayCache,
@@ -32,13 +35,15 @@ from kvstore.frontends.http.shared_waits import SharedWaits, WaitGroup
 
 Sample: TypeAlias = Callable[[Mapping[str, str]], object]
 """Takes a request's headers. Returns a trace, or None if the request is not sampled."""
+_CONTENT_LENGTH: Final = re.compile(rb"\r\nContent-Length: [0-9]+")
 
 
 class Exchange:
-    """A GET request whose response may be recorded. Handlers and middlewares fill it in."""
+    """A request whose response may be recorded. Handlers and middlewares fill it in."""
 
     __slots__ = (
         "barrier",
+        "callback",
         "deadline",
         "failure",
         "group",
@@ -65,8 +70,10 @@ class Exchange:
         """Whether the handler has blocked. Its client will not repeat the request."""
         self.barrier: Barrier | None = None
         """Set by `offer`."""
+        self.callback: Callback | None = None
+        """Set by `offer_callback`."""
         self.failure: EtcdError | None = None
-        """The error of a barrier for which the request has already waited."""
+        """The error of a barrier or callback for which the request has already waited."""
 
 
 class FastPath:
@@ -89,11 +96,13 @@ class FastPath:
         """Records a response if it was offered. `head` is empty if it must not be repeated."""
         replay = None
         if head and exchange.is_current and exchange.is_authorized and not self.closed:
+            if exchange.callback is not None:
+                head, body = _CONTENT_LENGTH.sub(b"", head), b""
             # The checks refer to the request's token and to its parameters.
             size = REPLAY_OVERHEAD_BYTES + PARSED_TARGET_FACTOR * len(exchange.key[0])
             size += header_bytes + len(head) + len(body)
             checks = exchange.is_authorized, exchange.is_current, exchange.barrier
-            replay = Replay(head, body, *checks, size)
+            replay = Replay(head, body, *checks, size, exchange.callback)
             if not exchange.waited:
                 self.replays.put(exchange.key, replay)
         group, exchange.group = exchange.group, None
@@ -136,8 +145,25 @@ def offer(request: web.BaseRequest, is_current: Check, barrier: Barrier | None =
 
     The offer is ignored unless the request is an authenticated GET and the status is 200 or 404.
     """
-    if (exchange := exchange_of(request)) is not None:
+    if (exchange := exchange_of(request)) is not None and not request.content_length:
         exchange.is_current, exchange.barrier = is_current, barrier
+
+
+def offer_callback(request: web.BaseRequest, callback: Callback, is_current: Check) -> None:
+    """Lets `callback` serve requests that differ from this one only in their body, while
+    `is_current()` is true. They get this response's status and headers.
+
+    The callback receives the body, the client's address and a function `done`, and must not raise.
+    It calls `done(render, None)` once it has finished waiting, `done(None, error)` if that has
+    failed, or `done(None, None)` to pass the request to its handler. The handler may also run after
+    the callback, so the request must be idempotent.
+
+    The offer is ignored unless the request is authenticated and has a small body.
+
+    Without callbacks, `txn-get` and `etcd-json-keepalive` take about twice the CPU time.
+    """
+    if (exchange := exchange_of(request)) is not None and request.content_length:
+        exchange.is_current, exchange.callback = is_current, callback
 
 
 class TracingMiddleware:

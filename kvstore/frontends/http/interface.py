@@ -22,7 +22,13 @@ from kvstore.frontends.http.cross_origin import (
     address_of,
     name_of,
 )
-from kvstore.frontends.http.fast_path import SharedWait, TracingMiddleware, exchange_of, offer
+from kvstore.frontends.http.fast_path import (
+    SharedWait,
+    TracingMiddleware,
+    exchange_of,
+    offer,
+    offer_callback,
+)
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.headers import (
     accepted_types,
@@ -40,7 +46,7 @@ from kvstore.frontends.http.messages import (
     make_response,
     start_stream,
 )
-from kvstore.frontends.http.replays import Barrier
+from kvstore.frontends.http.replays import Barrier, Render
 from kvstore.frontends.http.server import PORT, HttpServer
 
 __all__ = (
@@ -56,6 +62,7 @@ __all__ = (
     "OriginPolicy",
     "PORT",
     "READ_METHODS",
+    "Render",
     "Route",
     "ServerContext",
     "SharedWait",
@@ -77,6 +84,7 @@ __all__ = (
     "name_of",
     "needs_login",
     "offer",
+    "offer_callback",
     "parse_body",
     "parse_unsigned",
     "quality_of",

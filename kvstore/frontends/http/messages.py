@@ -56,6 +56,7 @@ _PER_REQUEST: Final = re.compile(
 )
 """Headers that differ in every request of a client or proxy, and that no handler reads."""
 _CACHED_HEAD_BYTES_MAX: Final = 512
+_CALLBACK_BODY_BYTES_MAX: Final = 4 * 1024
 _LOGIN: Final = re.compile(rb"authorization:|cookie:|sec-websocket-protocol:", re.IGNORECASE)
 _SALT: Final = secrets.token_bytes(16)
 
@@ -153,7 +154,9 @@ class RequestHead:
         self.key = b""
         """Equal for equivalent headers, or empty if the response cannot be cached. It is a salted
         hash, because a header can contain a password."""
-        if not (self.body_bytes or "close" in self.connection or "Expect" in headers):
+        is_plain = not ("Content-Encoding" in headers or "Expect" in headers)
+        is_short = 0 <= self.body_bytes <= _CALLBACK_BODY_BYTES_MAX
+        if is_plain and is_short and "close" not in self.connection:
             self.key = blake2b(_PER_REQUEST.sub(b"", raw), digest_size=20, salt=_SALT).digest()
 
 
@@ -351,6 +354,7 @@ class Request:
         self.match_info: Mapping[str, str] = _NO_QUERY
         self.exchange: Exchange | None = None
         self.is_responding = False
+        self.response_head = b""
         self.is_timed = True
         self.unsent: int | None = 0
         """What a streamed response still has to send: a length, `CHUNKED`, or None if unknown."""
@@ -412,7 +416,8 @@ class Request:
             headers["Connection"] = "keep-alive" if is_old else "close"
         parts += [_header_line(name, value) for name, value in headers.items()]
         self.is_responding, self.unsent = True, 0 if self.method == "HEAD" else length
-        return "".join(parts).encode("utf-8", "surrogateescape")
+        self.response_head = "".join(parts).encode("utf-8", "surrogateescape")
+        return self.response_head
 
     async def write_chunk(self, data: bytes | bytearray) -> None:
         """Writes part of a streamed response, and waits while the client is not reading."""

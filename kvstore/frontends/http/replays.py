@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.http.time_slicing import TimeSlice
+from kvstore.store.node.callbacks import Done
 
 REPLAYS_BYTES_MAX: Final = 64 * 1024 * 1024
 """Total size of one server's recorded responses. Bodies are shared with the front end's cache."""
@@ -34,6 +35,11 @@ ReplayKey: TypeAlias = tuple[bytes, bool, str | None]
 Barrier: TypeAlias = Callable[[], Awaitable[None]]
 """Waits until the local state has every change that was committed before the call."""
 
+Render: TypeAlias = Callable[[], bytes | None]
+"""Returns the body of a response, or None to pass the request to its handler."""
+Callback: TypeAlias = Callable[[bytes, str, Done[Render]], None]
+"""Serves a request without a task. See `offer_callback`."""
+
 
 @dataclass(slots=True)
 class Replay:
@@ -45,6 +51,8 @@ class Replay:
     is_current: Check
     barrier: Barrier | None
     size: int
+    callback: Callback | None = None
+    """If it is set, only the head is repeated, and this computes the body."""
     used: bool = True
     """Whether it has been used since the last sweep."""
 
@@ -89,6 +97,10 @@ class ReplayCache:
             return
         self._replays.put(key, replay)
         self._schedule_sweep()
+
+    def drop(self, key: ReplayKey) -> None:
+        """Drops a response, if it is recorded."""
+        self._replays.drop(key)
 
     def clear(self) -> None:
         """Drops all responses."""

@@ -15,7 +15,7 @@ from contextvars import Context
 from typing import Final, Protocol
 
 from kvstore.errors import EtcdError, detach
-from kvstore.frontends.http.replays import Barrier, Check, Replay, ReplayKey
+from kvstore.frontends.http.replays import Barrier, Check, Render, Replay, ReplayKey
 from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 
 ANNOUNCE_ITERATIONS: Final = 4
@@ -33,12 +33,16 @@ class _Connection(Protocol):
 class ParkedQuery:
     """A request that waits without a handler."""
 
-    __slots__ = ("connection", "deadline", "failure", "group", "has_passed_barrier", "timer")
+    __slots__ = (
+        "connection", "deadline", "failure", "group", "has_passed_barrier", "render", "timer",
+    )  # fmt: skip
 
     def __init__(self, connection: _Connection) -> None:
         self.connection = connection
         self.has_passed_barrier = False
         self.failure: EtcdError | None = None
+        self.render: Render | None = None
+        """The result of the callback that serves the request."""
         self.group: WaitGroup | None = None
         self.deadline: float | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -150,6 +154,16 @@ class SharedWaits:
         self._resuming: asyncio.Handle | None = None
         self._next_rounds: dict[Barrier, list[ParkedQuery]] = {}
         self._rounds: dict[asyncio.Task[None], list[ParkedQuery]] = {}
+        self.in_callbacks: dict[ParkedQuery, Replay] = {}
+        """The requests whose callback has not finished."""
+
+    def finish_callback(
+        self, query: ParkedQuery, render: Render | None, failure: EtcdError | None
+    ) -> None:
+        """Schedules a request to be resumed. The caller may be in the middle of a member's turn."""
+        query.render, query.failure = render, failure
+        self._released.append((query, self.in_callbacks.pop(query)))
+        self._resume_soon()
 
     def park_behind(self, barrier: Barrier, query: ParkedQuery) -> None:
         """Resumes a query after the next call of `barrier`."""
@@ -181,8 +195,7 @@ class SharedWaits:
         """Removes a group, and schedules its queries to be resumed."""
         del self.groups[group.key]
         self._released.extend((query, replay) for query in group.parked)
-        if self._released and self._resuming is None:
-            self._resuming = asyncio.get_running_loop().call_soon(self._resume_some)
+        self._resume_soon()
 
     def close(self) -> None:
         """Resumes all queries immediately."""
@@ -191,8 +204,13 @@ class SharedWaits:
         for task, queries in self._rounds.items():
             task.cancel()
             self._released.extend((query, None) for query in queries)
+        self._released.extend((query, None) for query in self.in_callbacks)
         while self._released:
             self._resume_next()
+
+    def _resume_soon(self) -> None:
+        if self._released and self._resuming is None:
+            self._resuming = asyncio.get_running_loop().call_soon(self._resume_some)
 
     def _resume_some(self) -> None:
         self._resuming = None
@@ -201,8 +219,7 @@ class SharedWaits:
             while self._released and not time_slice.expired:
                 self._resume_next()
         finally:
-            if self._released and self._resuming is None:
-                self._resuming = asyncio.get_running_loop().call_soon(self._resume_some)
+            self._resume_soon()
 
     def _resume_next(self) -> None:
         query, replay = self._released.popleft()

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import Context
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -139,8 +140,8 @@ class KeyStore:
         self._prefix = kv_prefix(context)
         self._delays = delays
         self.index = KeyIndex(context.node, self._prefix)
-        self._readers: list[asyncio.Future[EtcdError | None]] = []
-        """The callers of `linearize` whose round has not started."""
+        self._readers: list[Callable[[EtcdError | None], None]] = []
+        """The callers of `confirm` whose round has not started."""
         self._round: asyncio.Task[None] | None = None
         self._bytes_in_use = 0
         """Total bytes held by prefix reads in progress."""
@@ -149,11 +150,16 @@ class KeyStore:
 
     async def linearize(self) -> None:
         """Like `Node.linearize`, but concurrent callers share fewer read rounds."""
-        if not self._readers:
-            self._round = asyncio.create_task(self._run_round(self._round))
-        self._readers.append(outcome := asyncio.get_running_loop().create_future())
+        outcome: asyncio.Future[EtcdError | None] = asyncio.get_running_loop().create_future()
+        self.confirm(lambda failure: None if outcome.done() else outcome.set_result(failure))
         if (error := await outcome) is not None:
             raise EtcdError(error.code, error.message, outcome_known=error.outcome_known)
+
+    def confirm(self, ready: Callable[[EtcdError | None], None]) -> None:
+        """Like `linearize`, but calls `ready` with None or the error."""
+        if not self._readers:
+            self._round = asyncio.create_task(self._run_round(self._round), context=Context())
+        self._readers.append(ready)
 
     async def _run_round(self, previous: asyncio.Task[None] | None) -> None:
         """Starts a read round once readers stop arriving. A round costs the cluster as much as
@@ -175,9 +181,8 @@ class KeyStore:
             await self._node.linearize()
         except EtcdError as error:
             failure = error.with_traceback(None)
-        for each in readers:
-            if not each.done():
-                each.set_result(failure)
+        for ready in readers:
+            ready(failure)
 
     def scope(self, key: bytes, *, tree: bool) -> Ranges:
         """Returns the ranges to watch for changes to a key or, with `tree`, a prefix."""

@@ -1,0 +1,221 @@
+"""Compares the requests that the HTTP fast path serves with a callback with their handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from base64 import b64encode
+from itertools import count
+
+import pytest
+
+from kvstore.errors import TIMEOUT
+from kvstore.extensions.consul import app as consul_app
+from kvstore.extensions.consul.flags import ConsulSettings
+from kvstore.frontends.etcd_json.api import EtcdJsonApi
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.http.messages import new_application
+from kvstore.pb import rpc_pb2
+from tests.support.event_loops import on_loop
+from tests.support.in_process.frontend_users import Users
+from tests.support.in_process.frontends import http_frontends
+from tests.support.internals import runtime_of
+from tests.support.time_limits import until_async
+
+KEEP_ALIVE = "POST /v3/lease/keepalive"
+TXN = "PUT /v1/txn"
+_NUMBERS = count()
+
+
+def json_app(context):
+    api = EtcdJsonApi(context.calls.table, 10_000, (), lambda: context.authenticator.enabled)
+    app = new_application()
+    for path, handler in api.handlers:
+        app.router.add_route("*", path, handler)
+    return app
+
+
+def request(target, body, *headers):
+    """Pads the body, so that requests with different bodies have the same headers."""
+    body = (body if isinstance(body, str) else json.dumps(body)).ljust(200)
+    lines = f"{target} HTTP/1.1", "Host: a", f"Content-Length: {len(body)}", *headers, "", body
+    return "\r\n".join(lines).encode()
+
+
+class Client:
+    def __init__(self, frontends, member="a"):
+        self._port = int(frontends.urls[member].rpartition(":")[2])
+        self.fast = frontends.servers[member].fast_path
+
+    async def send(self, *requests):
+        """Pipelines requests, and returns the status, the sorted headers and the body of each."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+        try:
+            writer.write(b"".join(requests))
+            return [await self._response(reader) for _ in requests]
+        finally:
+            writer.close()
+
+    @staticmethod
+    async def _response(reader):
+        head = await reader.readuntil(b"\r\n\r\n")
+        length = re.search(rb"Content-Length: (\d+)", head)
+        rest = reader.readexactly(int(length[1])) if length else reader.readuntil(b"\r\n0\r\n\r\n")
+        return int(head[9:12]), sorted(re.sub(rb"Date: .*", b"", head).split(b"\r\n")), await rest
+
+    async def compare(self, target, body, *headers):
+        """Returns the status, and whether a callback sent the response, which must equal the
+        handler's."""
+        served = self.fast.served
+        (first,) = await self.send(request(target, body, *headers))
+        unique = f"Unique: {next(_NUMBERS)}"
+        assert [first] == await self.send(request(target, body, *headers, unique))
+        return first[0], self.fast.served > served
+
+    async def warm_up(self, target, body, *headers):
+        """Repeats a request until a callback serves it, for which the keys must be indexed."""
+        for _ in range(100):
+            if await self.compare(target, body, *headers) == (200, True):
+                return
+        pytest.fail("no callback served the request")
+
+
+async def call(frontends, method, message, token=""):
+    caller = CallerInfo({"authorization": token} if token else {}, "", None)
+    calls = InProcessCalls(frontends.apis["a"].table)
+    return await calls.call(f"/etcdserverpb.{method}", message, caller)
+
+
+async def grant(frontends, *keys):
+    """Attaches each key to a lease of its own. The IDs start at 1."""
+    for lease_id, key in enumerate(keys, 1):
+        await call(frontends, "Lease/LeaseGrant", rpc_pb2.LeaseGrantRequest(ID=lease_id, TTL=60))
+        await call(frontends, "KV/Put", rpc_pb2.PutRequest(key=key, lease=lease_id))
+
+
+def kv(verb, key, value=b""):
+    return {"KV": {"Verb": verb, "Key": key, "Value": b64encode(value).decode()}}
+
+
+@pytest.mark.parametrize("members", ["a", "abc"])
+@on_loop
+async def test_keep_alives(tmp_path, members):
+    async with http_frontends(tmp_path, json_app, *members) as frontends:
+        await grant(frontends, b"one", b"two")
+        for member in members:
+            await frontends.world.nodes.by_name[member].linearize()
+            client = Client(frontends, member)
+            assert await client.compare(KEEP_ALIVE, {"ID": 1}) == (200, False)
+            for lease_id in (1, 2, 404):
+                assert await client.compare(KEEP_ALIVE, {"ID": lease_id}) == (200, True)
+            for body, status in (('{"ID":"x"}', 400), ('{"ID":1}{"ID":2}', 200), ("", 200)):
+                await client.send(request(KEEP_ALIVE, {"ID": 1}))
+                assert await client.compare(KEEP_ALIVE, body) == (status, False)
+            responses = await client.send(*(request(KEEP_ALIVE, {"ID": n}) for n in range(1, 41)))
+            ids = [int(re.search(rb'"ID":"(\d+)"', body)[1]) for _, _, body in responses]
+            assert ids == list(range(1, 41))
+
+
+@on_loop
+async def test_keep_alives_are_counted_once(tmp_path):
+    async with http_frontends(tmp_path, json_app) as frontends:
+        await grant(frontends, b"one")
+        client = Client(frontends)
+        await client.send(*[request(KEEP_ALIVE, {"ID": 1})] * 3)
+        method = frontends.apis["a"].table.get("/etcdserverpb.Lease/LeaseKeepAlive")
+        assert client.fast.served == 2
+        assert (method.started, method.received, method.sent, method.handled[0]) == (3, 3, 3, 3)
+
+
+@on_loop
+async def test_each_keep_alive_is_authorized(tmp_path):
+    async with http_frontends(tmp_path, json_app) as frontends:
+        await grant(frontends, b"own/key", b"other/key")
+        client, users = Client(frontends), Users(frontends)
+        await client.compare(KEEP_ALIVE, {"ID": 1})
+        await users.add("user", b"own/")
+        await users.enable()
+        assert await client.compare(KEEP_ALIVE, {"ID": 1}) == (400, False)
+        token = f"Authorization: {await users.long_lived_token('user')}"
+        await client.compare(KEEP_ALIVE, {"ID": 1}, token)
+        assert await client.compare(KEEP_ALIVE, {"ID": 1}, token) == (200, True)
+        assert await client.compare(KEEP_ALIVE, {"ID": 2}, token) == (403, False)
+        await client.compare(KEEP_ALIVE, {"ID": 1}, token)
+        await users("UserRevokeRole", name="user", role="user")
+        assert await client.compare(KEEP_ALIVE, {"ID": 1}, token) == (403, False)
+
+
+@on_loop
+async def test_transactions(tmp_path):
+    async with http_frontends(tmp_path, consul_app.make_app) as frontends:
+        client, read = Client(frontends), [kv("get", "a"), kv("get-tree", "b")]
+        await client.send(request(TXN, [kv("set", "a", b"1"), kv("set", "b/1")]))
+        await frontends.put("/v1/kv/large", data=b"x" * 2000)
+        for headers in ((), ("Accept-Encoding: gzip",)):
+            await client.warm_up(TXN, read, *headers)
+            assert await client.compare(TXN, [kv("get", "b/1")], *headers) == (200, True)
+            assert await client.compare(TXN, [kv("get", "large")], *headers) == (200, not headers)
+        for body, status in (([kv("get", "missing")], 409), ("[", 400), ([], 200)):
+            await client.send(request(TXN, read))
+            assert await client.compare(TXN, body) == (status, False)
+        bodies = read, [kv("set", "a", b"2")], read, read
+        responses = await client.send(*(request(TXN, each) for each in bodies))
+        values = [json.loads(body)["Results"][0]["KV"]["Value"] for _, _, body in responses]
+        assert values == ["MQ==", None, "Mg==", "Mg=="]
+
+
+@on_loop
+async def test_each_transaction_is_authorized_for_its_own_client(tmp_path):
+    async with http_frontends(tmp_path, consul_app.make_app) as frontends:
+        client, users = Client(frontends), Users(frontends)
+        own, other = [kv("get", "own/key")], [kv("get", "other/key")]
+        await client.send(request(TXN, [kv("set", "own/key"), kv("set", "other/key")]))
+        await client.warm_up(TXN, own)
+        await users.add("user", ConsulSettings().kv_prefix + b"own/")
+        await users.enable()
+        assert await client.compare(TXN, own) == (409, False)
+        token, root = [f"X-Consul-Token: {await users.token(name)}" for name in ("user", "root")]
+        await client.send(request(TXN, own, token), request(TXN, other, root))
+        assert await client.compare(TXN, own, token) == (200, True)
+        # A connection continues in the context of its previous handler.
+        as_root = request(TXN, [kv("set", "x")], root)
+        responses = await client.send(as_root, request(TXN, other, token))
+        assert [status for status, _, _ in responses] == [200, 409]
+
+
+@on_loop
+async def test_a_transaction_waits_once_for_a_read_round(tmp_path, monkeypatch):
+    async with http_frontends(tmp_path, consul_app.make_app) as frontends:
+        client, read, rounds = Client(frontends), [kv("get", "a")], []
+        await client.send(request(TXN, [kv("set", "a")]))
+        await client.warm_up(TXN, read)
+
+        async def linearize():
+            rounds.append(None)
+            raise TIMEOUT
+
+        monkeypatch.setattr(frontends.world.nodes.by_name["a"], "linearize", linearize)
+        ((status, _, body),) = await client.send(request(TXN, read))
+        assert (status, body.decode(), len(rounds)) == (500, TIMEOUT.message, 1)
+
+
+@on_loop
+async def test_shutdown_passes_a_waiting_keep_alive_to_its_handler(tmp_path):
+    async with http_frontends(tmp_path, json_app) as frontends:
+        await grant(frontends, b"key")
+        client, users = Client(frontends), Users(frontends)
+        await users.enable()
+        renewal = request(KEEP_ALIVE, {"ID": 1}, f"Authorization: {await users.token('root')}")
+        await client.send(renewal)
+        runtime = runtime_of(frontends.world.nodes.by_name["a"])
+        runtime.core.pause()
+        waiting = asyncio.create_task(client.send(renewal))
+        await until_async(lambda: client.fast.waits.in_callbacks)
+        stopping = asyncio.create_task(frontends.servers.pop("a").stop())
+        await until_async(lambda: client.fast.closed)
+        runtime.core.resume(runtime.core.machine)
+        runtime.loop.wake()
+        ((status, _, body),) = await waiting
+        assert (status, b'"TTL":"60"' in body) == (200, True)
+        await stopping
