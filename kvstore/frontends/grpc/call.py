@@ -360,6 +360,13 @@ class MethodTable:
         return len(self._methods)
 
 
+_NO_MEMORY: Final = EtcdError(
+    Code.RESOURCE_EXHAUSTED,
+    "grpc: out of memory for the response; the call was executed",
+    outcome_known=False,
+)
+
+
 def reply_callback(call: Call, header: Callable[[int], bytes]) -> Done[Response]:
     """Returns a callback that completes `call` with the node's result. `header` encodes the
     response header for a revision."""
@@ -370,7 +377,11 @@ def reply_callback(call: Call, header: Callable[[int], bytes]) -> Done[Response]
         elif result is not None:
             parts = header(result.revision), result.body
             joining = asyncio.get_running_loop().run_in_executor(None, b"".join, parts)
-            joining.add_done_callback(lambda _: call.reply(joining.result()))
+            joining.add_done_callback(
+                lambda _: (
+                    call.fail(_NO_MEMORY) if joining.exception() else call.reply(joining.result())
+                )
+            )
         elif error is not None:
             call.fail(error)
 
