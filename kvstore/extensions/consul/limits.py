@@ -76,9 +76,6 @@ TXN_INLINE_BYTES_MAX: Final = 16 * 1024
 """The operations in a larger body are validated in time slices."""
 TXN_INDEXED_KEYS_MAX: Final = 2048
 """A read-only transaction with more results is evaluated in time slices."""
-PREVIOUS_ROUND_WAIT_S: Final = 0.01
-ROUND_DELAY_ITERATIONS: Final = 4
-"""How long KV reads wait for the previous read round, and then for further reads to share one."""
 INLINE_READ_KEYS_MAX: Final = 32
 """More keys than this are read in time slices."""
 LISTED_KEYS_MAX: Final = 20_000

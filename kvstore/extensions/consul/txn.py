@@ -16,7 +16,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from kvstore.base.audit_notes import note_change, note_retry
-from kvstore.errors import EtcdError
+from kvstore.errors import LEADER_CHANGED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog import operations as catalog_operations
@@ -107,12 +107,18 @@ class TxnEndpoint:
         done: Callable[[Render | None, EtcdError | None], None],
     ) -> None:
         """Serves a read-only transaction for the HTTP fast path. `context` has the principal."""
+
+        def confirmed(error: EtcdError | None) -> None:
+            if error is None:
+                done(partial(context.run, self._render, reads, size_max), None)
+            else:
+                done(None, None if error == LEADER_CHANGED else error)  # the handler retries that
+
         reads: list[KvOperation] = []
         with suppress(ApiError):
             reads = _only_reads(read_operations(json_of(body)))
         if reads:
-            render = partial(context.run, self._render, reads, size_max)
-            self._store.confirm(lambda error: done(None if error else render, error))
+            self._node.kv.confirm(confirmed)
         else:
             done(None, None)
 

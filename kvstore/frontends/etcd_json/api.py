@@ -170,9 +170,9 @@ class EtcdJsonApi(HttpApi):
             if payload is None:
                 done(None, None)
                 return
-            respond = converted(lambda message: partial(_line, route.response, message), done)
+            reply: Done[bytes] = converted(lambda data: partial(_line, route.response, data), done)
             caller = CallerInfo(metadata, peer, None)
-            self._calls.single_request(cast("BidiMethod", route.method), payload, caller, respond)
+            self._calls.single_request(cast("BidiMethod", route.method), payload, caller, reply)
 
         if (exchange := exchange_of(request)) is not None:
             exchange.is_authorized = lambda: True  # each call verifies its token

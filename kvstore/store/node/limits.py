@@ -123,6 +123,9 @@ UNPINNED_READS = 32
 READ_PIN_LIMIT_S = 30.0
 """The timeout of a running read, because its pinned view makes the store file grow."""
 
+ROUND_DELAY_TURNS = 5
+"""Under concurrent reads, the turns from the end of a ReadIndex round to the start of the next."""
+
 READ_RETRY_S = 0.5
 """The time after which an unanswered ReadIndex round is retried with a new ID."""
 

@@ -191,6 +191,7 @@ class MemberCore:
         return (
             bool(self._inbox)
             or self.raft.has_ready()
+            or self.rounds.delay_turns > 0
             or (self.proposals.queued > 0 and self._may_propose())
         )
 
@@ -473,6 +474,7 @@ class MemberCore:
             for message in self._inbox.popleft():
                 raft.step(message)
         now = self.clock()
+        self.rounds.count_turn(now)
         for _ in range(_READY_ROUNDS):
             self._sync_with_raft()
             self._propose_queued()

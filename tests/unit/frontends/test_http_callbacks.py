@@ -191,11 +191,11 @@ async def test_a_transaction_waits_once_for_a_read_round(tmp_path, monkeypatch):
         await client.send(request(TXN, [kv("set", "a")]))
         await client.warm_up(TXN, read)
 
-        async def linearize():
+        def confirm(ready):
             rounds.append(None)
-            raise TIMEOUT
+            ready(TIMEOUT)
 
-        monkeypatch.setattr(frontends.world.nodes.by_name["a"], "linearize", linearize)
+        monkeypatch.setattr(frontends.world.nodes.by_name["a"].kv, "confirm", confirm)
         ((status, _, body),) = await client.send(request(TXN, read))
         assert (status, body.decode(), len(rounds)) == (500, TIMEOUT.message, 1)
 

@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from contextvars import Context
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -134,55 +133,17 @@ class KeyStore:
 
     def __init__(self, context: ServerContext, delays: LockDelays) -> None:
         self._node = context.node
+        self.linearize = context.node.linearize
         self._writes: WritePath = context.registry.writes
         self._authenticator: HttpAuthenticator = context.authenticator
         self._authorizer = Authorizer(context)
         self._prefix = kv_prefix(context)
         self._delays = delays
         self.index = KeyIndex(context.node, self._prefix)
-        self._readers: list[Callable[[EtcdError | None], None]] = []
-        """The callers of `confirm` whose round has not started."""
-        self._round: asyncio.Task[None] | None = None
         self._bytes_in_use = 0
         """Total bytes held by prefix reads in progress."""
 
     # ---- reading ---------------------------------------------------------------------------
-
-    async def linearize(self) -> None:
-        """Like `Node.linearize`, but concurrent callers share fewer read rounds."""
-        outcome: asyncio.Future[EtcdError | None] = asyncio.get_running_loop().create_future()
-        self.confirm(lambda failure: None if outcome.done() else outcome.set_result(failure))
-        if (error := await outcome) is not None:
-            raise EtcdError(error.code, error.message, outcome_known=error.outcome_known)
-
-    def confirm(self, ready: Callable[[EtcdError | None], None]) -> None:
-        """Like `linearize`, but calls `ready` with None or the error."""
-        if not self._readers:
-            self._round = asyncio.create_task(self._run_round(self._round), context=Context())
-        self._readers.append(ready)
-
-    async def _run_round(self, previous: asyncio.Task[None] | None) -> None:
-        """Starts a read round once readers stop arriving. A round costs the cluster as much as
-        several requests, and one that started at once would miss the clients of the previous one.
-
-        With 32 clients, a round serves 16 reads instead of 8, and `txn-get` takes about 1.1 times
-        the CPU time without this on a two-core host.
-        """
-        if previous is not None and not previous.done():
-            await asyncio.wait([previous], timeout=limits.PREVIOUS_ROUND_WAIT_S)
-        seen = 1
-        for _ in range(limits.ROUND_DELAY_ITERATIONS):
-            if len(self._readers) > seen:
-                seen = len(self._readers)
-                await asyncio.sleep(0)
-        failure: EtcdError | None = None
-        readers, self._readers = self._readers, []
-        try:
-            await self._node.linearize()
-        except EtcdError as error:
-            failure = error.with_traceback(None)
-        for ready in readers:
-            ready(failure)
 
     def scope(self, key: bytes, *, tree: bool) -> Ranges:
         """Returns the ranges to watch for changes to a key or, with `tree`, a prefix."""

@@ -15,7 +15,12 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, TOO_MANY_REQUESTS, EtcdError
-from kvstore.store.node.limits import MAX_WAITING_READS, READ_RETRY_S
+from kvstore.store.node.limits import (
+    MAX_WAITING_READS,
+    READ_RETRY_S,
+    ROUND_DELAY_TURNS,
+    SLICE_S,
+)
 
 _LONG_AGO_S: Final = 1e9
 
@@ -71,6 +76,9 @@ class ReadRounds:
         """The start time of the last round that confirmed the current leader."""
         self.started = 0
         """The number of rounds that have started. Reads that see the same value share a round."""
+        self.delay_turns = 0
+        """The number of turns before the next round may start. See `count_turn`."""
+        self._delay_ends = 0.0
         self.slow = 0
         """The number of overdue attempts and timed-out rounds."""
         self.failed = 0
@@ -108,9 +116,24 @@ class ReadRounds:
             return
         self._arrived.append(_WaitingRead(ready, now, applied))
 
+    def count_turn(self, now: float) -> None:
+        """Counts down the delay between two rounds that would otherwise run back to back.
+
+        A round costs the cluster as much as several requests, and one that started at once would
+        miss the next requests of the clients that the previous one has served. A lone read is not
+        delayed, and long turns end the delay after SLICE_S.
+
+        Without the delay, `etcd-keepalive` with authentication takes 1.2 times the CPU time on a
+        two-core host.
+        """
+        if self.delay_turns:
+            self.delay_turns = self.delay_turns - 1 if now < self._delay_ends else 0
+        else:
+            self._delay_ends = now + SLICE_S
+
     def flush(self, now: float, *, has_leader: bool) -> None:
         """Starts the next round if reads are waiting, none is in flight, and there is a leader."""
-        if self._round is None and self._arrived and has_leader:
+        if self._round is None and self._arrived and has_leader and not self.delay_turns:
             self._round = _Round(self._arrived, now, self._wall_s())
             self._arrived = []
             self.started += 1
@@ -133,6 +156,7 @@ class ReadRounds:
                 self._fail(current.reads, LEADER_CHANGED)
             return
         self._round = None
+        self.delay_turns = ROUND_DELAY_TURNS if self._arrived else 0
         self.confirmed_at = current.began
         self._confirmed_wall = current.began_wall
         later = [read for read in current.reads if read.applied]

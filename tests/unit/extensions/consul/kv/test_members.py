@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from pathlib import Path
 from typing import Any
 
@@ -102,24 +103,24 @@ async def test_a_read_does_not_share_a_round_that_has_started(
     async with serving(tmp_path) as api:
         node = (await api.opened.world.leader()).node
         await put_key(api, "kv/a")
-        rounds: list[asyncio.Future[None]] = []
-
-        def linearize() -> asyncio.Future[None]:
-            rounds.append(asyncio.get_running_loop().create_future())
-            return rounds[-1]
+        runtime = runtime_of(node)
+        rounds, attempts = runtime.core.rounds, []
 
         def read() -> asyncio.Task[Any]:
             body = [{"KV": {"Verb": "get", "Key": "a"}}]
             return asyncio.create_task(api.request("PUT", "txn", body))
 
         with monkeypatch.context() as patch:
-            patch.setattr(node, "linearize", linearize)
+            patch.setattr(rounds, "_read_index", attempts.append)
             first = read()
-            await until_async(lambda: len(rounds) == 1)
+            await until_async(lambda: len(attempts) == 1)
             others = [read() for _ in range(3)]
-            await until_async(lambda: len(rounds) == 2)  # although the first has not ended
-            rounds[0].set_result(None)
+            await until_async(lambda: len(rounds._arrived) >= 3)
+            rounds.outcome(attempts[0], 0)
+            runtime.loop.wake()
             assert (await first).status == 200
-            rounds[1].set_exception(TIMEOUT)
-            assert [each.status for each in await asyncio.gather(*others)] == [500] * 3
-            assert len(rounds) == 2
+            await until_async(lambda: len(attempts) == 2)
+            assert not any(each.done() for each in others)
+            rounds.tick(math.inf, has_leader=True)
+            responses = await asyncio.gather(*others)
+            assert [(each.status, each.text) for each in responses] == [(500, TIMEOUT.message)] * 3
