@@ -27,7 +27,7 @@ from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.limits import COPY_CHUNK_BYTES, KEY_BYTES_MAX
 from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
 
-__all__ = ("MemoryReadTxn", "MemoryStore", "MemoryWriteTxn")
+__all__ = ("MemoryReadTxn", "MemoryStore", "MemoryWriteTxn", "take_values")
 
 _BLOCK_RECORDS_MAX: Final = 256
 _IMAGE_RECORDS: Final = 1024
@@ -94,8 +94,10 @@ class MemoryReadTxn:
                 return block.values[position]
         return None
 
-    def get_many(self, table: str, keys: Sequence[bytes], max_bytes: int = 0) -> list[bytes | None]:
-        return [self.get(table, key) for key in keys]
+    def get_many(
+        self, table: str, keys: Sequence[bytes], max_bytes: int = 2**61
+    ) -> list[bytes | None]:
+        return take_values((self.get(table, key) for key in keys), max_bytes)
 
     def seek(self, table: str, key: bytes, stop: bytes | None = None) -> tuple[bytes, bytes] | None:
         return next(self.scan(table, key, stop), None)
@@ -354,6 +356,16 @@ class MemoryStore:
     def _check_open(self) -> None:
         if self._closed:
             raise StoreFailedError("<memory>", "using the store", "it is closed")
+
+
+def take_values(values: Iterable[bytes | None], max_bytes: int) -> list[bytes | None]:
+    """Returns the values up to and including the one that exceeds `max_bytes` in total."""
+    taken: list[bytes | None] = []
+    for value in values:
+        taken.append(value)
+        if value is not None and (max_bytes := max_bytes - len(value)) < 0:
+            break
+    return taken
 
 
 def _up(table: _Table, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:

@@ -7,6 +7,7 @@ from itertools import islice
 from pathlib import Path
 
 from kvstore.store.statemachine import StateMachine
+from tests.support.memory_store import take_values
 
 Tables = dict[str, dict[bytes, bytes]]
 
@@ -22,8 +23,10 @@ class DictTxn:
     def get(self, table: str, key: bytes) -> bytes | None:
         return self._tables[table].get(key)
 
-    def get_many(self, table: str, keys: Sequence[bytes], max_bytes: int = 0) -> list[bytes | None]:
-        return [self.get(table, key) for key in keys]
+    def get_many(
+        self, table: str, keys: Sequence[bytes], max_bytes: int = 2**61
+    ) -> list[bytes | None]:
+        return take_values((self.get(table, key) for key in keys), max_bytes)
 
     def seek(self, table: str, key: bytes, stop: bytes | None = None) -> tuple[bytes, bytes] | None:
         return next(self.scan(table, key, stop), None)

@@ -114,6 +114,23 @@ def test_get_many_preserves_order_and_duplicates(store: Store, table: str) -> No
 
 
 @BOTH
+@pytest.mark.parametrize(("max_bytes", "count"), [(0, 2), (50, 2), (150, 4), (250, 5), (350, 6)])
+def test_get_many_stops_after_the_value_that_exceeds_the_limit(
+    store: Store, table: str, max_bytes: int, count: int
+) -> None:
+    value = bytes(100)
+    keys = [b"x", b"a", b"x", b"b", b"c", b"x"]
+    expected = [None, value, None, value, value, None][:count]
+    txn = store.write()
+    txn.put_many(table, [(key, value) for key in (b"a", b"b", b"c")])
+    assert txn.get_many(table, keys, max_bytes) == expected
+    txn.commit()
+    view = store.read()
+    assert view.get_many(table, keys, max_bytes) == expected
+    view.close()
+
+
+@BOTH
 def test_read_transaction_sees_state_at_its_start(store: Store, table: str) -> None:
     fill(store, table, [b"%03d" % number for number in range(600)])
     before = store.read()
