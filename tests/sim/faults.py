@@ -39,6 +39,7 @@ _MEMBER_ADD: Final = "/etcdserverpb.Cluster/MemberAdd"
 _MEMBERS_MAX: Final = 8
 _SUPERVISED_NS: Final = 20 * MS
 _ROT_TRIES: Final = 30
+_EXPIRY_POLL_NS: Final = 50 * MS
 _METHOD_NAMES: Final = {"all at once": "crash_all", "old words": "stale_replies"}
 """Fault kinds whose method has another name. Kinds seed random streams, so they never change."""
 
@@ -295,6 +296,13 @@ class Faults:
         victim.clock.wall_offset_s += rng.between(-3_600_000, 3_600_000) / 1_000
         return True
 
+    def _clocks_set_back(self, rng: Prng) -> bool:
+        """Sets all wall clocks back by the same amount, as when their time server is corrected."""
+        step_s = rng.between(1_000, 7_200_000) / 1_000
+        for process in self.cluster.processes.values():
+            process.clock.wall_offset_s -= step_s
+        return True
+
     # ---- the network -----------------------------------------------------------------------
 
     def _cut(self, pairs: list[tuple[str, str]], rng: Prng) -> None:
@@ -467,6 +475,35 @@ class Faults:
         if leader is None or not leader.serving:
             return False
         self._move_leader(leader, rng.pick(leader.core.raft.conf.voters or (0,)))
+        return True
+
+    def _transfer_at_expiry(self, rng: Prng) -> bool:
+        """Starts a slow leadership transfer just before the next lease expires.
+
+        A leader holds its proposals during a transfer, so it forwards the expiry to its successor.
+        """
+        election_ns = self._world.election_ns
+
+        def is_lease_due(leader: Process) -> bool:
+            lessor, now = leader.core.lessor, leader.clock.now()
+            remaining = (lessor.remaining_s(lease_id, now) for lease_id in leader.machine.leases)
+            return any(left_s and left_s * SECOND < election_ns // 4 for left_s in remaining)
+
+        def poll() -> None:
+            if self.stopped:
+                return
+            leader = self.cluster.leader()
+            if leader is None or not self.idle or not is_lease_due(leader):
+                self._world.after(_EXPIRY_POLL_NS, poll)
+                return
+            successor = self.cluster.processes[rng.pick(self._others(leader))]
+            link = leader.name, successor.name
+            self._network.clog(*link)
+            self.undo_after(election_ns // 2, lambda: self._network.unclog(*link))
+            self._move_leader(leader, successor.member_id)
+            self._world.fire("lease due during a transfer")
+
+        poll()
         return True
 
     def _campaign(self, rng: Prng) -> bool:

@@ -234,7 +234,7 @@ def _compaction_takes_too_much() -> Patches:
     return [patch.object(machine, "remove", remove)]
 
 
-@_mutant("M17", "applies an expiry proposed by a former leader")
+@_mutant("M17", "applies an expiry proposed by a former leader", "expiry")
 def _honours_old_expiries() -> Patches:
     def lease_expire(draft: PendingState, payload: bytes) -> Any:
         yield from expire(draft, read_expiry(payload)[1])
@@ -273,7 +273,7 @@ def _half_is_enough() -> Patches:
     ]
 
 
-@_mutant("M21", "instance expiry uses the wall clock")
+@_mutant("M21", "instance expiry uses the wall clock", "expiry")
 def _expires_by_wall_clock() -> Patches:
     tick = ExpiryManager._tick
 

@@ -23,6 +23,7 @@ __all__ = (
     "DISASTERS",
     "EDGE_KINDS",
     "ENOUGH_FREE_BYTES",
+    "EXPIRY_KINDS",
     "FAULT_KINDS",
     "MEMBERSHIP_KINDS",
     "MIN_FREE_BYTES",
@@ -44,6 +45,7 @@ MIN_SUCCESSFUL_OPERATIONS: Final = {
     "disasters": 50,
     "stalls": 8,
     "throttled": 8,
+    "expiry": 8,
     "growth": 8,
     "learners": 8,
     "membership": 8,
@@ -60,6 +62,7 @@ PROFILES: Final = {
     "disasters": 4_000,
     "stalls": 3_000,
     "throttled": 4_000,
+    "expiry": 2_000,
     "growth": 4_000,
     "learners": 3_000,
     "membership": 3_000,
@@ -115,6 +118,8 @@ EDGE_KINDS: Final = {
 """Gray failures and badly timed faults, used only in the `edges` profile."""
 STALL_KINDS: Final = {"leader stall": 1.5, "slow defragment": 1.5}
 """Faults that delay renewals and backups, in the profile `stalls`."""
+EXPIRY_KINDS: Final = {"transfer at expiry": 1.5, "clocks set back": 2.0, "wall clock": 1.0}
+"""Faults that interfere with the expiry of leases and instances, in the profile `expiry`."""
 MEMBERSHIP_KINDS: Final = {
     "membership": 2.0,
     "two changes": 0.5,
@@ -498,6 +503,16 @@ def _throttled(params: Params, rng: Prng) -> None:
         _registry(params, rng.fork("registry"))
 
 
+def _expiry(params: Params, rng: Prng) -> None:
+    params.nodes, params.heartbeat_ms, params.iteration_ns = 3, 100, MS
+    params.network = NetworkParams(delay_ns=params.network.delay_ns)
+    params.rates = dict(EXPIRY_KINDS)
+    params.choices.pop("apply.wait", None)
+    # With many keys and few other writers, most leases still have keys when they expire.
+    params.clients, params.watchers, params.lease_clients, params.keys = 2, 1, 6, 40
+    _registry(params, rng.fork("registry"))
+
+
 def _growth(params: Params, rng: Prng) -> None:
     _recoverable(params)
     params.nodes, params.grows_to = 1, rng.pick((3, 3, 4))
@@ -567,6 +582,7 @@ _VARIANTS: Final = {
     "disasters": _disasters,
     "stalls": _stalls,
     "throttled": _throttled,
+    "expiry": _expiry,
     "growth": _growth,
     "learners": _learners,
     "membership": _membership,
