@@ -228,6 +228,8 @@ class Params:
     """Overrides of the product's limits, by dotted name."""
     choices: dict[str, int] = field(default_factory=dict)
     """The rate of each rare code path per 10,000 decisions."""
+    late_slice_percent: int = 0
+    """The chance that an apply slice has run out of time whenever it checks the clock."""
     # Fault rates per 1,000 ticks.
     rates: dict[str, float] = field(default_factory=dict)
     clock_rates_percent: tuple[int, ...] = (100,)
@@ -322,6 +324,7 @@ def draw(seed: int, profile: str = "long") -> Params:
     _clients(params, root.fork("clients"))
     _faults(params, root.fork("faults"))
     _choices(params, root.fork("choices"))
+    _slices(params, root.fork("slices"))
     space = root.fork(SHORT_DISKS)
     if profile == "long" and space.chance(1, 4):
         enable_low_disk_space(params, space)
@@ -596,6 +599,19 @@ def _choices(params: Params, rng: Prng) -> None:
     for name, rates in _CHOICES.items():
         if rng.chance(1, 3):
             params.choices[name] = rng.pick(rates)
+
+
+def _slices(params: Params, rng: Prng) -> None:
+    """Ends batches and reads early. Simulated applies take no time, and values are small."""
+    if rng.chance(1, 4):
+        params.late_slice_percent = rng.pick((30, 100))
+        if rng.fork("operations").chance(1, 2):
+            # Otherwise a held batch needs six entries to end early, which few have.
+            params.bounds["kvstore.store.node.applier.APPLY_SLICE_OPERATIONS"] = 1
+    if rng.chance(1, 8):
+        params.bounds["kvstore.store.node.applier.APPLY_BATCH_CHANGES"] = rng.pick((1, 4))
+    if rng.chance(1, 4):
+        params.bounds["kvstore.store.statemachine.mvcc.SLICE_BYTES"] = rng.pick((1, 100))
 
 
 def _faults(params: Params, rng: Prng) -> None:

@@ -7,12 +7,15 @@ from its own random stream, at a rate that is zero in many seeds.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import Final
+from unittest.mock import patch
 
 from kvstore.base import faults
 from tests.sim.prng import Prng
 from tests.sim.storage.disk import ProcessDied
 from tests.sim.world import MS, World
+from tests.support.memory_store import MemoryReadTxn
 
 __all__ = ("Points",)
 
@@ -32,13 +35,26 @@ class Points:
             name: world.prng.fork(f"choice {name}") for name in faults.CHOICES
         }
         self._behind_until_ns: dict[str, int] = {}
+        get_many = MemoryReadTxn.get_many
+
+        def counted(
+            txn: MemoryReadTxn, table: str, keys: Sequence[bytes], *max_bytes: int
+        ) -> list[bytes | None]:
+            values = get_many(txn, table, keys, *max_bytes)
+            if len(values) < len(keys) and world.acting is not None:
+                world.fire("read truncated")
+            return values
+
+        self._read_counter = patch.object(MemoryReadTxn, "get_many", counted)
 
     def __enter__(self) -> Points:
+        self._read_counter.start()
         faults.install(self._pass, self._choose)
         return self
 
     def __exit__(self, *_: object) -> None:
         faults.install(None)
+        self._read_counter.stop()
 
     def _pass(self, name: str) -> None:
         self.passed[name] += 1

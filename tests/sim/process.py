@@ -7,6 +7,7 @@ explains is a bug.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -17,6 +18,7 @@ from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.registry.registry import Registry
 from kvstore.server.shutdown import until
+from kvstore.store.node.applier import Applier
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.recovery import RaftStartState
@@ -31,7 +33,7 @@ from kvstore.store.node.errors import (
 from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.node import Node
-from kvstore.store.statemachine import StateMachine
+from kvstore.store.statemachine import ApplyBatch, StateMachine
 from kvstore.store.storage.errors import DiskError, StorageError
 from kvstore.store.storage.wal.log import Wal
 from kvstore.store.watch.hub import WatchHub
@@ -304,6 +306,7 @@ class Process:
             return batch
 
         self._note_space(runtime.disk_monitor)
+        self._time_slices(applier)
         applier._finish = finished  # type: ignore[method-assign]
         core.installed = replaced  # type: ignore[method-assign]
         start = runtime.opened.start
@@ -316,6 +319,28 @@ class Process:
             world.fire("repair from peers")
         world.note_state(self, core.machine)
         world.notify("started", self)
+
+    def _time_slices(self, applier: Applier) -> None:
+        """Lets apply slices run out of time at random, because the clock stands still during an
+        iteration, and counts the batches that end early."""
+        world, is_late, shorten = self.world, applier._is_late, applier._shorten
+        rng = world.prng.fork(f"slices {self.name} {self.incarnation}")
+
+        def check_time() -> bool:
+            if not is_late() and rng.chance(world.params.late_slice_percent, 100):
+                applier._slice_ends_at = -math.inf
+                world.fire("apply slice late")
+            return is_late()
+
+        def shortened(batch: ApplyBatch) -> None:
+            before = len(applier._entries)
+            shorten(batch)
+            if len(applier._entries) < before:
+                # Only a held batch ends for lack of time, and before its first slice is counted.
+                world.fire("batch ended full" if applier._slices else "batch ended late")
+
+        applier._is_late = check_time  # type: ignore[method-assign]
+        applier._shorten = shortened  # type: ignore[method-assign]
 
     def _note_space(self, space: DiskMonitor) -> None:
         """Traces the member's reactions to low disk space."""

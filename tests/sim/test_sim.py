@@ -109,6 +109,27 @@ def test_fault_points_and_rare_paths_are_exercised() -> None:
     assert faults.maybe("apply.one_entry") is False, "the hooks must be uninstalled"
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize("limit", ["late", "full"])
+def test_batches_and_reads_that_end_early_keep_the_invariants(limit: str) -> None:
+    def change(params: Params) -> None:
+        # Busy clients make batches of several entries that are still small enough to be held.
+        params.ticks, params.clients, params.quiet_percent = 400, 12, 0
+        params.busy_think_ns, params.choices = 40 * MS, {}
+        params.late_slice_percent = 100 if limit == "late" else 0
+        params.bounds = {
+            "kvstore.store.statemachine.mvcc.SLICE_BYTES": 1,
+            "kvstore.store.node.applier.APPLY_SLICE_OPERATIONS": 1,
+        }
+        if limit == "full":
+            params.bounds["kvstore.store.node.applier.APPLY_BATCH_CHANGES"] = 1
+
+    outcome = run_seed(1, "short", change=change)
+    assert outcome.ok, str(outcome)
+    assert outcome.faults[f"batch ended {limit}"]
+    assert outcome.faults["read truncated"]
+
+
 @pytest.mark.integration
 def test_members_low_on_disk_space_step_down_and_recover() -> None:
     def change(params: Params) -> None:

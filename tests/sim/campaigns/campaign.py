@@ -67,6 +67,7 @@ _NETWORK_KINDS: Final = (
     "MemberAdd",
     "MemberRemove",
 )
+_SLICE_KINDS: Final = ("apply slice late", "batch ended late", "read truncated")
 _ARMED: Final = ("crash at operation", "crash at point")
 """Faults that only schedule a crash. The crash itself is counted under another name."""
 _SHORT_KINDS: Final = (
@@ -142,6 +143,7 @@ class Campaign:
             planned = tuple(kind for kind in FAULT_KINDS if kind not in _ARMED)
             chosen = tuple(f"choice {name}" for name in faults.CHOICES)
             expected = (*planned, *chosen, *_DISK_KINDS, *_NETWORK_KINDS, *_SHORT_KINDS)
+            expected += _SLICE_KINDS
         else:
             expected = _EXPECTED.get(self.profile, _SHORT_KINDS)
         fired = self.faults
