@@ -377,7 +377,7 @@ def _hung_disks_go_unnoticed() -> Patches:
 @_mutant("M31", "a store is trusted after its page cache was lost", "edges")
 def _trusts_any_store() -> Patches:
     def store_trusted(self: MemberFiles) -> bool:
-        return self._disk.exists(self._layout.store)
+        return self.disk.exists(self._layout.store)
 
     return [patch.object(MemberFiles, "store_trusted", store_trusted)]
 

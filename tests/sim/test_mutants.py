@@ -16,6 +16,7 @@ import pytest
 from tests.sim.campaigns import counts
 from tests.sim.campaigns.pool import Job, run_jobs
 from tests.sim.mutants import MUTANTS, injected
+from tests.sim.run import SeedOutcome
 
 KNOWN: dict[str, int] = {
     "M1": 3,
@@ -105,6 +106,13 @@ FIRST = int(os.environ.get("KVSTORE_HUNT_FIRST", "1"))
 SEEDS_MAX = int(os.environ.get("KVSTORE_HUNT_SEEDS", "50"))
 
 
+def is_detected(outcome: SeedOutcome) -> bool:
+    """Returns whether the seed failed, other than by the errors of a mutant that refers to a
+    renamed attribute or a changed signature."""
+    errors = ("AttributeError", "NameError", "TypeError")
+    return not outcome.ok and not any(error in str(outcome.violation) for error in errors)
+
+
 def hunt(number: str, seeds_max: int) -> int | None:
     """Returns how many seeds from FIRST on it takes to detect the mutant, or None if none does."""
     profile = MUTANTS[number].profile
@@ -113,7 +121,7 @@ def hunt(number: str, seeds_max: int) -> int | None:
     # Seeds finish in any order, so wait until all earlier ones have passed.
     for job, outcome in (run := run_jobs(Job(s, profile, number) for s in range(FIRST, last))):
         finished.add(job.seed)
-        if not outcome.ok and job.seed < last:
+        if is_detected(outcome) and job.seed < last:
             last = job.seed
             print(f"{number} {MUTANTS[number].title}: {outcome}", flush=True)
         if finished.issuperset(range(FIRST, last)):
@@ -136,7 +144,7 @@ def test_every_mutant_can_be_injected() -> None:
 def catch(numbers: Iterable[str]) -> None:
     """Runs the known seeds, and searches for replacements for those that pass."""
     jobs = [Job(KNOWN[number], MUTANTS[number].profile, number) for number in numbers]
-    moved = [job.mutant for job, outcome in run_jobs(jobs) if outcome.ok]
+    moved = [job.mutant for job, outcome in run_jobs(jobs) if not is_detected(outcome)]
     again = {number: hunt(number, NEARBY) for number in moved}
     missed = [number for number, tries in again.items() if tries is None]
     print(f"mutants whose known seed now passes, with the seeds needed to detect them: {again}")
