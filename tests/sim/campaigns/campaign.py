@@ -18,6 +18,7 @@ from tests.sim.params import (
     CRASH_KINDS,
     DISASTERS,
     EDGE_KINDS,
+    EXPIRY_KINDS,
     FAULT_KINDS,
     MEMBERSHIP_KINDS,
     MIN_SUCCESSFUL_OPERATIONS,
@@ -66,6 +67,7 @@ _NETWORK_KINDS: Final = (
     "MemberAdd",
     "MemberRemove",
 )
+_SLICE_KINDS: Final = ("apply slice late", "batch ended late", "read truncated")
 _ARMED: Final = ("crash at operation", "crash at point")
 """Faults that only schedule a crash. The crash itself is counted under another name."""
 _SHORT_KINDS: Final = (
@@ -100,6 +102,7 @@ _EXPECTED: Final = {
     "damage": (*damage.KINDS, "repair from peers"),
     "stalls": (*STALL_KINDS, "backup saved"),
     "throttled": ("slow syncs", "transfer leader"),
+    "expiry": (*EXPIRY_KINDS, "lease due during a transfer"),
     "growth": ("second member cancelled", "first disk lost", "first disk lost in a partition"),
     "learners": ("relaying learner throttled",),
     "membership": (*MEMBERSHIP_KINDS, "learner forsaken", "change sent to a new leader"),
@@ -140,6 +143,7 @@ class Campaign:
             planned = tuple(kind for kind in FAULT_KINDS if kind not in _ARMED)
             chosen = tuple(f"choice {name}" for name in faults.CHOICES)
             expected = (*planned, *chosen, *_DISK_KINDS, *_NETWORK_KINDS, *_SHORT_KINDS)
+            expected += _SLICE_KINDS
         else:
             expected = _EXPECTED.get(self.profile, _SHORT_KINDS)
         fired = self.faults
