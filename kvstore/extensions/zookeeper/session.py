@@ -52,7 +52,7 @@ from kvstore.extensions.zookeeper.reads import (
     split_watches,
 )
 from kvstore.extensions.zookeeper.reaper import Reaper
-from kvstore.extensions.zookeeper.tree import Tree, acl_of
+from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import CHILDREN, WatchTable
 from kvstore.store.node.interface import SLICE_S
 from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, CommandKind, Job, StateView
@@ -67,6 +67,7 @@ from kvstore.store.statemachine.znodes import (
     TreeView,
     Writes,
     ZnodeError,
+    acl_of,
     close_session_payload,
     decode_outcomes,
     encode_writes,

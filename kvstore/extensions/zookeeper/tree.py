@@ -35,6 +35,7 @@ from kvstore.store.statemachine.znodes import (
     Operation,
     Outcome,
     TreeView,
+    acl_of,
     changed_session,
     close_session_payload,
     ended_session,
@@ -63,11 +64,6 @@ unresponsive member does not delay every write."""
 Subscriber = Callable[[Sequence[NodeEvent] | None], None]
 """Receives events in order, or None if some were lost to a compaction. It is called in the middle
 of the member's work, and must not block."""
-
-
-def acl_of(operations: Iterable[Operation]) -> list[Acl]:
-    """Returns the ACL entries that the operations set."""
-    return [entry for each in operations for entry in getattr(each, "acl", ())]
 
 
 class Tree:

@@ -10,6 +10,7 @@ from kvstore.store.statemachine.znodes.paths import (
 )
 from kvstore.store.statemachine.znodes.payloads import (
     Writes,
+    acl_of,
     close_session_payload,
     decode_outcomes,
     encode_writes,
@@ -123,6 +124,7 @@ __all__ = (
     "PERSISTENT",
     "TTL",
     "Writes",
+    "acl_of",
     "counters_value",
     "decode_outcomes",
     "decoded_path",

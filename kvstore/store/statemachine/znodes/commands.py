@@ -6,8 +6,7 @@ permission and are exempt from NOSPACE, because a client needs a session even to
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
 from kvstore import errors
 from kvstore.pb.rpc_pb2 import AlarmType
@@ -16,7 +15,7 @@ from kvstore.store.statemachine.leases import create_lease, delete_lease, has_ke
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
 from kvstore.store.statemachine.reads.key_listing import live_keys
 from kvstore.store.statemachine.write_txn import PendingState
-from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, range_end_of
+from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, range_end_of, shared_keys
 from kvstore.store.statemachine.znodes.payloads import (
     CloseSession,
     MoveSession,
@@ -45,7 +44,7 @@ _SLICE_WORK: Final = 1024 * 1024
 def apply_command(pending: PendingState, payload: bytes) -> Job[bytes]:
     """Applies a command and returns its outcomes (see `read_outcomes`)."""
     request = yield from decode_payload(payload)
-    keys = Keys(request.prefix)
+    keys = shared_keys(request.prefix)
     permissions = pending.permissions
     if permissions is not None:
         check = permissions.write if isinstance(request, Writes) else permissions.read
@@ -82,7 +81,8 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
     transaction = TreeTransaction(
         pending, keys, request.session_id, request.identities, request.time_ms
     )
-    for at, operations in enumerate(request.writes):
+    writes = cast("list[list[Operation]]", request.writes)  # Compiled loops are faster on lists.
+    for at, operations in enumerate(writes):
         if staged_bytes >= WRITE_BYTES_MAX:
             break
         pending.finish_request()
@@ -95,16 +95,14 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
         work += transaction.work
         staged_bytes += transaction.staged_bytes
         if not code:
-            for _ in transaction.store():
-                if at + 1 == len(request.writes):
-                    yield
+            yield from transaction.store(at + 1 == len(writes))
         if pending.needs_response:
             outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
     return outcomes
 
 
 def _execute(
-    transaction: TreeTransaction, operations: Sequence[Operation], full: bool
+    transaction: TreeTransaction, operations: list[Operation], full: bool
 ) -> Job[tuple[int, list[OpResult]]]:
     results: list[OpResult] = []
     for at, operation in enumerate(operations):

@@ -13,6 +13,8 @@ The depth makes the children of a node a key range that excludes their descendan
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from kvstore.store.statemachine.tables import prefix_end
@@ -20,6 +22,9 @@ from kvstore.store.statemachine.tables import prefix_end
 # Java sees a character above U+FFFF as two surrogates, which ZooKeeper rejects.
 _INVALID: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\U0010ffff]|/\.{0,2}(?:/|\Z)")
 _SESSION_ID: Final = re.compile(rb"[0-9a-f]{16}")
+_CACHE_BYTES: Final = 4 * 1024**2
+_PATH_OVERHEAD_BYTES: Final = 400
+"""The capacity of a `Keys` for paths, and the memory that one takes besides its five copies."""
 
 
 def is_valid(path: str) -> bool:
@@ -57,10 +62,31 @@ def range_end_of(prefix: bytes) -> bytes:
     return prefix_end(prefix) or b"\x00"
 
 
+class NodeKeys:
+    """What is derived from a valid path."""
+
+    __slots__ = ("counters", "encoded", "node", "parent")
+
+    def __init__(self, keys: Keys, path: str) -> None:
+        self.node = keys.node(path)
+        self.counters = keys.counters(path)
+        self.encoded = path.encode()
+        self.parent = parent_of(path)
+
+
 class Keys:
     """Builds the keys under one prefix."""
 
-    __slots__ = ("ephemerals", "expiring", "nodes", "owners", "prefix", "sessions")
+    __slots__ = (
+        "_cached",
+        "_cached_bytes",
+        "ephemerals",
+        "expiring",
+        "nodes",
+        "owners",
+        "prefix",
+        "sessions",
+    )
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
@@ -69,6 +95,23 @@ class Keys:
         self.ephemerals = prefix + b"ephemerals/"
         self.owners = prefix + b"owners/"
         self.expiring = prefix + b"expiring"
+        self._cached: dict[str, NodeKeys] = {}
+        self._cached_bytes = 0
+
+    def find(self, path: str) -> NodeKeys | None:
+        """Returns the keys of a path, or None if it is invalid."""
+        found = self._cached.get(path)
+        if found is None and is_valid(path):
+            if self._cached_bytes > _CACHE_BYTES:
+                self._cached, self._cached_bytes = {}, 0
+            found = self._cached[path] = NodeKeys(self, path)
+            self._cached_bytes += 5 * len(found.node) + _PATH_OVERHEAD_BYTES
+        return found
+
+    def parent(self, path: str) -> str:
+        """Like `parent_of`, which is slower for a cached path."""
+        found = self._cached.get(path)
+        return parent_of(path) if found is None else found.parent
 
     def node(self, path: str) -> bytes:
         """Returns the key of a node."""
@@ -100,6 +143,10 @@ class Keys:
     def owned_by(self, session_id: int) -> bytes:
         """Returns the prefix that precedes the paths of a session's ephemeral nodes."""
         return self.ephemerals + _hex(session_id)
+
+
+shared_keys: Final[Callable[[bytes], Keys]] = lru_cache(maxsize=2)(Keys)
+"""Returns the `Keys` of a prefix, with the paths that it has cached."""
 
 
 def _hex(session_id: int) -> bytes:

@@ -6,7 +6,7 @@ arguments...].
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
@@ -16,7 +16,7 @@ from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.jobs import Job, run
 from kvstore.store.statemachine.limits import ZNODE_KEYS_MAX
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
-from kvstore.store.statemachine.znodes.paths import Keys, parent_of
+from kvstore.store.statemachine.znodes.paths import Keys, shared_keys
 from kvstore.store.statemachine.znodes.records import new_tuple
 from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
@@ -101,34 +101,50 @@ _SLICE_BYTES: Final = 20 * 1024
 _CACHED_PAYLOADS: Final = 32
 _HELD_READS_MAX: Final = 2
 """A held batch cannot yield, and a node with a megabyte and the longest ACL takes over 10 ms."""
-_WITH_PARENT: Final = (Create, Delete)
+_HELD_ACL_ENTRIES_MAX: Final = 32
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
 }
-_SET_ACL_START: Final = bytes((0x90 + 1 + len(SetAcl._fields), _TAGS[SetAcl]))
-"""The array header and tag of an encoded SetAcl. Other fields can contain the same bytes."""
+_pack: Final = msgpack.Packer().pack
+_unpack: Final = msgpack.unpackb
 
 
 def payload_weight(payload: bytes, is_cached: Callable[[bytes], bool]) -> int:
     """Returns the number of keys that a payload counts as in a held batch.
 
-    An operation counts as one. The others that it may change, its index entry and counters, mostly
-    share their pages with those of the neighboring operations. If there may be a SetAcl, each
-    counts as 64, because it rewrites up to a megabyte that is not in the payload. The result is 0
-    if the operations may read too many nodes from the store.
+    An operation counts as one, and a check as none. The others that it may change, its index entry
+    and counters, mostly share their pages with those of the neighboring operations. A SetAcl counts
+    as 64, because it rewrites up to a megabyte that is not in the payload.
+
+    The result is 0 if the operations may read too many nodes from the store, or if they set a long
+    ACL: its node is not cached, although `is_cached` has accepted it for the rest of the batch.
     """
-    count = payload[0] // ZNODE_KEYS_MAX
-    weight = 64 * count if _SET_ACL_START in payload else count
-    if count <= 1 or len(payload) > _SLICE_BYTES:
-        return weight if count == 1 else 0
-    request = cast("Writes", _decode_small(payload))
-    keys, reads = Keys(request.prefix), 0
-    for operations in request.writes:
+    count, is_small = payload[0] // ZNODE_KEYS_MAX, len(payload) <= _SLICE_BYTES
+    if not count or not (is_small or count == 1):
+        return 0
+    request = cast("Writes", _decode_small(payload) if is_small else run(_decode(payload)))
+    # An `auth` entry is expanded to one for each identity.
+    acl_max = _HELD_ACL_ENTRIES_MAX // max(len(request.identities), 1) if is_small else 0
+    keys, weight = shared_keys(request.prefix), 0
+    reads: set[tuple[int, str]] = set()
+    for at, operations in enumerate(cast("list[list[Any]]", request.writes)):
         # A write reads each of its nodes once. A create that finds its own node ends the write.
-        paths = {each.path for each in operations if type(each) is not Create}
-        paths.update([parent_of(each.path) for each in operations if type(each) in _WITH_PARENT])
-        reads += len([path for path in paths if not is_cached(keys.node(path))])
-    return weight if reads <= _HELD_READS_MAX else 0
+        for each in operations:
+            kind, path = type(each), cast("tuple[str, ...]", each)[0]
+            if (acl := _acl(each)) is not OPEN_ACL and len(acl) > acl_max:
+                return 0
+            weight += 64 if kind is SetAcl else 0 if kind is Check else 1
+            if kind is not Create and _needs_read(keys, path, is_cached):
+                reads.add((at, path))
+            has_parent = kind is Create or kind is Delete
+            if has_parent and _needs_read(keys, parent := keys.parent(path), is_cached):
+                reads.add((at, parent))
+    return max(weight, 1) if len(reads) <= _HELD_READS_MAX else 0
+
+
+def _needs_read(keys: Keys, path: str, is_cached: Callable[[bytes], bool]) -> bool:
+    found = keys.find(path)
+    return found is not None and not is_cached(found.node)
 
 
 def write_payload(
@@ -218,8 +234,8 @@ def _encode(
                 if items >= _SLICE_ITEMS:
                     items = 0
                     yield
-                pack((_TAGS[type(each)], *each))
-                items += _item_count(each)
+                pack((_TAGS[type(each)],) + each)  # Unpacking is slower.
+                items += 1 + len(_acl(each))
     except (ValueError, OverflowError) as error:
         raise CommandError(f"cannot encode a ZooKeeper command: {error}") from error
     payload: bytes = bytes((keys if keys < 256 else 0,)) + packer.bytes()
@@ -235,7 +251,10 @@ def decode_payload(payload: bytes) -> Job[Request]:
 @lru_cache(maxsize=_CACHED_PAYLOADS)
 def _decode_small(payload: bytes) -> Request:
     """Is cached, because a member decodes a payload to validate, to weigh and to apply it."""
-    return run(_decode(payload))
+    try:
+        return cast("Request", _tagged(_REQUESTS, _unpack(payload[1:], use_list=False)))
+    except (ValueError, TypeError) as error:
+        raise CommandError(f"invalid ZooKeeper command: {error}") from error
 
 
 def _decode(payload: bytes) -> Job[Request]:
@@ -255,7 +274,7 @@ def _decode(payload: bytes) -> Job[Request]:
                     items = 0
                     yield
                 operations.append(_tagged(_OPERATIONS, unpack()))
-                items += _item_count(operations[-1])
+                items += 1 + len(_acl(operations[-1]))
         if unpacker.tell() != len(payload) - 1:
             raise ValueError("unexpected data after the command")
     except (ValueError, TypeError, msgpack.OutOfData) as error:
@@ -263,9 +282,14 @@ def _decode(payload: bytes) -> Job[Request]:
     return cast("Request", request)
 
 
-def _item_count(operation: Any) -> int:
+def acl_of(operations: Iterable[Operation]) -> list[Acl]:
+    """Returns the ACL entries that the operations set."""
+    return [entry for each in operations for entry in _acl(each)]
+
+
+def _acl(operation: Any) -> tuple[Acl, ...]:
     kind = type(operation)
-    return 1 + len(operation.acl) if kind is Create or kind is SetAcl or kind is Import else 1
+    return operation.acl if kind is Create or kind is SetAcl or kind is Import else ()
 
 
 def _tagged(table: _Table, array: Any) -> Any:
@@ -281,12 +305,15 @@ def _fields(kind: Any, letters: list[str], values: tuple[Any, ...]) -> Any:
     """Builds a named tuple from values that must match `letters` (see `_field`)."""
     if len(values) != len(letters):
         raise ValueError(f"expected the fields of {kind.__name__}: {values!r:.100}")
-    return new_tuple(kind, [_field(letters[at], value) for at, value in enumerate(values)])
+    for at, value in enumerate(values):
+        if (field := _field(letters[at], value)) is not value:
+            values = (*values[:at], field, *values[at + 1 :])
+    return new_tuple(kind, values)
 
 
 def _field(letter: str, value: Any) -> object:
     """Checks a field: s (str), b (bytes), d (bytes or None), i (32 bits), q (64 bits), or an array
-    of A (ACL entries), I (identities) or O (arrays of operations, which the caller appends)."""
+    of A (ACL entries), I (identities) or O (arrays of operations; `_decode` passes a list)."""
     actual = type(value)
     if actual is str:
         is_valid = letter == "s"
@@ -303,6 +330,8 @@ def _field(letter: str, value: Any) -> object:
         return tuple([_fields(Acl, list("iss"), _array(entry)) for entry in value])
     elif letter == "I":
         return [_fields(Identity, list("ss"), _array(entry)) for entry in value]
+    elif letter == "O":
+        return [[_tagged(_OPERATIONS, each) for each in _array(write)] for write in _array(value)]
     else:
         is_valid = False
     if not is_valid:
@@ -319,7 +348,7 @@ def _array(value: Any) -> tuple[Any, ...]:
 def encode_outcomes(outcomes: Sequence[Outcome]) -> Job[bytes]:
     """Encodes the result of a command, as a msgpack array."""
     if sum([len(each.results) for each in outcomes]) <= _SLICE_ITEMS:
-        return bytes(msgpack.packb(outcomes))
+        return cast("bytes", _pack(outcomes))
     packer = msgpack.Packer(autoreset=False)
     packer.pack_array_header(len(outcomes))
     for code, results, zxid in outcomes:
@@ -340,7 +369,7 @@ def decode_outcomes(body: bytes) -> Job[list[Outcome]]:
     if len(body) <= _SLICE_BYTES:
         return [
             new_tuple(Outcome, (each[0], [_result(fields) for fields in each[1]], each[2]))
-            for each in msgpack.unpackb(body)
+            for each in cast("list[list[Any]]", _unpack(body))
         ]
     unpacker = msgpack.Unpacker(max_buffer_size=len(body) + 16)
     unpacker.feed(body)

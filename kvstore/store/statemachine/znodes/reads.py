@@ -20,6 +20,7 @@ from kvstore.store.statemachine.znodes.paths import (
     parent_of,
     parsed_session_id,
     range_end_of,
+    shared_keys,
 )
 from kvstore.store.statemachine.znodes.records import (
     BUILT_IN,
@@ -76,7 +77,7 @@ def select_changes(
 
 def node_events(prefix: bytes, change: Change) -> list[NodeEvent]:
     """Returns the node events of a store event, in ZooKeeper's order."""
-    path = Keys(prefix).path_of(change.key)
+    path = shared_keys(prefix).path_of(change.key)
     if path is None:
         return []
     zxid = change.revision
@@ -99,7 +100,7 @@ def changed_session(prefix: bytes, change: Change) -> int:
 
     Unless the session has ended, the event's revision is its new epoch.
     """
-    sessions = Keys(prefix).sessions
+    sessions = shared_keys(prefix).sessions
     return parsed_session_id(change.key[len(sessions) :]) if change.key.startswith(sessions) else 0
 
 
@@ -114,7 +115,7 @@ class TreeView:
 
     def __init__(self, view: StateView, prefix: bytes) -> None:
         self._view = view
-        self._keys = Keys(prefix)
+        self._keys = shared_keys(prefix)
         self._acls: dict[tuple[str, bytes], tuple[Acl, ...]] = {}
         self.work = 0
         """The bytes that `get` has read, or their equivalent. It only decides when to yield."""

@@ -23,7 +23,7 @@ from kvstore.store.statemachine.znodes.acls import (
     require,
     resolved,
 )
-from kvstore.store.statemachine.znodes.paths import Keys, is_valid, parent_of
+from kvstore.store.statemachine.znodes.paths import Keys, NodeKeys, is_valid
 from kvstore.store.statemachine.znodes.records import (
     BUILT_IN,
     CONTAINER,
@@ -103,12 +103,16 @@ class TreeTransaction:
         self._time_ms = time_ms
         self._granted: dict[tuple[int, int], tuple[Acl, ...]] = {}
         """The checks that the write has passed, by the ACL's `id` and the permission."""
-        self._node_keys: dict[str, bytes] = {}
-        self._counter_keys: dict[str, bytes] = {}
-        """The keys of valid paths. An operation needs them to read and again to write, and the
-        operations of an entry mostly have the same parent."""
         self._owner_key = self._owned_prefix = b""
         """The session's `Keys.owner` and `Keys.owned_by`, once it has created an ephemeral node."""
+        self._nodes: dict[str, NodeRecord | None] = {}
+        """Only the nodes in `_staged` have their data."""
+        self._staged: set[str] = set()
+        self._counters: dict[str, Counters] = {}
+        self._changed_counters: dict[str, bool] = {}
+        """The paths whose counters must be put (True) or deleted (False), once each."""
+        self._writes: list[tuple[bytes, bytes | None, NodeRecord | Counters | None]] = []
+        """The other puts and deletions (None), in the order of their events."""
 
     def begin(self) -> None:
         """Starts a write, and discards the previous one if it was not stored."""
@@ -119,14 +123,11 @@ class TreeTransaction:
         self.work = 0
         """The bytes read and staged, or their equivalent. It only decides when to yield."""
         self._granted.clear()
-        self._nodes: dict[str, NodeRecord | None] = {}
-        """Only the nodes in `_staged` have their data."""
-        self._staged: set[str] = set()
-        self._counters: dict[str, Counters] = {}
-        self._changed_counters: dict[str, bool] = {}
-        """The paths whose counters must be put (True) or deleted (False), once each."""
-        self._writes: list[tuple[bytes, bytes | None, NodeRecord | Counters | None]] = []
-        """The other puts and deletions (None), in the order of their events."""
+        self._nodes.clear()
+        self._staged.clear()
+        self._counters.clear()
+        self._changed_counters.clear()
+        self._writes.clear()
 
     def execute(self, operation: Operation) -> OpResult:
         """Executes an operation. After a ZnodeError, the write must not be stored."""
@@ -167,13 +168,13 @@ class TreeTransaction:
         else:
             self._writes.append((index_key, None, None))
 
-    def store(self) -> Job[None]:
+    def store(self, may_yield: bool = True) -> Job[None]:
         """Writes the changes to the store."""
         pending, writes = self._pending, self._writes
         for path, exists in self._changed_counters.items():
             counters = self._counters[path]
             value = counters_value(counters) if exists else None
-            writes.append((self._counter_keys[path], value, counters))
+            writes.append((self._keys_of(path).counters, value, counters))
         size = 0
         for at, (key, value, record) in enumerate(writes):  # mypyc is slow with a start value.
             before = pending.newest(key)
@@ -185,19 +186,19 @@ class TreeTransaction:
                 pending.deletes += 1
                 pending.delete(key, before.lease)
             size += len(key) + len(value or b"")
-            if (at + 1) % _SLICE_WRITES == 0 or size > _SLICE_BYTES:
+            if may_yield and ((at + 1) % _SLICE_WRITES == 0 or size > _SLICE_BYTES):
                 size = 0
                 yield
 
     # Operations
 
     def _create(self, operation: Create) -> OpResult:
-        path, data, acl, flags, ttl_ms = operation
+        path, acl, flags, ttl_ms = operation.path, operation.acl, operation.flags, operation.ttl_ms
         kind = _kind_of(flags, ttl_ms)
         if "/" not in path or "\0" in path or (kind == EPHEMERAL and not self._session_id):
             raise ZnodeError(Code.BAD_ARGUMENTS)
         acl = resolved(acl, self._identities, self._disabled)
-        parent_path = parent_of(path)
+        parent_path = self._keys.parent(path)
         parent = self._existing(parent_path)
         self._require(parent.acl, _CREATE)
         if flags in _SEQUENTIAL_MODES:
@@ -208,7 +209,7 @@ class TreeTransaction:
             self._delete(Delete(path))
         elif path not in self._nodes:  # It is invalid.
             raise ZnodeError(Code.BAD_ARGUMENTS)
-        node = NodeRecord(data, acl, self._zxid, self._time_ms)
+        node = NodeRecord(operation.data, acl, self._zxid, self._time_ms)
         if not self._session_id and acl == PUBLISHED_ACL:
             node.version = PUBLISHED_VERSION
         node.kind = kind
@@ -227,7 +228,7 @@ class TreeTransaction:
         path = operation.path
         if "/" not in path or "\0" in path or path in BUILT_IN:
             raise ZnodeError(Code.BAD_ARGUMENTS)
-        self._require(self._existing(parent_of(path)).acl, _DELETE)
+        self._require(self._existing(self._keys.parent(path)).acl, _DELETE)
         node = self._existing(path)
         _next_version(node.version, operation.version)
         if self._counters_of(path).children:
@@ -288,7 +289,7 @@ class TreeTransaction:
         node.version, node.aversion = operation.version, operation.aversion
         old = self._node(path)
         if old is None:
-            self._add(path, node, self._existing(parent_of(path)), 0)
+            self._add(path, node, self._existing(self._keys.parent(path)), 0)
         elif old.kind == EPHEMERAL:
             raise ZnodeError(Code.NODE_EXISTS)
         else:
@@ -316,20 +317,22 @@ class TreeTransaction:
     def _node(self, path: str) -> NodeRecord | None:
         if path in self._nodes:
             return self._nodes[path]
-        key = self._node_keys.get(path)
-        if key is None:
-            if not is_valid(path):
-                return None
-            key = self._node_keys[path] = self._keys.node(path)
-        version = self._pending.newest(key)
+        keys = self._keys.find(path)
+        if keys is None:
+            return None
+        version = self._pending.newest(keys.node)
         node = None if version is None or path in BUILT_IN else version.decoded
         if not isinstance(node, NodeRecord):
             node = self._read(path, version)
             if node is not None and version is not None:
                 node.data, version.decoded = None, _cacheable(path, node)
-                self._pending.remember(key, version)
+                self._pending.remember(keys.node, version)
         self._nodes[path] = node
         return node
+
+    def _keys_of(self, path: str) -> NodeKeys:
+        """Returns the keys of a path that is known to be valid."""
+        return cast("NodeKeys", self._keys.find(path))
 
     def _existing(self, path: str) -> NodeRecord:
         node = self._node(path)
@@ -347,10 +350,7 @@ class TreeTransaction:
     def _counters_of(self, path: str) -> Counters:
         counters = self._counters.get(path)
         if counters is None:
-            key = self._counter_keys.get(path)
-            if key is None:
-                key = self._counter_keys[path] = self._keys.counters(path)
-            version = self._pending.newest(key)
+            version = self._pending.newest(self._keys_of(path).counters)
             if version is not None and isinstance(last := version.decoded, Counters):
                 counters = Counters(last.sequence, min(last.children, 0x7FFFFFFF), last.pzxid)
             else:
@@ -378,7 +378,7 @@ class TreeTransaction:
             raise ZnodeError(Code.BAD_ARGUMENTS)
         self._nodes[path] = node
         self._staged.add(path)
-        self._writes.append((self._node_keys[path], value, _cacheable(path, node)))
+        self._writes.append((self._keys_of(path).node, value, _cacheable(path, node)))
 
     def _add(self, path: str, node: NodeRecord, parent: NodeRecord, sequence_step: int) -> None:
         if parent.kind == EPHEMERAL:
@@ -388,25 +388,25 @@ class TreeTransaction:
             raise ZnodeError(Code.UNIMPLEMENTED)
         self._put(path, node)
         self._index(path, node, b"")
-        counters = self._change_counters(parent_of(path))
+        counters = self._change_counters(self._keys.parent(path))
         counters.sequence = int32(counters.sequence + sequence_step)
         counters.children += 1
 
     def _remove(self, path: str, node: NodeRecord) -> None:
         self._nodes[path] = None
-        self._writes.append((self._node_keys[path], None, None))
+        self._writes.append((self._keys_of(path).node, None, None))
         self._index(path, node, None)
         if self._counters_of(path).pzxid:
             self._changed_counters[path] = False
         self._counters[path] = Counters(0, 0, 0)
-        counters = self._change_counters(parent_of(path))
+        counters = self._change_counters(self._keys.parent(path))
         counters.children = max(counters.children - 1, 0)
 
     def _index(self, path: str, node: NodeRecord, value: bytes | None) -> None:
         """Puts or deletes (None) a node's index entry, if its kind has one."""
         if node.kind == EPHEMERAL:
             prefix = self._owned_prefix if node.owner == self._session_id else b""
-            key = (prefix or self._keys.owned_by(node.owner)) + path.encode()
+            key = (prefix or self._keys.owned_by(node.owner)) + self._keys_of(path).encoded
             self._writes.append((key, value, None))
         elif node.kind != PERSISTENT:
             self._writes.append((self._keys.expiring + path.encode(), value, None))

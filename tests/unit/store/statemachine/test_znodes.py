@@ -226,7 +226,7 @@ def test_invalid_names_are_not_listed() -> None:
 
 def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
     bench = TreeBench(store)
-    for last, weight in ((znodes.Check("/a"), 2), (znodes.SetAcl("/a", znodes.OPEN_ACL), 128)):
+    for last, weight in ((znodes.Check("/a"), 1), (znodes.SetAcl("/a", znodes.OPEN_ACL), 65)):
         payload = znodes.writes_payload(PREFIX, 0, 1, (), [[znodes.SetData("/a", b"")], [last]])
         assert keys_named(bench.entry(payload, kind=CommandKind.ZNODES)) == weight
 
@@ -234,7 +234,8 @@ def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
 @pytest.mark.parametrize(
     ("writes", "weight"),
     [
-        ([[Check("/a"), SetData("/a", b"")]] * 16, 32),
+        ([[Check("/a"), SetData("/a", b"")]] * 16, 16),
+        ([[Check("/a")]] * 2, 1),
         ([[Create("/a/b"), Delete("/a/b")]] * 2, 4),
         ([[SetData("/long", b"")] * 33], 33),
         ([[SetData("/long", b"")]] * 4, 0),
@@ -243,6 +244,10 @@ def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
         ([[SetData("/a", bytes(30_000))]], 1),
         ([[SetData("/a", bytes(30_000))]] * 2, 0),
         ([[SetAcl("/a", OPEN_ACL)] * 17], 17 * 64),
+        ([[Create("/a/b", acl=znodes.READ_ACL * 32)]], 1),
+        ([[Create("/a/b", acl=znodes.READ_ACL * 33)]], 0),
+        ([[SetAcl("/a", znodes.READ_ACL * 33)], *[[Check("/a")]] * 2], 0),
+        ([[Create("/a/b", acl=(znodes.Acl(1, "digest", "a" * 30_000 + ":b"),))]], 0),
     ],
 )
 def test_an_entry_is_held_if_it_reads_few_nodes(writes: list[list[Operation]], weight: int) -> None:
@@ -252,6 +257,17 @@ def test_an_entry_is_held_if_it_reads_few_nodes(writes: list[list[Operation]], w
     )
     entry = bench.entry(znodes.writes_payload(PREFIX, 0, 1, (), writes), kind=CommandKind.ZNODES)
     assert keys_named(entry, is_cached=bench.machine.is_cached) == weight
+
+
+def test_keys_are_correct_after_their_cache_overflows() -> None:
+    keys = znodes.Keys(PREFIX)
+    first = keys.find("/a/é")
+    assert keys.find("/a/é") is first
+    assert keys.find("/" + "x" * 10**6).parent == "/"
+    assert (keys.find("/b").parent, keys.find("/a/"), keys.parent("/a/")) == ("/", None, "/a")
+    again = keys.find("/a/é")
+    assert again is not first
+    assert (again.node, again.counters) == (keys.node("/a/é"), keys.counters("/a/é"))
 
 
 def test_nodes_share_the_open_acl() -> None:
