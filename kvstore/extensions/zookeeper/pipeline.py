@@ -90,6 +90,8 @@ class Pipeline(ABC):
         self._queue: deque[tuple[int, Any, int, float]] = deque()
         """The xid, request, size and arrival time of each request without a response."""
         self.queued_bytes = 0
+        self._is_alone = False
+        """Whether the last request found the queue empty, so that its response is not batched."""
         self._busy = True
         """Whether a step, or the handshake, is in progress."""
         self._finish: Callable[[], None] | None = None
@@ -120,6 +122,7 @@ class Pipeline(ABC):
         if self.closed:
             return
         self.active = True
+        self._is_alone = not self._queue
         self._queue.append((xid, request, size, monotonic()))
         self.queued_bytes += size
         full = len(self._queue) >= MAX_QUEUED_REQUESTS or self.queued_bytes >= MAX_QUEUED_BYTES
@@ -251,6 +254,8 @@ class Pipeline(ABC):
             self.client.log_slow(request, took_s, size, None if response is None else len(response))
         if response is not None:
             self.client.send(response)
+            if self._is_alone:
+                self.client.flush()
 
     def _complete(self, finish: Callable[[], None]) -> None:
         """Ends the current step. `finish` sends its responses."""

@@ -63,6 +63,7 @@ class ZooKeeperServer:
         tree, settings = self.tree, self.settings
         tree.on_session = self._session_changed
         tree.on_caught_up = self._resume
+        tree.is_watched = lambda: self.watches.count > 0
         tree.subscribe(self._deliver, self.watches.may_trigger)
         is_secured = settings.sasl_passwords or settings.required_schemes or settings.super_users
         tree.start(with_security=bool(is_secured))

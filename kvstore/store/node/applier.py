@@ -141,9 +141,9 @@ class Applier:
         """Called with the changes of each batch before any client gets a response. The argument is
         None if there are too many changes to list, or if the whole state was replaced."""
         self.observers: list[
-            tuple[Callable[[Sequence[Change] | None], None], tuple[bytes, ...]]
+            tuple[Callable[[Sequence[Change] | None], None], tuple[bytes, ...], Callable[[], bool]]
         ] = []
-        """The callbacks and prefixes of `KeyValues.subscribe`. They follow `on_changes`."""
+        """The arguments of `KeyValues.subscribe`. The callbacks follow `on_changes`."""
         self.on_auth: Callable[[AuthState, Sequence[Login]], None] = lambda _auth, _logins: None
         """Called with the new authentication state and logins before any client gets a response."""
         self._auth = machine.auth
@@ -508,7 +508,7 @@ class Applier:
 
     def _notify_changes(self, changes: Sequence[Change] | None) -> None:
         self.on_changes(changes)
-        for observer, prefixes in self.observers:
+        for observer, prefixes, _ in self.observers:
             if changes is None or not prefixes:
                 observer(changes)
             elif matching := [change for change in changes if change.key.startswith(prefixes)]:

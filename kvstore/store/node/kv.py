@@ -68,17 +68,20 @@ class KeyValues:
         return self._core.jobs.paused
 
     def subscribe(
-        self, callback: Callable[[Sequence[Change] | None], None], *prefixes: bytes
+        self,
+        callback: Callable[[Sequence[Change] | None], None],
+        *prefixes: bytes,
+        is_watched: Callable[[], bool] = lambda: True,
     ) -> Callable[[], None]:
         """Passes the changes under `prefixes`, or all changes, to `callback`. Returns a function
         that ends the subscription.
 
-        The contract of `Overlay.changed` applies. A subscription counts as a watcher, so a follower
-        that has one applies entries without delay. With `prefixes`, `callback` also receives None
-        for more than OBSERVED_CHANGES_MAX changes.
+        The contract of `Overlay.changed` applies. While `is_watched`, the subscription counts as a
+        watcher, so a follower applies entries without delay. With `prefixes`, `callback` also
+        receives None for more than OBSERVED_CHANGES_MAX changes.
         """
         observers = self._core.applier.observers
-        observers.append(subscription := (callback, prefixes))
+        observers.append(subscription := (callback, prefixes, is_watched))
         return partial(observers.remove, subscription)
 
     def read(

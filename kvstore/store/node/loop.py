@@ -338,7 +338,7 @@ class MemberLoop:
             return True
         if self._writing and not stored:
             return False
-        if self._apply_due or core.hub.streams or core.applier.observers:
+        if self._apply_due or core.hub.streams or any(each[2]() for each in core.applier.observers):
             return True
         if "apply" not in self._timers:
             self._timers["apply"] = self._loop.call_later(APPLY_DELAY_S, self._apply_late)

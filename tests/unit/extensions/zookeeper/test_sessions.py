@@ -478,3 +478,32 @@ async def test_recursive_watches_respect_acls_and_can_be_removed(tmp_path: Path)
         assert [(await client.call(remove)).error for _ in range(2)] == [0, -121]
         await server.tree.write([Delete("/a/b")])
         assert not client.frames
+
+
+@on_loop
+async def test_only_the_response_to_a_single_request_is_flushed_at_once(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect()
+        with patch.object(client, "flush") as flush:
+            await client.call(zk.create("/a"))
+            await client.call(zk.get_data("/a"))
+            assert flush.call_count == 2
+            client.pipeline(zk.set_data("/a", b""), zk.get_data("/a"))
+            await client.receive(2)
+            assert flush.call_count == 2
+
+
+@pytest.mark.patches
+@on_loop
+async def test_follower_delays_changes_only_without_watches(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (_, (leader, follower, _)):
+        writer, reader = await FakeClient(leader).connect(), await FakeClient(follower).connect()
+        with patch("kvstore.store.node.loop.APPLY_DELAY_S", 60.0):
+            await asyncio.sleep(0.1)
+            created = await writer.call(zk.create("/a"))
+            await asyncio.sleep(0.1)
+            assert follower.tree.revision < created.zxid
+            assert not (await reader.call(zk.get_data("/a", watch=True))).error
+            await writer.call(zk.delete("/a"))
+            await asyncio.sleep(0.1)
+            assert [event_of(zk.Reply(each)) for each in reader.frames] == [(2, "/a")]

@@ -177,7 +177,7 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
 
 
 @pytest.mark.parametrize(
-    "client_kind", ["none", "reader", "local reader", "watcher", "ZooKeeper", "writer"]
+    "client_kind", ["none", "unwatched", "reader", "local reader", "watcher", "ZooKeeper", "writer"]
 )
 @on_loop
 async def test_follower_batches_commits_unless_a_client_needs_them(
@@ -187,16 +187,19 @@ async def test_follower_batches_commits_unless_a_client_needs_them(
         leader, follower = await _idle_cluster(nodes)
         core = runtime_of(follower).core
         before = core.applier.applied_index
+        is_delayed = client_kind in ("none", "unwatched")
 
-        with patch("kvstore.store.node.loop.APPLY_DELAY_S", 1.5 if client_kind == "none" else 60.0):
+        with patch("kvstore.store.node.loop.APPLY_DELAY_S", 1.5 if is_delayed else 60.0):
             if client_kind == "watcher":
                 follower.kv.watches.open(lambda: None)
             elif client_kind == "ZooKeeper":
                 follower.kv.subscribe(lambda _changes: None)
+            elif client_kind == "unwatched":
+                follower.kv.subscribe(lambda _changes: None, is_watched=lambda: False)
             follower.kv.enable_early_responses(lambda: None)
             await put(follower if client_kind == "writer" else leader, b"2")
             await until_async(lambda: core.raft.commit_index > before)
-            if client_kind == "none":
+            if is_delayed:
                 await asyncio.sleep(0.1)
                 assert core.applier.applied_index == before
             elif "reader" in client_kind:
