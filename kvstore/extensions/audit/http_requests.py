@@ -64,8 +64,8 @@ def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
         finally:
             event.finished = True
             # A callback's next request may be denied, although this one was not.
-            may_record = event.kind is not None or event.recorded or request.content_length
-            if may_record and (exchange := exchange_of(request)):
+            exchange = exchange_of(request)
+            if exchange and (event.kind is not None or event.recorded or exchange.callback):
                 exchange.is_current = None  # the fast path would not record the next one
             if not event.recorded:
                 _record(log, event, request, status, authenticator.auth)

@@ -273,8 +273,7 @@ class HttpConnection(asyncio.Protocol):
     def _serve(self) -> None:
         """Responds to the current request from the cache, parks it, or starts its handler."""
         fast, line, size = self._fast, self._line, self._head.body_bytes
-        may_repeat = 0 < size <= len(self._channel.input) or (not size and line[:5] == b"GET /")
-        if not (may_repeat and self._head.key and line.endswith(b"1")):
+        if not (self._head.key and line.endswith(b"1") and size <= len(self._channel.input)):
             self._start(None)
             return
         key = self._key()
@@ -291,7 +290,7 @@ class HttpConnection(asyncio.Protocol):
             else:
                 self._parked = ParkedQuery(self)
                 fast.waits.park_behind(replay.barrier, self._parked)
-        elif size:
+        elif size or not line.startswith(b"GET /"):
             self._start(Exchange(key))
         elif (group := fast.waits.groups.get(key)) is not None and group.admits():
             self._parked = ParkedQuery(self)

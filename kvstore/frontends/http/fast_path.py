@@ -1,8 +1,8 @@
 """The response cache in front of the HTTP handlers, and the interface through which they use it.
 
 The fast path records a response that a handler has offered, and writes the same bytes again for
-equivalent requests. If they have a body, it repeats only the head, and a callback from the handler
-computes the rest. It has no routes, rendering or authorization rules of its own.
+equivalent requests. For other methods than GET, it repeats only the head, and a callback from the
+handler computes the rest. It has no routes, rendering or authorization rules of its own.
 
 Requests are equivalent if they have the same target, the same headers (apart from trace and request
 IDs), the same use of TLS and the same certificate user. Host and origin checks depend on nothing
@@ -145,7 +145,8 @@ def offer(request: web.BaseRequest, is_current: Check, barrier: Barrier | None =
 
     The offer is ignored unless the request is an authenticated GET and the status is 200 or 404.
     """
-    if (exchange := exchange_of(request)) is not None and not request.content_length:
+    exchange = exchange_of(request)
+    if exchange is not None and request.method == "GET" and not request.content_length:
         exchange.is_current, exchange.barrier = is_current, barrier
 
 
@@ -158,11 +159,11 @@ def offer_callback(request: web.BaseRequest, callback: Callback, is_current: Che
     failed, or `done(None, None)` to pass the request to its handler. The handler may also run after
     the callback, so the request must be idempotent.
 
-    The offer is ignored unless the request is authenticated and has a small body.
+    The offer is ignored unless the request is authenticated and its body, if any, is small.
 
     Without callbacks, `txn-get` and `etcd-json-keepalive` take about twice the CPU time.
     """
-    if (exchange := exchange_of(request)) is not None and request.content_length:
+    if (exchange := exchange_of(request)) is not None:
         exchange.is_current, exchange.callback = is_current, callback
 
 

@@ -13,6 +13,7 @@ import pytest
 from kvstore.errors import TIMEOUT
 from kvstore.extensions.consul import app as consul_app
 from kvstore.extensions.consul.flags import ConsulSettings
+from kvstore.extensions.consul.model.keys import lease_of
 from kvstore.frontends.etcd_json.api import EtcdJsonApi
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.messages import new_application
@@ -38,7 +39,7 @@ def json_app(context):
 
 def request(target, body, *headers):
     """Pads the body, so that requests with different bodies have the same headers."""
-    body = (body if isinstance(body, str) else json.dumps(body)).ljust(200)
+    body = body and (body if isinstance(body, str) else json.dumps(body)).ljust(200)
     lines = f"{target} HTTP/1.1", "Host: a", f"Content-Length: {len(body)}", *headers, "", body
     return "\r\n".join(lines).encode()
 
@@ -109,7 +110,7 @@ async def test_keep_alives(tmp_path, members):
             assert await client.compare(KEEP_ALIVE, {"ID": 1}) == (200, False)
             for lease_id in (1, 2, 404):
                 assert await client.compare(KEEP_ALIVE, {"ID": lease_id}) == (200, True)
-            for body, status in (('{"ID":"x"}', 400), ('{"ID":1}{"ID":2}', 200), ("", 200)):
+            for body, status in (('{"ID":"x"}', 400), ('{"ID":1}{"ID":2}', 200), (" ", 200)):
                 await client.send(request(KEEP_ALIVE, {"ID": 1}))
                 assert await client.compare(KEEP_ALIVE, body) == (status, False)
             responses = await client.send(*(request(KEEP_ALIVE, {"ID": n}) for n in range(1, 41)))
@@ -156,7 +157,7 @@ async def test_transactions(tmp_path):
             await client.warm_up(TXN, read, *headers)
             assert await client.compare(TXN, [kv("get", "b/1")], *headers) == (200, True)
             assert await client.compare(TXN, [kv("get", "large")], *headers) == (200, not headers)
-        for body, status in (([kv("get", "missing")], 409), ("[", 400), ([], 200)):
+        for body, status in (([kv("get", "missing")], 409), ("[", 400), ("[]", 200)):
             await client.send(request(TXN, read))
             assert await client.compare(TXN, body) == (status, False)
         bodies = read, [kv("set", "a", b"2")], read, read
@@ -219,3 +220,29 @@ async def test_shutdown_passes_a_waiting_keep_alive_to_its_handler(tmp_path):
         ((status, _, body),) = await waiting
         assert (status, b'"TTL":"60"' in body) == (200, True)
         await stopping
+
+
+@on_loop
+async def test_session_renewals(tmp_path):
+    async with http_frontends(tmp_path, consul_app.make_app) as frontends:
+        client, users = Client(frontends), Users(frontends)
+        node = frontends.world.nodes.by_name["a"]
+        created = await frontends.put("/v1/session/create", json={"TTL": "60s", "Checks": []})
+        id_ = json.loads(created.body)["ID"]
+        renew, lease = f"PUT /v1/session/renew/{id_}", lease_of(id_)
+        await client.warm_up(renew, "")
+        await frontends.put("/v1/kv/other")
+        assert await client.compare(renew, "") == (200, True)
+
+        lessor, served = runtime_of(node).core.lessor, client.fast.served
+        await asyncio.sleep(0.1)
+        before = lessor.remaining_s(lease, now := node.clock())
+        await client.send(request(renew, ""))
+        assert (lessor.remaining_s(lease, now) > before, client.fast.served) == (True, served + 1)
+
+        await users.enable()
+        assert await client.compare(renew, "") == (404, False)  # it is hidden
+        token = f"X-Consul-Token: {await users.token('root')}"
+        await client.warm_up(renew, "", token)
+        await client.send(request(f"PUT /v1/session/destroy/{id_}", "", token))
+        assert await client.compare(renew, "", token) == (404, False)

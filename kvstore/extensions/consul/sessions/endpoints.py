@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -11,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from kvstore.base.audit_notes import note_kind
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
+from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import serialize
@@ -32,7 +34,7 @@ from kvstore.extensions.consul.sessions.checks import SessionChecks, failed_chec
 from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values
 from kvstore.frontends.grpc.interface import put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import Render, ServerContext, offer_callback
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.interface import CONTENDED, PRINCIPAL, note_key, permit_key
@@ -58,6 +60,7 @@ class _Renewed(NamedTuple):
     authorized: Principal | None
     """The client with the permission that it needs."""
     lease: int
+    created: int
     body: bytes
 
 
@@ -159,7 +162,28 @@ class SessionEndpoints:
             return await self._find_and_renew(id_, pair)
         if not await self._node.renewals.renew(known.lease, PRINCIPAL.get()):
             raise _not_found(id_)
-        return ConsulResult(body=known.body, index=self._node.revision)
+        if (index := self._index) and len(known.body) < limits.GZIP_BYTES_MIN and not req.index:
+            key, again = _key(id_), partial(self._renew_again, known, PRINCIPAL.get())
+            offer_callback(req.request, again, lambda: index.pair(key) == pair)
+        return ConsulResult(body=known.body, index=known.created)
+
+    def _renew_again(
+        self,
+        known: _Renewed,
+        principal: Principal | None,
+        _body: bytes,
+        _peer: str,
+        done: Callable[[Render | None, EtcdError | None], None],
+    ) -> None:
+        """Serves a renewal for the HTTP fast path."""
+
+        def finished(outcome: asyncio.Future[int | EtcdError]) -> None:
+            if isinstance(result := outcome.result(), EtcdError):
+                done(None, result)
+            else:
+                done((lambda: known.body) if result else None, None)
+
+        self._node.renewals.start(known.lease, principal).add_done_callback(finished)
 
     async def _find_and_renew(self, id_: str, pair: bytes | None) -> ConsulResult:
         client, lease = PRINCIPAL.get(), lease_of(id_)
@@ -177,10 +201,11 @@ class SessionEndpoints:
             renewed = found.sessions and await self._leases.renew(lease)
         if not renewed:
             raise _not_found(id_)
+        created = found.sessions[0]["CreateIndex"]
         if pair is not None:
             body = json_body(found.sessions, pretty=False)
-            self._renewed.put(pair, _Renewed(client, PRINCIPAL.get(), lease, body))
-        return ConsulResult(found.sessions, found.revision)
+            self._renewed.put(pair, _Renewed(client, PRINCIPAL.get(), lease, created, body))
+        return ConsulResult(found.sessions, created)
 
     async def info(self, req: ConsulRequest) -> ConsulResult:
         """Returns one session."""
