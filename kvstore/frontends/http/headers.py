@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final
 
 from aiohttp import web
@@ -37,7 +38,12 @@ def is_json(kind: str) -> bool:
 
 def accepts_gzip(request: web.Request) -> bool:
     """Returns whether the client accepts gzip responses, and does not prefer uncompressed ones."""
-    qualities = dict(accepted_types(header_list(request.headers, "Accept-Encoding")))
+    return _lists_gzip(header_list(request.headers, "Accept-Encoding"))
+
+
+@lru_cache(maxsize=16)
+def _lists_gzip(encodings: str) -> bool:
+    qualities = dict(accepted_types(encodings))
     quality = qualities.get("gzip", qualities.get("x-gzip"))
     if quality is None:
         return qualities.get("*", 0) > qualities.get("identity", 1)

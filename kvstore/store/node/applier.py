@@ -326,8 +326,8 @@ class Applier:
     def _may_be_held(self) -> bool:
         """Returns whether the batch is small and has no large ranges, so that it applies quickly.
 
-        Membership entries are never held, and lease entries only if the lease belongs to an
-        instance.
+        Membership entries are never held, and neither are revocations of leases, unless the lease
+        belongs to an instance.
 
         Holding batches makes one client's puts 1.2 times as fast on a two-core host.
         """

@@ -106,10 +106,11 @@ def keys_named(
 ) -> int:
     """Returns an upper bound on the keys that an entry changes, if it lists them individually.
 
-    The entry must affect nothing but those keys and their own leases. Otherwise the result is 0:
-    the entry does not operate on keys, or it has ranges or very many keys and may be slow. A
-    transaction may read a range if `is_cheap` accepts the request ID, key and range end. While
-    the member `is_indexing` deleted keys, deleting a znode may have to pass its former children.
+    The entry must affect nothing but those keys and their own leases. A lease grant counts as one
+    key. Otherwise the result is 0: the entry does not operate on keys, or it has ranges or very
+    many keys and may be slow. A transaction may read a range if `is_cheap` accepts the request ID,
+    key and range end. While the member `is_indexing` deleted keys, deleting a znode may have to
+    pass its former children.
 
     For ZooKeeper operations and `is_cached`, see `payload_weight`.
     """
@@ -119,7 +120,7 @@ def keys_named(
     kind, request_id, payload = command
     if kind == CommandKind.AS_USER:
         kind, _, payload = split(payload)
-    if kind == CommandKind.PUT:
+    if kind in (CommandKind.PUT, CommandKind.LEASE_GRANT):
         return 1
     if kind in (CommandKind.BATCH, CommandKind.RESERVE_BATCH):
         return batch_length(payload)

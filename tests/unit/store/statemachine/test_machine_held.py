@@ -12,6 +12,7 @@ from kvstore.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
     LeaseGrantRequest,
+    LeaseRevokeRequest,
     PutRequest,
     RangeRequest,
     RequestOp,
@@ -92,7 +93,8 @@ def test_keys_named_is_nonzero_only_for_small_single_key_operations(bench: Bench
         (0, TxnRequest(success=[RequestOp()])),
         (1, DeleteRangeRequest(key=b"a")),
         (0, DeleteRangeRequest(key=b"a", range_end=b"b")),
-        (0, LeaseGrantRequest(TTL=5, ID=7)),
+        (1, LeaseGrantRequest(TTL=5, ID=7)),
+        (0, LeaseRevokeRequest(ID=7)),
     ):
         assert keys_named(bench.entry(request)) == count, request
     for items in (0, 1, 15, 16, 70_000):
@@ -130,6 +132,9 @@ def test_replaying_held_batches_after_crash_gives_same_state() -> None:
         if rng.random() < 0.1:
             log.append(bench.entry(DeleteRangeRequest(key=key)))
             finish(bench.machine.begin(log[-1:], hold=rng.random() < 0.5))
+        elif rng.random() < 0.1:
+            log.append(bench.entry(LeaseGrantRequest(TTL=5, ID=rng.randrange(1, 30))))
+            finish(bench.machine.begin(log[-1:], hold=True))
         elif rng.random() < 0.3:
             log.append(bench.entry(_registrations(rng, len(log)), kind=CommandKind.BATCH))
             assert keys_named(log[-1]) == 2
