@@ -160,7 +160,7 @@ class EtcdJsonApi(HttpApi):
     ) -> None:
         """Lets the fast path serve later keep-alives with the same headers."""
 
-        def keep_alive(text: bytes, peer: str, done: Done[Render]) -> None:
+        def keep_alive(text: bytes, peer: str, done: Done[Render]) -> Callable[[], None] | None:
             try:
                 is_usable = FLAT_OBJECT.fullmatch(text) and not self._calls.stopped
                 payload = _encoded(route.request, text) if is_usable else None
@@ -169,16 +169,15 @@ class EtcdJsonApi(HttpApi):
                 payload = None
             if payload is None:
                 done(None, None)
-                return
+                return None
             reply: Done[bytes] = converted(lambda data: partial(_line, route.response, data), done)
-            caller = CallerInfo(metadata, peer, None)
-            self._calls.single_request(cast("BidiMethod", route.method), payload, caller, reply)
+            method, caller = cast("BidiMethod", route.method), CallerInfo(metadata, peer, None)
+            return self._calls.single_request(method, payload, caller, reply)
 
         if (exchange := exchange_of(request)) is not None:
             exchange.is_authorized = lambda: True  # each call verifies its token
-            # This decides whether a client certificate and an origin are accepted.
-            was_enabled = self._auth_enabled()
-            offer_callback(request, keep_alive, lambda: self._auth_enabled() == was_enabled)
+            user = exchange.key[2]  # `_respond` rejects a certificate that would identify one
+            offer_callback(request, keep_alive, lambda: not (user and self._auth_enabled()))
 
     async def _serve_websocket(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
         """Serves a method over a WebSocket, with one message per text frame in both directions."""

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
 from time import monotonic
 from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
-from kvstore.errors import LEADER_CHANGED, STOPPED, Code, EtcdError, detach
+from kvstore.errors import CANCELED, LEADER_CHANGED, STOPPED, Code, EtcdError, detach
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.call import (
     BidiMethod,
@@ -256,9 +257,9 @@ class InProcessCalls:
 
     def single_request(
         self, method: BidiMethod, payload: bytes, caller: CallerInfo, done: Done[bytes]
-    ) -> None:
-        """Like `session` for one request, but without a task or a deadline. The session must
-        respond with `StreamWriter.offer`, as an `OrderedSession` does."""
+    ) -> Callable[[], None]:
+        """Like `session` for one request, but without a task or a deadline. Returns a function that
+        cancels it. The session must respond with `StreamWriter.offer`, as `OrderedSession` does."""
         method.started += 1
         writer = _SingleResponseWriter(self.table, method, caller, done)
         try:
@@ -268,6 +269,7 @@ class InProcessCalls:
             session.half_closed()
         except Exception as error:
             writer.finish(handler_error(method, error))
+        return partial(writer.finish, CANCELED)
 
     async def _read(
         self,

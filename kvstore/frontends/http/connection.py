@@ -284,14 +284,14 @@ class HttpConnection(asyncio.Protocol):
                 query = self._parked = ParkedQuery(self)
                 fast.waits.in_callbacks[query] = replay
                 done = partial(fast.waits.finish_callback, query)
-                replay.callback(bytes(self._channel.input[:size]), self._peer, done)
+                query.cancel = replay.callback(bytes(self._channel.input[:size]), self._peer, done)
             elif replay.barrier is None:
                 self._replay(replay, replay.head, replay.body)
             else:
                 self._parked = ParkedQuery(self)
                 fast.waits.park_behind(replay.barrier, self._parked)
         elif size or not line.startswith(b"GET /"):
-            self._start(Exchange(key))
+            self._start(Exchange(key) if fast.sample or fast.replays.admits(key) else None)
         elif (group := fast.waits.groups.get(key)) is not None and group.admits():
             self._parked = ParkedQuery(self)
             group.park(self._parked)
@@ -330,7 +330,7 @@ class HttpConnection(asyncio.Protocol):
     async def _run(self, request: Request) -> None:
         """Runs the handler, sends its response, and continues with the next request."""
         is_reusable, public = False, cast("web.Request", request)
-        started_at: float = monotonic()
+        started_at: float = (request.exchange and request.exchange.started_at) or monotonic()
         try:
             try:
                 if self._head.expects and request.version is HttpVersion11:
@@ -363,26 +363,33 @@ class HttpConnection(asyncio.Protocol):
         self._serve_input()
 
     def _log_if_slow(self, request: Request, started_at: float, response: Any) -> None:
-        if (
-            took_s := monotonic() - started_at
-        ) > self._site.slow_requests.threshold_s and request.is_timed:
-            request.is_timed, principal = False, PRINCIPAL.get()
-            # These select a range of keys. Other parameters can contain tokens and values.
-            target = {
-                name: value.partition(";")[0]  # some clients separate parameters that way
-                for name, value in request.query.items()
-                if name in ("prefix", "recurse", "keys")
-            }
-            self._site.slow_requests.record(
-                took_s,
-                self._fast.port,
-                self._peer,
-                principal.user if principal else "",
-                request.method,
-                [{"path": without_secret_path(request.path), **target}],
-                request.content_length,
-                len(response.body or b"") if hasattr(response, "body") else None,
-            )
+        if not request.is_timed:
+            return
+        user = principal.user if (principal := PRINCIPAL.get()) else ""
+        if request.exchange is not None:
+            request.exchange.user = user
+        if (took_s := monotonic() - started_at) > self._site.slow_requests.threshold_s:
+            size = len(response.body or b"") if hasattr(response, "body") else None
+            self._log_slow(request, took_s, user, size)
+
+    def _log_slow(self, request: Request, took_s: float, user: str, size: int | None) -> None:
+        request.is_timed = False
+        # These select a range of keys. Other parameters can contain tokens and values.
+        target = {
+            name: value.partition(";")[0]  # some clients separate parameters that way
+            for name, value in request.query.items()
+            if name in ("prefix", "recurse", "keys")
+        }
+        self._site.slow_requests.record(
+            took_s,
+            self._fast.port,
+            self._peer,
+            user,
+            request.method,
+            [{"path": without_secret_path(request.path), **target}],
+            request.content_length,
+            size,
+        )
 
     def _error_response(self, error: Exception) -> web.Response:
         if isinstance(error, web.HTTPException):
@@ -437,18 +444,24 @@ class HttpConnection(asyncio.Protocol):
         if replay is None or (replay.barrier is not None and not query.has_passed_barrier):
             self.hand_over(query, None)
         elif replay.callback is None:
-            self._respond_to_parked(replay, replay.head, replay.body)
+            self._respond_to_parked(query, replay, replay.head, replay.body)
         elif query.render is None or not (body := query.render()):
             self._fast.replays.drop(self._key())  # so that requests like this one wait only once
             self.hand_over(query, None)
         elif _CHUNKED_LINE in replay.head:
             chunks = b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
-            self._respond_to_parked(replay, replay.head, chunks)
+            self._respond_to_parked(query, replay, replay.head, chunks)
         else:
             head = b"%b\r\nContent-Length: %d" % (replay.head, len(body))
-            self._respond_to_parked(replay, head, body)
+            self._respond_to_parked(query, replay, head, body)
 
-    def _respond_to_parked(self, replay: Replay, head: bytes, body: bytes | bytearray) -> None:
+    def _respond_to_parked(
+        self, query: ParkedQuery, replay: Replay, head: bytes, body: bytes | bytearray
+    ) -> None:
+        took_s = monotonic() - query.started_at
+        if replay.user is not None and took_s > self._site.slow_requests.threshold_s:
+            request = Request(self._site.app, self._channel, self._line, self._head)
+            self._log_slow(request, took_s, replay.user, len(body))
         self._unpark()
         self._channel.take(self._head.body_bytes)
         self._replay(replay, head, body)
@@ -456,9 +469,10 @@ class HttpConnection(asyncio.Protocol):
 
     def hand_over(self, query: ParkedQuery, group: WaitGroup | None) -> None:
         """Starts the handler of a parked query, optionally as the carrier of a group."""
-        self._unpark()
         exchange = Exchange(self._key())
         exchange.deadline, exchange.group, exchange.failure = query.deadline, group, query.failure
+        exchange.started_at = query.started_at
+        self._unpark()  # only now, because a canceled callback fails
         self._start(exchange)
 
     def _unpark(self) -> None:

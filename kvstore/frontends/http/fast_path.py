@@ -50,7 +50,9 @@ class Exchange:
         "is_authorized",
         "is_current",
         "key",
+        "started_at",
         "trace",
+        "user",
         "waited",
     )
 
@@ -66,6 +68,10 @@ class Exchange:
         """The group of blocking queries that this request carries."""
         self.deadline: float | None = None
         """When the wait ends, if the request has been parked before."""
+        self.started_at = 0.0
+        """When the request arrived, if it has been parked before."""
+        self.user: str | None = None
+        """See `Replay.user`."""
         self.waited = False
         """Whether the handler has blocked. Its client will not repeat the request."""
         self.barrier: Barrier | None = None
@@ -102,7 +108,7 @@ class FastPath:
             size = REPLAY_OVERHEAD_BYTES + PARSED_TARGET_FACTOR * len(exchange.key[0])
             size += header_bytes + len(head) + len(body)
             checks = exchange.is_authorized, exchange.is_current, exchange.barrier
-            replay = Replay(head, body, *checks, size, exchange.callback)
+            replay = Replay(head, body, *checks, size, exchange.callback, exchange.user)
             if not exchange.waited:
                 self.replays.put(exchange.key, replay)
         group, exchange.group = exchange.group, None
@@ -157,13 +163,16 @@ def offer_callback(request: web.BaseRequest, callback: Callback, is_current: Che
     The callback receives the body, the client's address and a function `done`, and must not raise.
     It calls `done(render, None)` once it has finished waiting, `done(None, error)` if that has
     failed, or `done(None, None)` to pass the request to its handler. The handler may also run after
-    the callback, so the request must be idempotent.
+    the callback, so the request must be idempotent. The callback may return a function that ends
+    its work if the client disconnects.
 
-    The offer is ignored unless the request is authenticated and its body, if any, is small.
+    The offer is ignored unless the request is authenticated and its body, if any, is small. It is
+    also ignored for browsers, because whether their origin may write depends on the member's state.
 
     Without callbacks, `txn-get` and `etcd-json-keepalive` take about twice the CPU time.
     """
-    if (exchange := exchange_of(request)) is not None:
+    exchange, headers = exchange_of(request), request.headers
+    if exchange is not None and not ("Origin" in headers or "Sec-Fetch-Site" in headers):
         exchange.is_current, exchange.callback = is_current, callback
 
 

@@ -37,7 +37,7 @@ Barrier: TypeAlias = Callable[[], Awaitable[None]]
 
 Render: TypeAlias = Callable[[], bytes | None]
 """Returns the body of a response, or None to pass the request to its handler."""
-Callback: TypeAlias = Callable[[bytes, str, Done[Render]], None]
+Callback: TypeAlias = Callable[[bytes, str, Done[Render]], Callable[[], object] | None]
 """Serves a request without a task. See `offer_callback`."""
 
 
@@ -53,6 +53,8 @@ class Replay:
     size: int
     callback: Callback | None = None
     """If it is set, only the head is repeated, and this computes the body."""
+    user: str | None = None
+    """The user for the slow request log, or None if the request is exempt from it."""
     used: bool = True
     """Whether it has been used since the last sweep."""
 

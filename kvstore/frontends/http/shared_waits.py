@@ -12,6 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
+from time import monotonic
 from typing import Final, Protocol
 
 from kvstore.errors import EtcdError, detach
@@ -34,21 +35,27 @@ class ParkedQuery:
     """A request that waits without a handler."""
 
     __slots__ = (
-        "connection", "deadline", "failure", "group", "has_passed_barrier", "render", "timer",
+        "cancel", "connection", "deadline", "failure", "group", "has_passed_barrier", "render",
+        "started_at", "timer",
     )  # fmt: skip
 
     def __init__(self, connection: _Connection) -> None:
         self.connection = connection
         self.has_passed_barrier = False
         self.failure: EtcdError | None = None
+        self.started_at = monotonic()
         self.render: Render | None = None
-        """The result of the callback that serves the request."""
+        self.cancel: Callable[[], object] | None = None
+        """The result of the callback that serves the request, and the function that ends it."""
         self.group: WaitGroup | None = None
         self.deadline: float | None = None
         self.timer: asyncio.TimerHandle | None = None
 
     def leave(self) -> None:
-        """Leaves the group. Idempotent."""
+        """Leaves the group, or ends the callback. Idempotent."""
+        cancel, self.cancel = self.cancel, None
+        if cancel is not None:
+            cancel()
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None

@@ -13,7 +13,7 @@ from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS, MALFORMED_REQUEST
 from kvstore.store.node.results import ReadResult
 from kvstore.store.node.stages import Stage, TraceScope
-from kvstore.store.node.users import Users
+from kvstore.store.node.users import Users, is_denied
 from kvstore.store.storage.subprocesses import start_module
 
 __all__ = (
@@ -32,6 +32,7 @@ __all__ = (
     "awaited",
     "cleaning_up",
     "earliest_clock_ms",
+    "is_denied",
     "median_clock_ms",
     "start_module",
 )

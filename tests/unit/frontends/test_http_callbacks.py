@@ -7,16 +7,18 @@ import json
 import re
 from base64 import b64encode
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
-from kvstore.errors import TIMEOUT
+from kvstore.errors import TIMEOUT, USER_EMPTY
 from kvstore.extensions.consul import app as consul_app
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.extensions.consul.model.keys import lease_of
 from kvstore.frontends.etcd_json.api import EtcdJsonApi
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.messages import new_application
+from kvstore.frontends.http.replays import ADMITTED_UNSEEN
 from kvstore.pb import rpc_pb2
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
@@ -93,6 +95,11 @@ async def grant(frontends, *keys):
     for lease_id, key in enumerate(keys, 1):
         await call(frontends, "Lease/LeaseGrant", rpc_pb2.LeaseGrantRequest(ID=lease_id, TTL=60))
         await call(frontends, "KV/Put", rpc_pb2.PutRequest(key=key, lease=lease_id))
+
+
+async def create_session(frontends):
+    created = await frontends.put("/v1/session/create", json={"TTL": "60s", "Checks": []})
+    return json.loads(created.body)["ID"]
 
 
 def kv(verb, key, value=b""):
@@ -227,8 +234,7 @@ async def test_session_renewals(tmp_path):
     async with http_frontends(tmp_path, consul_app.make_app) as frontends:
         client, users = Client(frontends), Users(frontends)
         node = frontends.world.nodes.by_name["a"]
-        created = await frontends.put("/v1/session/create", json={"TTL": "60s", "Checks": []})
-        id_ = json.loads(created.body)["ID"]
+        id_ = await create_session(frontends)
         renew, lease = f"PUT /v1/session/renew/{id_}", lease_of(id_)
         await client.warm_up(renew, "")
         await frontends.put("/v1/kv/other")
@@ -246,3 +252,79 @@ async def test_session_renewals(tmp_path):
         await client.warm_up(renew, "", token)
         await client.send(request(f"PUT /v1/session/destroy/{id_}", "", token))
         assert await client.compare(renew, "", token) == (404, False)
+
+
+@on_loop
+async def test_the_handler_repeats_a_denied_session_renewal(tmp_path, monkeypatch):
+    async with http_frontends(tmp_path, consul_app.make_app) as frontends:
+        client, renewals = Client(frontends), frontends.world.nodes.by_name["a"].renewals
+        renew = f"PUT /v1/session/renew/{await create_session(frontends)}"
+        await client.warm_up(renew, "")
+        # The leader has enabled authentication, so it denies the principal from before.
+        leases = Mock(try_renew=Mock(side_effect=[0, 60]))
+        leases.keep_alive = lambda _lease, done: done(None, USER_EMPTY)
+        monkeypatch.setattr(renewals, "_leases", leases)
+        ((status, _, _),) = await client.send(request(renew, ""))
+        assert (status, leases.try_renew.call_count) == (200, 2)
+
+
+@pytest.mark.parametrize("api", ["etcd", "consul"])
+@on_loop
+async def test_a_disconnect_ends_a_waiting_renewal(tmp_path, api):
+    make_app = json_app if api == "etcd" else consul_app.make_app
+    async with http_frontends(tmp_path, make_app) as frontends:
+        await grant(frontends, b"key")
+        target, body = KEEP_ALIVE, {"ID": 1}
+        if api == "consul":
+            target, body = f"PUT /v1/session/renew/{await create_session(frontends)}", ""
+        client, users = Client(frontends), Users(frontends)
+        await users.enable()
+        token = f"Authorization: Bearer {await users.token('root')}"
+        await client.warm_up(target, body, token)
+        node = frontends.world.nodes.by_name["a"]
+        runtime_of(node).core.pause()
+        waiting = asyncio.create_task(client.send(request(target, body, token)))
+        await until_async(lambda: client.fast.waits.in_callbacks)
+        (pending,) = node.renewals._pending
+        assert pending.caller.deliverable
+        waiting.cancel()
+        await until_async(lambda: not client.fast.waits.in_callbacks)
+        assert not pending.caller.deliverable
+
+
+@pytest.mark.parametrize("error", [None, TIMEOUT])
+@on_loop
+async def test_a_slow_transaction_is_logged(tmp_path, monkeypatch, error):
+    async with http_frontends(tmp_path, consul_app.make_app) as frontends:
+        client, read = Client(frontends), [kv("get", "a")]
+        await client.send(request(TXN, [kv("set", "a")]))
+        await client.warm_up(TXN, read)
+        log, now = frontends.servers["a"]._slow_requests, [0.0]
+
+        def confirm(ready):
+            now[0] += 2
+            ready(error)
+
+        for module in ("connection", "shared_waits"):
+            monkeypatch.setattr(f"kvstore.frontends.http.{module}.monotonic", lambda: 1 + now[0])
+        monkeypatch.setattr(log, "threshold_s", 1)
+        monkeypatch.setattr(log, "record", Mock())
+        monkeypatch.setattr(frontends.world.nodes.by_name["a"].kv, "confirm", confirm)
+        await client.send(request(TXN, read))
+        ((took_s, _, _, _, method, targets, *_),) = [each.args for each in log.record.mock_calls]
+        assert (took_s, method, targets) == (2, "PUT", [{"path": "/v1/txn"}])
+
+
+@on_loop
+async def test_browsers_and_unique_requests_get_no_callback(tmp_path):
+    async with http_frontends(tmp_path, json_app) as frontends:
+        await grant(frontends, b"key")
+        client = Client(frontends)
+        for header in ("Origin: http://a", "Sec-Fetch-Site: same-origin"):
+            await client.send(*[request(KEEP_ALIVE, {"ID": 1}, header)] * 2)
+        assert client.fast.replays.size == 0
+        sizes = []
+        for numbers in (range(ADMITTED_UNSEEN), range(-10, 0)):
+            await client.send(*(request(KEEP_ALIVE, {"ID": 1}, f"Unique: {n}") for n in numbers))
+            sizes.append(client.fast.replays.size)
+        assert 0 < sizes[0] == sizes[1]

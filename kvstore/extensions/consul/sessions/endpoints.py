@@ -38,6 +38,7 @@ from kvstore.frontends.http.interface import Render, ServerContext, offer_callba
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.interface import CONTENDED, PRINCIPAL, note_key, permit_key
+from kvstore.store.node.interface import is_denied
 from kvstore.store.statemachine import Principal
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
@@ -174,16 +175,18 @@ class SessionEndpoints:
         _body: bytes,
         _peer: str,
         done: Callable[[Render | None, EtcdError | None], None],
-    ) -> None:
-        """Serves a renewal for the HTTP fast path."""
+    ) -> Callable[[], object]:
+        """Serves a renewal for the HTTP fast path. After a denial, the handler decides, because
+        the principal may be outdated."""
 
         def finished(outcome: asyncio.Future[int | EtcdError]) -> None:
-            if isinstance(result := outcome.result(), EtcdError):
-                done(None, result)
+            if isinstance(result := 0 if outcome.cancelled() else outcome.result(), EtcdError):
+                done(None, None if is_denied(result) else result)
             else:
                 done((lambda: known.body) if result else None, None)
 
-        self._node.renewals.start(known.lease, principal).add_done_callback(finished)
+        (renewal := self._node.renewals.start(known.lease, principal)).add_done_callback(finished)
+        return renewal.cancel
 
     async def _find_and_renew(self, id_: str, pair: bytes | None) -> ConsulResult:
         client, lease = PRINCIPAL.get(), lease_of(id_)
