@@ -254,6 +254,7 @@ async def test_session_renewals(tmp_path):
         assert await client.compare(renew, "", token) == (404, False)
 
 
+@pytest.mark.patches
 @on_loop
 async def test_the_handler_repeats_a_denied_session_renewal(tmp_path, monkeypatch):
     async with http_frontends(tmp_path, consul_app.make_app) as frontends:
