@@ -1,6 +1,6 @@
 """Compares kvstore with the newest local etcd, in alternating runs under the same load.
 
-Without options, this produces the load generator's table in docs/reference/performance.md for both
+Without options, this produces the load generator's table in benchmarks/README.md for both
 builds, which takes about ten minutes.
 """
 
@@ -119,7 +119,7 @@ def main() -> int:
         return 1
     if full_table:
         files = " ".join(os.path.relpath(each) for each in paths)
-        print(f"docs:  python -m benchmarks.report {files} --docs docs/reference/performance.md")
+        print(f"docs:  python -m benchmarks.report {files} --docs benchmarks/README.md")
     return 0 if complete else 2
 
 

@@ -1,6 +1,6 @@
 """Compares three kvstore members with three etcd members, using etcd's own `benchmark` tool.
 
-docs/reference/performance.md explains how to build the tool. A full run takes about six minutes.
+benchmarks/README.md explains how to build the tool. A full run takes about six minutes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.support.servers import Cluster, make_cluster
 __all__ = ("BENCHMARK", "ROWS", "module_version", "parse_report")
 
 BENCHMARK = Program(
-    "benchmark", "KVSTORE_ETCD_BENCHMARK", "build it as docs/reference/performance.md describes"
+    "benchmark", "KVSTORE_ETCD_BENCHMARK", "build it as benchmarks/README.md describes"
 )
 
 _FLAGS = (*FLAGS, "--bcrypt-cost=4")

@@ -3,7 +3,7 @@
     python -m benchmarks.kubernetes   # about six minutes on two cores
     KVSTORE_BUILD=compiled python -m benchmarks.kubernetes --pods 300
 
-Needs kube-apiserver and kube-controller-manager. docs/reference/performance.md describes the
+Needs kube-apiserver and kube-controller-manager. benchmarks/README.md describes the
 method.
 """
 

@@ -1,7 +1,7 @@
 """Formats benchmark results for the terminal, as Markdown, or into the documentation.
 
     python -m benchmarks.report FILE…               # prints the Markdown
-    python -m benchmarks.report FILE… --docs docs/reference/performance.md --readme README.md
+    python -m benchmarks.report FILE… --docs benchmarks/README.md --readme benchmarks/README.md
 
 The files are results of `benchmarks.discovery`, `benchmarks.etcd_tool`, `benchmarks.requests` or
 the load generator. A row in a later file replaces the same row in an earlier one. In a page, each

@@ -154,7 +154,7 @@ def target_of(row: Row, build: str = "compiled") -> Target | None:
 
 
 def table() -> list[Row]:
-    """Returns the rows of docs/reference/performance.md: small three-member rows with a target."""
+    """Returns the rows of benchmarks/README.md: small three-member rows with a target."""
     return [
         row
         for row in select(Selection(nodes=[3]))

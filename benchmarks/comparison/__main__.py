@@ -32,7 +32,7 @@ def main() -> int:
     if any(directory.glob("*.json")):
         print(
             f"\nTo update the docs: python -m benchmarks.report {os.path.relpath(directory)}"
-            "/*.json --docs docs/reference/performance.md --readme README.md"
+            "/*.json --docs benchmarks/README.md --readme benchmarks/README.md"
         )
     return status
 

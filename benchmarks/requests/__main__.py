@@ -1,7 +1,7 @@
 """Measures the common requests of every API, and prints the worst rows first.
 
 Consul's, etcd's and ZooKeeper's requests are compared with those servers, and the others with
-themselves at the smallest size. docs/reference/performance.md describes the method.
+themselves at the smallest size. benchmarks/README.md describes the method.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python -m benchmarks.zookeeper                        # about three minutes
     KVSTORE_BUILD=compiled python -m benchmarks.zookeeper --only set,lock --pairs 5
 
-docs/reference/performance.md describes the method.
+benchmarks/README.md describes the method.
 """
 
 from __future__ import annotations

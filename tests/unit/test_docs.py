@@ -25,7 +25,9 @@ pytestmark = pytest.mark.integration
 
 
 ROOT = Path(__file__).resolve().parents[2]
-ALL_DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+ALL_DOCUMENTS = sorted(
+    [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "benchmarks/README.md"]
+)
 OWN_TESTS = (
     *("flags.md", "python-client.md", "python-service-discovery.md", "cli.md"),
     *("mesh-resources.md", "gateway-api.md"),

@@ -178,8 +178,7 @@ def test_headline_uses_the_faster_mode_and_the_latest_row() -> None:
 
 
 def test_report_rewrites_only_the_measured_tables_of_the_real_pages(tmp_path: Path) -> None:
-    page = Path(shutil.copy(ROOT / "docs/reference/performance.md", tmp_path))
-    readme = Path(shutil.copy(ROOT / "README.md", tmp_path))
+    page = readme = Path(shutil.copy(ROOT / "benchmarks/README.md", tmp_path))
     rest = page.read_text().partition("<!-- consul: end -->")[2]
     discovery(HEALTH).write(file := tmp_path / "results.json")
     report.main([str(file), "--docs", str(page), "--readme", str(readme)])
