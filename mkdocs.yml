@@ -143,6 +143,7 @@ nav:
           - reference/zookeeper-api.md
       - Service mesh and gateway:
           - reference/mesh-resources.md
+          - reference/gateway.md
           - reference/gateway-api.md
           - reference/gateway-status.md
       - Guarantees and limits:

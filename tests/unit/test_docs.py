@@ -89,7 +89,7 @@ FOREIGN_FLAGS = {
     "--workload",
     "--acls",
     *("--cascade", "--create-namespace", "--from-env-file"),
-    *("--http1", "--http2-prior-knowledge"),
+    *("--http1", "--http2-prior-knowledge", "--resolve", "--retry-connrefused"),  # curl
     "--build-arg",  # Docker
     *("--build", "--dns", "--dns-search", "--from-file", "--profile", "--unix-socket"),
     *("--init-groups", "--pdeathsig", "--regid", "--reuid"),

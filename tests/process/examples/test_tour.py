@@ -243,12 +243,17 @@ def instance(service: str, id: str, **times_s: Any) -> Instance:
     return Instance(service=service, id=id, address="127.0.0.1", ports={"main": 1}, **times_s)
 
 
-def test_mesh_policies_tutorial(terminals: Terminals) -> None:
-    page = Page(MESH)
+def save_manifests(page: Page, terminals: Terminals) -> None:
+    """Writes each YAML block that begins with a file name to that file."""
     for name, text in re.findall(
         r"^```yaml\n# (\S+)\n(.*?)^```", page.text, re.DOTALL | re.MULTILINE
     ):
-        (terminals.directory / name).write_text(f"# {name}\n{text}")
+        (terminals.directory / name).write_text(f"# {name}\n{terminals.map_ports(text)}")
+
+
+def test_mesh_policies_tutorial(terminals: Terminals) -> None:
+    page = Page(MESH)
+    save_manifests(page, terminals)
     for command in page.rest():
         terminals.play(command)
     terminals.finish()
@@ -258,14 +263,17 @@ def test_mesh_policies_tutorial(terminals: Terminals) -> None:
 def test_api_gateway_tutorial(terminals: Terminals, client: Client) -> None:
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     envoy()
-    terminals.remap(8080, 8081)
+    terminals.remap(8080, 8081, 8443)
     page = Page(GATEWAY)
+    save_manifests(page, terminals)
     for command in page.before("curl"):
         terminals.play(command)
     for service in ("payment", "gateway"):
         until(lambda service=service: client.registry.get_instances(service), service)  # type: ignore[misc]
     for command in page.rest():
         terminals.play(command)
+    egress = f"kvstore mesh apply -f {ROOT}/examples/gateway/egress.yaml"
+    assert terminals.run(page.command(egress, "# API gateway")).count(" created") == 4
     terminals.finish()
 
 
