@@ -32,8 +32,9 @@ _INTRODUCTION = """\
 
 The service mesh is configured with Istio resources from `networking.istio.io` and
 `security.istio.io`; `v1`, `v1beta1` and `v1alpha3` are equivalent. This page lists every field, in
-dotted form such as `http.match`. It is generated (`python -m kvstore.extensions.mesh.documentation
-docs/reference/mesh-resources.md`).
+dotted form such as `http.match`. Fields with the same meaning share a row, and so does a field with
+its negation: `notPaths` matches if none of its values does. The page is generated
+(`python -m kvstore.extensions.mesh.documentation docs/reference/mesh-resources.md`).
 
 An unknown or unsupported field is rejected with its file, line and an alternative. A valid but
 suspicious value produces a warning. Nothing is ignored silently.
@@ -185,11 +186,9 @@ _AT_GATEWAYS = """\
 
 DestinationRules and ServiceEntries apply to a gateway as to any caller. Its labels are
 `app: gateway`, `istio: ingressgateway` and those of `--label`; `app: istio-ingressgateway` also
-selects it. External clients can use two kinds of host name:
-
-* Built-in names, such as `payment.lb.kv.local`, use the service's mesh VirtualService.
-* Hosts of a [Gateway](#gateway) use all VirtualServices bound to it. Each keeps its own route
-  order. Between resources, the longer path takes precedence, then the older resource.
+selects it. A [built-in host name](gateway.md#built-in-host-names) uses the service's mesh
+VirtualService. The hosts of a [Gateway](#gateway) use all VirtualServices bound to it, each in its
+own route order. Between resources, the longer path takes precedence, then the older resource.
 
 An [AuthorizationPolicy](#authorizationpolicy) or [RequestAuthentication](#requestauthentication)
 applies to gateways that match its namespace and `selector`. A
@@ -201,6 +200,16 @@ _SMALL = 4
 """Maximum number of fields of a type that is described in one line."""
 _SHORT = 2
 """The same limit for a type that is used only once."""
+_CLIENT_TITLES = {
+    ClientType.ENVOY: "a sidecar",
+    ClientType.GRPC: "proxyless gRPC",
+    ClientType.PYTHON: "the Python client",
+}
+_SIMILAR = {
+    **dict.fromkeys(("GRPCRoute", "TLSRoute", "TCPRoute", "UDPRoute"), "HTTPRoute"),
+    "HTTPBackendRef": "BackendRef",
+}
+"""Types whose table refers to another type's for the rows that both have."""
 _RULE = "|---"
 _COMMON_TYPES = "## Common types\n"
 _UNSUPPORTED_KINDS = """
@@ -213,26 +222,28 @@ These Istio kinds are rejected:
 _LIMITATIONS = """
 ## Limitations by client type
 
-Sidecars support everything on this page, with the few exceptions below. Proxyless gRPC
-(`xds:///payment`) and the Python client support less. An empty cell means that the field is
-supported.
-
-| field | sidecar | proxyless gRPC | Python client |
-|---|---|---|---|"""
+Sidecars, proxyless gRPC (`xds:///payment`) and the Python client support all fields but these."""
 
 
 def markdown() -> str:
     """Returns the contents of docs/reference/mesh-resources.md."""
-    lines = [_INTRODUCTION, _AT_GATEWAYS, *_annotations(), ""]
-    lines += tables([SCHEMA[kind] for kind in Kind if kind not in gateway_api.SCHEMA])
-    lines += [_UNSUPPORTED_KINDS, *(table_row(kind, text) for kind, text in KINDS.items())]
-    lines += [_LIMITATIONS, *limitations(kind for kind in Kind if kind not in gateway_api.SCHEMA)]
+    kinds = [kind for kind in Kind if kind not in gateway_api.SCHEMA]
+    alternatives = group_by_key((text, kind) for kind, text in KINDS.items())
+    lines = [
+        *(_INTRODUCTION, _AT_GATEWAYS, *_annotations(), ""),
+        *tables([SCHEMA[kind] for kind in kinds]),
+        _UNSUPPORTED_KINDS,
+        *(table_row(", ".join(names), text) for text, names in alternatives.items()),
+        _LIMITATIONS,
+        *limitations(kinds),
+    ]
     return "\n".join(lines) + "\n"
 
 
 def tables(roots: Sequence[Message]) -> Iterator[str]:
     """Yields the field tables of these resource kinds."""
     parts = _parts(roots)
+    titles = {each.title: each for each in (*roots, *parts.values())}
     small = [each for each in parts.values() if _is_small(each, parts)]
     for message in (*roots, *(each for each in parts.values() if each not in roots)):
         if message not in small:
@@ -241,7 +252,7 @@ def tables(roots: Sequence[Message]) -> Iterator[str]:
                 "",
                 message.description,
                 "",
-                *_table(message, parts),
+                *_table(message, parts, titles.get(_SIMILAR.get(message.title, ""))),
                 "",
             )
     yield from (_COMMON_TYPES, table_row("type", "fields"), _RULE * 2 + "|")
@@ -294,15 +305,34 @@ def _is_small(part: Message, parts: Mapping[str, Message]) -> bool:
 # ---- fields -------------------------------------------------------------------------------------
 
 
-def _table(message: Message, parts: Mapping[str, Message]) -> list[str]:
-    return [table_row("field", "value", "meaning"), _RULE * 3 + "|", *_rows(message, "", parts)]
+def _table(message: Message, parts: Mapping[str, Message], similar: Message | None) -> list[str]:
+    """Returns the table of a type. Fields that differ only in their parent share a row, and so do
+    those that the `similar` type describes."""
+    described = (
+        {
+            row: ("", "", f"as in [{similar.title}](#{similar.title.lower()})")
+            for row in _rows(similar, "", parts)
+        }
+        if similar
+        else {}
+    )
+    rows = group_by_key(
+        (described.get(row) or (row[0].rpartition(".")[2].lstrip("`"), *row[1:]), row[0])
+        for row in _rows(message, "", parts)
+    )
+    return [
+        table_row("field", "value", "meaning"),
+        _RULE * 3 + "|",
+        *(table_row(", ".join(names), *key[1:]) for key, names in rows.items()),
+    ]
 
 
-def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator[str]:
-    """Yields a row for each field, followed by its nested fields unless their type has its own
+def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator[tuple[str, ...]]:
+    """Yields the cells for each field, followed by its nested fields unless their type has its own
     entry."""
     for _, same in groupby(
-        message.fields, key=lambda each: each.unsupported or each.ignored or each.name
+        message.fields,
+        key=lambda each: each.unsupported or each.ignored or each.name.removeprefix("not").lower(),
     ):
         fields = list(same)
         first, inner = fields[0], innermost(fields[0].type)
@@ -315,11 +345,11 @@ def _rows(message: Message, path: str, parts: Mapping[str, Message]) -> Iterator
             is_short = _is_small(inner, parts) and len(inner.fields) <= _SHORT
             more = _in_a_line(inner, parts) if is_short else inner.description
             text = ". ".join(filter(None, (_meaning(first), more.removesuffix("."))))
-            yield table_row(names, kind.get(type(first.type), "object"), text)
+            yield names, kind.get(type(first.type), "object"), text
             if not is_short:
                 yield from _rows(inner, f"{path}{first.name}.", parts)
         else:
-            yield table_row(names, _type(first, parts), _meaning(first))
+            yield names, _type(first, parts), _meaning(first)
 
 
 def _in_a_line(message: Message, parts: Mapping[str, Message]) -> str:
@@ -362,31 +392,34 @@ def _meaning(row: Field) -> str:
 # ---- limitations by client type -----------------------------------------------------------------
 
 
-def limitations(kinds: Iterable[Kind]) -> Iterator[str]:
-    """Yields the rows for fields that some clients do not support. Fields with the same limitations
-    share a row. Subset and port policies are omitted because they behave like host policies."""
-    for kind in kinds:
-        effects: dict[str, dict[ClientType, str]] = {}
-        for target in ClientType:
-            if text := UNSUPPORTED_KINDS[target].get(kind):
-                effects.setdefault("all fields", {})[target] = text
-            for path, effect in UNSUPPORTED_FIELDS[target].get(kind, {}).items():
-                if "subsets." not in path and "portLevelSettings." not in path:
-                    for field, text in _unsupported_field(path, effect):
-                        effects.setdefault(field, {})[target] = text
-        together = group_by_key(
-            (tuple(by_client.get(each, "") for each in ClientType), field)
-            for field, by_client in effects.items()
+def limitations(kinds: Sequence[Kind]) -> Iterator[str]:
+    """Yields a table of unsupported fields for each client type. Fields with the same effect share
+    a row."""
+    for target, title in _CLIENT_TITLES.items():
+        effects = group_by_key(
+            (text, (kind, field))
+            for kind in kinds
+            for field, text in _unsupported_fields(kind, target)
         )
-        for cells, fields in together.items():
-            yield table_row(f"{kind}: {', '.join(fields)}", *cells)
+        if effects:
+            yield from ("", table_row("field", f"with {title}"), _RULE * 2 + "|")
+        for text, fields in effects.items():
+            by_kind = group_by_key(fields).items()
+            yield table_row("; ".join(f"{kind}: {', '.join(it)}" for kind, it in by_kind), text)
 
 
-def _unsupported_field(path: str, effect: str | Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    if isinstance(effect, str):
-        yield f"`{path}`", effect
-    else:
-        yield from ((f"`{path}: {value}`", text) for value, text in effect.items())
+def _unsupported_fields(kind: Kind, target: ClientType) -> Iterator[tuple[str, str]]:
+    """Yields fields with their effects. Subset and port policies are omitted because they behave
+    like host policies."""
+    if text := UNSUPPORTED_KINDS[target].get(kind):
+        yield "all fields", text
+    for path, effect in UNSUPPORTED_FIELDS[target].get(kind, {}).items():
+        if "subsets." not in path and "portLevelSettings." not in path:
+            yield from (
+                [(f"`{path}`", effect)]
+                if isinstance(effect, str)
+                else [(f"`{path}: {value}`", text) for value, text in effect.items()]
+            )
 
 
 def table_row(*cells: str) -> str:

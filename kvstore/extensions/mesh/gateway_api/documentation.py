@@ -79,9 +79,9 @@ Its routes are ordered by hostname specificity, then by match specificity across
 resources, then by age. The [status](gateway-status.md) of a route shows whether it
 is attached and, if not, the specification's reason. `mesh lint` warns about the same problems.
 
-**Conflicts with Istio resources.** If a VirtualService and a route target the same service, mesh
-clients use only the older one. At gateways, both apply to a shared host and port: the longer path
-takes precedence, then the older resource. `mesh lint` reports both cases.
+**Conflicts with Istio resources.** A route [competes like a
+VirtualService](mesh-resources.md#precedence) for the same service or host, and `mesh lint` reports
+the conflict.
 
 **A route for a service in another namespace** applies only to callers in the route's namespace,
 where it overrides the routes from the service's namespace.
@@ -128,17 +128,15 @@ publish routes, so grant write permission on `/kvstore/mesh/namespace/` only to 
 
 - Istio has a kind of the same name, so a Gateway is listed as `KubernetesGateway`, or `gtw` for
   short: `kvstore mesh get gtw web`.
-- Gateways are started with `kvstore gateway run`, and all of them serve all Gateways. With
-  `infrastructure.labels`, only those with these labels (`--label`) do. For an address per Gateway,
-  as in Kubernetes, start each process with `--gateway NAMESPACE/NAME`. Gateways that have the same
-  port and hostname need this.
+- Every `kvstore gateway run` process serves all Gateways, unless `infrastructure.labels` selects
+  some. For an address per Gateway, as in Kubernetes, start each process with
+  `--gateway NAMESPACE/NAME`. Gateways that have the same port and hostname need this.
 - A Secret or ConfigMap is the
-  [directory](../tutorials/api-gateway.md#per-host-certificates) `NAMESPACE/NAME`
-  under `--credentials`. The running gateways report which ones are missing or invalid.
+  [directory](gateway.md#per-host-certificates) `NAMESPACE/NAME`
+  under `--credentials`.
 - If two listeners of one Gateway conflict, such as HTTP and TCP on one port, the first is served
   and only the second is `Conflicted`. The specification rejects both, which would close a port that
   is in use. Conflicts between ListenerSets follow the specification.
-- Registering an instance [creates a backend](#backends); a Service resource is optional.
 
 The `kvstore/…` annotations of a [VirtualService](mesh-resources.md#at-gateways) also work on an
 HTTPRoute or GRPCRoute.
@@ -146,8 +144,8 @@ HTTPRoute or GRPCRoute.
 _FEATURES: Final = """\
 ## Supported features
 
-These are all named features of the specification at v1.6.1. Fields that it gives no feature name,
-such as `sessionPersistence`, are listed with their resource below.
+These are all named features of the specification at v1.6.1. Each is supported unless its note says
+otherwise.
 """
 _FIELDS: Final = """\
 The field tables below are generated
@@ -156,28 +154,24 @@ The field tables below are generated
 _LIMITATIONS: Final = """
 ## Limitations by client type
 
-Sidecars and gateways support everything on this page. Clients without a sidecar support less. An
-empty cell means that the field is supported.
-
-| field | sidecar | proxyless gRPC | Python client |
-|---|---|---|---|"""
+Sidecars and gateways support all fields. Clients without a sidecar do not support these."""
 
 
 def markdown() -> str:
     """Returns the contents of docs/reference/gateway-api.md."""
-    lines = [_INTRODUCTION, _FEATURES, *_feature_tables(), _FIELDS, *tables([*SCHEMA.values()])]
-    lines += ["\n## Unsupported kinds\n", table_row("kind", "alternative"), "|---|---|"]
-    lines += [table_row(kind, text) for kind, text in KINDS.items()]
-    lines += [_LIMITATIONS, *limitations(SCHEMA)]
+    lines = [
+        *(_INTRODUCTION, _FEATURES, *_feature_lists(), _FIELDS, *tables([*SCHEMA.values()])),
+        *("\n## Unsupported kinds\n", table_row("kind", "alternative"), "|---|---|"),
+        *(table_row(kind, text) for kind, text in KINDS.items()),
+        *(_LIMITATIONS, *limitations([*SCHEMA])),
+    ]
     return "\n".join(lines) + "\n"
 
 
-def _feature_tables() -> Iterator[str]:
+def _feature_lists() -> Iterator[str]:
     for heading, features in FEATURES.items():
-        yield from (table_row(heading, "supported", "scope or reason"), "|---|---|---|")
-        for each in features:
-            yield table_row(f"`{each.name}`", "yes" if each.is_supported else "no", each.note)
-        yield ""
+        names = (f"`{each.name}`{f' ({each.note})' if each.note else ''}" for each in features)
+        yield from (f"**{heading}:** {', '.join(names)}.", "")
 
 
 def main(arguments: list[str]) -> None:
