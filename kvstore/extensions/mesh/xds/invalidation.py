@@ -2,6 +2,11 @@
 
 Most changes concern a single host that most clients never call, and rebuilding everything would
 take seconds with thousands of clients.
+
+A VirtualService, DestinationRule or ServiceEntry affects the resources for its hosts, gateways and
+`http_proxy` routes. A PeerAuthentication affects the inbound configuration of the workloads that it
+selects, and their proxyless callers; while any policy has the mode `DISABLE`, also the clusters and
+endpoints of its namespace. An authorization policy affects the workloads that it selects.
 """
 
 from __future__ import annotations
