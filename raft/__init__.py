@@ -225,3 +225,6 @@ Not implemented
 To read the code, start with `messages` and `state`, then `core`, `election`, `replication` and
 `follower`. The other modules each cover one topic, and `node` is the public interface.
 """
+
+_PART_OF_KVSTORE = True
+"""Distinguishes this package from others that are named `raft`."""

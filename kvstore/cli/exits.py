@@ -113,6 +113,8 @@ def _exit_on_broken_pipe() -> NoReturn:
 def _describe(failure: Exception) -> tuple[str, int]:
     if isinstance(failure, CliError):
         return failure.message, failure.code
+    if isinstance(failure, ImportError) and failure.name == "raft":  # see `kvstore.store.storage`
+        return str(failure), ERROR
     if isinstance(failure, OSError):
         name = f" {failure.filename}" if failure.filename else ""
         code = errno.errorcode.get(failure.errno or 0, "")

@@ -130,7 +130,12 @@ def main() -> None:
     if sys.stdout is None:
         # Standard output is closed. Discard the output instead of failing after a change is made.
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the process exits
-    cli(prog_name="kvstore")
+    try:
+        cli(prog_name="kvstore")
+    except ImportError as error:
+        if error.name != "raft":  # see `kvstore.store.storage`
+            raise
+        sys.exit(f"Error: {error}")
 
 
 if __name__ == "__main__":
