@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import overload
 
 from kvstore.client.errors import DeadlineError
 
@@ -48,6 +49,12 @@ def deadline_at(
     return current if seconds is None else min(current, clock() + seconds)
 
 
+@overload
+def timeout_s(at_most: float, *, clock: Callable[[], float] = ...) -> float: ...
+@overload
+def timeout_s(
+    at_most: float | None = None, *, clock: Callable[[], float] = ...
+) -> float | None: ...
 def timeout_s(
     at_most: float | None = None, *, clock: Callable[[], float] = time.monotonic
 ) -> float | None:
