@@ -3,6 +3,15 @@
 Outlier detection limits how many instances it ejects, because errors often have a common cause.
 An instance that does not respond is of no use however many others fail, so it is skipped until it
 responds to a probe. A probe is an ordinary request, preferably one that can be retried elsewhere.
+
+After a timeout, the first probe has a timeout of one second, which leaves time for a retry. So that
+a slow instance passes, every second probe waits twice as long, every fourth four times as long, and
+so on. Calls that cannot be retried are used as probes only after twice the probe interval.
+
+A cancellation counts as a timeout if the request had waited for at least 40 ms, and for longer than
+the service's latest response took. An instance whose own latest response took even longer is
+excused once. A request that times out more than once and never succeeds is taken to be slow itself,
+so its instances stay in use.
 """
 
 from __future__ import annotations
