@@ -6,12 +6,14 @@ import http.client
 import socket
 import ssl
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from kvstore.client import Client
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
+from tests.support.ports import free_ports
 from tests.support.servers import READY, STABLE_LEADER, Cluster, Server, make_cluster
 from tests.support.time_limits import until
 from tests.unit.security.tls_harness import client_context
@@ -116,6 +118,37 @@ def members_by_tls(cluster: Cluster, own: dict[str, IssuedCertificate], ca: Path
             "--peer-client-cert-auth",
             *STABLE_LEADER,
         )
+
+
+def test_joining_member_reports_why_tls_failed(tmp_path: Path, ca: CertificateAuthority) -> None:
+    (tmp_path / "other").mkdir()
+    other = CertificateAuthority(tmp_path / "other")
+    cluster = make_cluster(tmp_path / "cluster")
+    members_by_tls(cluster, {"n1": ca.issue("n1")}, ca.file)
+    url = cluster.servers[0].peer_url.replace("http:", "https:")
+    stopped = f"https://127.0.0.1:{free_ports(1)[0]}"
+    remedy = "`kvstore cert init DIR --host=ADDRESS`"
+    cases = [
+        (url, other.issue("a"), other, "it is not signed by a trusted CA", remedy),
+        (url, ca.issue("b", hosts=("10.0.0.1",)), ca, "closed by the peer", remedy),
+        (stopped, ca.issue("c"), ca, "", "Check that these members are running"),
+    ]
+    # All join at once, because each tries for ten seconds.
+    joining = Cluster([make_cluster(tmp_path / str(n)).servers[0] for n in range(len(cases))])
+    with cluster, closing(joining):
+        for server, (peer, own, trusted, _, _) in zip(joining.servers, cases, strict=True):
+            server.name, server.state = "n2", "existing"
+            server.cluster = f"n1={peer},n2={server.peer_url}"
+            members_by_tls(Cluster([server]), {"n2": own}, trusted.file)
+            server.start(wait=False)
+        for server, (peer, _, _, cause, advice) in zip(joining.servers, cases, strict=True):
+            assert server.wait(30) == 1
+            lines = server.log().splitlines()
+            (error,) = (line for line in lines if "cannot fetch the member list" in line)
+            assert f"{peer} (" in error
+            assert cause in error
+            assert advice in error
+            assert any(f"no response from {peer} (" in line for line in lines)
 
 
 def test_members_rotate_their_ca_without_downtime(tmp_path: Path) -> None:

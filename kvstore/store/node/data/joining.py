@@ -27,6 +27,12 @@ from kvstore.store.statemachine.membership import Member
 _LOG = logging.getLogger(__name__)
 _GRACE_ELECTIONS = 2
 """A leader that has lost its quorum steps down within this many election timeouts."""
+_TLS_REMEDY = (
+    "TLS probably failed: --peer-cert-file must be signed by the cluster's peer CA and include "
+    "this host's address, and --peer-trusted-ca-file must contain that CA. To add the address, run "
+    "`kvstore cert init DIR --host=ADDRESS` on the cluster's existing certificate directory and "
+    "copy the files here. The other members log why they reject a certificate."
+)
 
 
 class ClusterSearch:
@@ -41,6 +47,8 @@ class ClusterSearch:
         self._others = others
         self._responses: dict[str, Cluster] = {}
         """The latest response from each URL."""
+        self._errors: dict[str, Exception] = {}
+        """The latest failure of each URL."""
         self._loop = asyncio.get_running_loop()
         self._grace_end = self._loop.time() + _GRACE_ELECTIONS * config.election_ms / 1000
         self._result: asyncio.Future[tuple[Cluster, Member]] = self._loop.create_future()
@@ -58,9 +66,8 @@ class ClusterSearch:
                 await asyncio.wait([self._result], timeout=timeout_s)
                 if not self._responses:
                     raise ClusterUnreachableError(
-                        f"cannot fetch the member list from any of {', '.join(self._others)}. "
-                        "Check that these members are running and that this host can reach their "
-                        "peer ports."
+                        f"cannot fetch the member list from any of {self._unresponsive()}. "
+                        f"{self._remedy()}"
                     )
                 return await self._result
         finally:
@@ -73,6 +80,7 @@ class ClusterSearch:
                 self._responses[url] = await self._network.fetch_cluster(url, LEADER_QUERY)
             except (OSError, EOFError, TimeoutError) as error:
                 _LOG.debug("no response from %s: %s", url, error)
+                self._errors[url] = error
             else:
                 self._evaluate(url, is_late)
             await asyncio.sleep(JOIN_RETRY_S)
@@ -106,10 +114,30 @@ class ClusterSearch:
             )
         return member
 
+    def _unresponsive(self) -> str:
+        """Lists the URLs that have never responded, each with its latest failure."""
+        return ", ".join(
+            f"{url} ({cause})" if (cause := str(self._errors.get(url, ""))) else url
+            for url in self._others
+            if url not in self._responses
+        )
+
+    def _remedy(self) -> str:
+        # A peer that rejects the address or name in a certificate closes the connection without a
+        # TLS alert, so every failure on an open TLS port counts.
+        if any(
+            url.startswith(("https:", "unixs:"))
+            and isinstance(error, ConnectionError)
+            and not isinstance(error, ConnectionRefusedError)
+            for url, error in self._errors.items()
+        ):
+            return _TLS_REMEDY
+        return "Check that these members are running and that this host can reach their peer ports."
+
     def _reason(self) -> str:
         reason = "waiting for a peer that lists this member as added"
-        if unresponsive := [url for url in self._others if url not in self._responses]:
-            reason += f"; no response from {', '.join(unresponsive)}"
+        if unresponsive := self._unresponsive():
+            reason += f"; no response from {unresponsive}"
         for url, cluster in self._responses.items():
             if isinstance(outcome := self._own_record(cluster), StartupError):
                 return f"{reason}; {url}, which may be out of date, reports: {outcome}"
