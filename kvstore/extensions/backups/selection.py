@@ -5,7 +5,13 @@ that is created with the same flags has the old one. The lineage distinguishes t
 
 A restored cluster is either the successor of its source or a clone that runs alongside it, as in a
 rehearsal. Both have the source's lineage, so it counts as the successor only if there is evidence
-that the source had stopped.
+that the source had stopped. The source must have taken no backup since the restored cluster's
+first, and one of these must hold:
+
+- The restored cluster has taken a backup more than two of the source's intervals, plus 10 s, after
+  the source's last.
+- Both have the same peer URLs and took backups on the same host, without a reboot or a new
+  container in between.
 """
 
 from __future__ import annotations
