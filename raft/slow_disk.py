@@ -9,6 +9,11 @@ cannot occur and leadership does not move in circles.
 
 The leader stays while a commit takes half an election timeout or more. An election takes two writes
 in sequence, so the others might never complete one, and a slow leader is better than none.
+
+A write is slow if it takes at least four times as long as its commit, plus three heartbeat
+intervals. The leader transfers leadership once at least three slow writes add up to the threshold:
+in kvstore, 5 s or five election timeouts, whichever is longer. Each fast write halves the sum, and
+each transfer doubles the threshold until the member restarts, up to 64 times.
 """
 
 from __future__ import annotations
