@@ -13,7 +13,7 @@ from tests.support.builds import ROOT, environment
 from tests.support.preloading.preloaded import shell_command
 from tests.support.servers import make_cluster
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.integration]
 
 
 def test_token_example_lists_the_services(tmp_path: Path) -> None:

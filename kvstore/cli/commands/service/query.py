@@ -179,7 +179,7 @@ def history(
     """Show registry events, or a service's instances at a point in time.
 
     Events are listed oldest first, for all services if SERVICE is omitted. History is retained for
-    a few days at most. A query for an earlier time fails and reports the oldest time available.
+    seven days at most. A query for an earlier time fails and reports the oldest time available.
     """
     if at is not None and revision is not None:
         raise bad_args("--at and --revision are mutually exclusive")
