@@ -17,7 +17,7 @@ from tests.support.time_limits import until
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
-RECENT = ("96ce8cac", "a012ac6f")
+RECENT = ("96ce8cac", "a012ac6f", "631d81da")
 
 
 @pytest.fixture

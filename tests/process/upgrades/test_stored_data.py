@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import base64
+import http.client
 import json
 import lzma
 import os
 import re
 import shutil
+import ssl
 import subprocess
 import sys
 import tarfile
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
+from kazoo.exceptions import NoAuthError
 
 from kvstore.client import Client
 from kvstore.client.registry import Status
@@ -24,18 +28,22 @@ from kvstore.store.storage.check import check_data_dir
 from tests.stored import make
 from tests.stored.contents import read, start
 from tests.support import commits
+from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
+from tests.support.consul.hashicorp import http_json
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
 from tests.support.servers import READY, Cluster, make_cluster
 from tests.support.sparse_files import ZEROS
 from tests.support.time_limits import until
 from tests.support.zookeeper import frames
+from tests.support.zookeeper.apps import kazoo
 from tests.support.zookeeper.raw import RawZooKeeper
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
 STORED = sorted((Path(__file__).parents[2] / "stored").glob("format-*/*.tar.xz"))
+SECURED = Path(__file__).parents[2] / "stored/secured-631d81da.tar.gz"
 
 
 def extract(packed: Path, directory: Path) -> None:
@@ -116,7 +124,9 @@ def test_stored_backup_and_a_current_backup_restore_completely(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["036e17f", "610a8519", "34926f14", "96ce8cac", "a012ac6f"])
+@pytest.mark.parametrize(
+    "commit", ["036e17f", "610a8519", "34926f14", "96ce8cac", "a012ac6f", "631d81da"]
+)
 def test_data_and_backups_of_later_commits(commit, tmp_path, tmp_path_factory):
     make.main(commit, tmp_path)
     for name in ("stopped", "killed"):
@@ -143,7 +153,7 @@ def upgrade_after_a_crash(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["5ce21e8d", "96ce8cac", "a012ac6f"])
+@pytest.mark.parametrize("commit", ["5ce21e8d", "96ce8cac", "a012ac6f", "631d81da"])
 def test_users_of_earlier_commits(commit, tmp_path):
     """5ce21e8d is the first commit whose API stores users, in the format of 036e17f."""
     with started_at(commit, tmp_path) as cluster:
@@ -166,7 +176,7 @@ def test_users_of_earlier_commits(commit, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["f6c6a2be", "a012ac6f"])
+@pytest.mark.parametrize("commit", ["f6c6a2be", "a012ac6f", "631d81da"])
 def test_encrypted_backups_of_earlier_commits(commit, tmp_path):
     keys, backups = tmp_path / "keys", tmp_path / "backups"
     keys.touch(0o600)
@@ -187,7 +197,7 @@ def test_encrypted_backups_of_earlier_commits(commit, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["11453107", "a012ac6f"])
+@pytest.mark.parametrize("commit", ["11453107", "a012ac6f", "631d81da"])
 def test_consul_records_and_snapshots_of_earlier_commits(commit, tmp_path):
     (port,) = free_ports(1)
 
@@ -244,7 +254,8 @@ def test_health_reserve_of_an_earlier_commit(tmp_path):
 
 
 @pytest.mark.slow
-def test_zookeeper_tree_of_an_earlier_commit(tmp_path):
+@pytest.mark.parametrize("commit", ["a012ac6f", "631d81da"])
+def test_zookeeper_tree_of_earlier_commits(commit, tmp_path):
     (port,) = free_ports(1)
 
     def tree(client):
@@ -252,7 +263,7 @@ def test_zookeeper_tree_of_an_earlier_commit(tmp_path):
         replies = {name: client.call(frames.get_data(f"/app/{name}")) for name in names}
         return {name: it.error or (it.buffer(), it.stat()) for name, it in replies.items()}
 
-    with started_at("a012ac6f", tmp_path, f"--listen-zookeeper=127.0.0.1:{port}") as cluster:
+    with started_at(commit, tmp_path, f"--listen-zookeeper=127.0.0.1:{port}") as cluster:
         until(lambda: READY in cluster.servers[0].log(), "all listeners are open")
         with RawZooKeeper(port) as old:
             for request in (
@@ -269,6 +280,83 @@ def test_zookeeper_tree_of_an_earlier_commit(tmp_path):
             assert tree(new) == expected and expected["private"] == frames.NO_AUTH
             created = new.call(frames.create("/app/lock-", flags=frames.SEQUENTIAL))
             assert created.text() == "/app/lock-0000000003"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["killed", "backup.db"])
+def test_secured_data_of_version_1_0(source, tmp_path):
+    """The sample has no password or token secret, so a certificate identifies root."""
+    extract(SECURED, tmp_path)
+    sample = tmp_path / "631d81da"
+    if source == "killed":
+        cluster = make_cluster(tmp_path)
+        (server,) = cluster.servers
+        (sample / source).rename(server.data_dir)
+        server.advertised_peer_port = 41473
+        server.cluster = f"{server.name}={server.peer_url}"
+    else:
+        cluster = restored(sample / source, tmp_path)
+    authority, (plain, tls, zookeeper) = CertificateAuthority(tmp_path / "certs"), free_ports(3)
+    own, root = authority.issue("server"), authority.issue("root")
+    cluster.servers[0].extra = (
+        f"--listen-consul=127.0.0.1:{plain},https://127.0.0.1:{tls}",
+        *(f"--cert-file={own.cert}", f"--key-file={own.key}"),
+        *(f"--trusted-ca-file={authority.file}", "--client-cert-auth"),
+        *(f"--listen-zookeeper=127.0.0.1:{zookeeper}", "--zookeeper-user=root"),
+        f"--zookeeper-jaas-file={sample / 'jaas.conf'}",
+    )
+    context = ssl.create_default_context(cafile=authority.file)
+    context.load_cert_chain(root.cert, root.key)
+
+    def as_root(path, body=None):
+        with closing(http.client.HTTPSConnection("127.0.0.1", tls, context=context)) as connection:
+            connection.request("PUT" if body else "GET", f"/v1/{path}", body and json.dumps(body))
+            response = connection.getresponse()
+            assert response.status == 200, response.read()
+            return json.load(response)
+
+    def names(links):
+        return [each["Name"] for each in links or ()]
+
+    def consul_lines():
+        for name, links in (
+            ("web", {"Roles": [{"Name": "web-role"}]}),
+            ("admin", {"Policies": [{"Name": "global-management"}]}),
+            ("nobody", None),
+        ):
+            token = as_root("acl/token", links) if links else None
+            headers = token and {"X-Consul-Token": token["SecretID"]}
+            for key in ("web/a", "web/secret", "other/a"):
+                status, rows = http_json(f"127.0.0.1:{plain}", f"kv/{key}", None, headers)
+                yield f"{name} reads {key}: {rows[0]['Value'] if status == 200 else status}"
+        for role in as_root("acl/roles"):
+            yield f"roles {role['Name']} {role['Description']} {names(role['Policies'])}"
+        for token in sorted(as_root("acl/tokens"), key=lambda each: each["Description"]):
+            if description := token["Description"]:  # those created above have none
+                links = names(token.get("Policies")) + names(token.get("Roles"))
+                yield f"tokens None {description} {links}"
+        yield f"rules {as_root('acl/policy/name/web')['Rules']!r}"
+
+    def zookeeper_lines():
+        with kazoo(f"127.0.0.1:{zookeeper}", ("kafka", "kafka-secret")) as client:
+            acl = [(it.perms, *it.id) for it in client.get_acls("/brokers")[0]]
+            yield f"kafka reads {client.get('/brokers')[0]} {acl}"
+        with kazoo(f"127.0.0.1:{zookeeper}", ("other", "other-secret")) as client:
+            with pytest.raises(NoAuthError):
+                client.get("/brokers")
+            yield "other is denied"
+
+    with cluster:
+        until(lambda: READY in cluster.servers[0].log(), "all listeners are open")
+        run = partial(kvstore, f"--endpoints={cluster.endpoints}")
+        assert "user name is empty" in run("get", "leased", code=1)
+        lines = [*consul_lines(), *zookeeper_lines()]
+        cluster.servers[0].stop()
+        cluster.servers[0].extra += (f"--listen-client-urls=https://{cluster.endpoints}",)
+        cluster.servers[0].start()
+        identity = f"--cacert={authority.file}", f"--cert={root.cert}", f"--key={root.key}"
+        leased = kvstore(f"--endpoints=https://{cluster.endpoints}", *identity, "get", "leased")
+    assert [" ".join(leased.split()), *lines] == (sample / "expected.txt").read_text().splitlines()
 
 
 def restored(backup: Path, directory: Path, *flags: str) -> Cluster:
