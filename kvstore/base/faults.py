@@ -13,6 +13,9 @@ is set, and fails to start if it is invalid. The actions are:
     eio, enospc   raises OSError, as if the operation had failed
     :17           after exit, eio or enospc: fires on the 17th hit only, not on every hit
 
+Hits are numbered from 1 in each process. An injected log error exits with code 6, like a real one.
+A snapshot error fails that snapshot, which is retried later. A peer error closes the connection.
+
 The simulator calls `install` instead. It provides a handler that is called at every point and may
 raise, and a function that decides whether `maybe` takes a rare but valid code path (see `CHOICES`).
 In a server, `maybe` always returns False.

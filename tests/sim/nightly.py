@@ -5,7 +5,7 @@ stages share the rest, starting with the one whose last full run is oldest. If s
 only those run. Without `--minutes`, every stage runs to completion.
 
 Each stage stores its progress and counters in its own directory under `--counts`. Full runs are
-recorded in docs/internals/reliability.md. Any failure fails the whole run.
+recorded in tests/sim/NIGHTLY.md. Any failure fails the whole run.
 """
 
 from __future__ import annotations

@@ -3,6 +3,16 @@
 KVSTORE_SOAK_MINUTES overrides the duration. `soak.svg` and `samples.txt` are written to the nightly
 run's directory, or to build/soak. A restart would hide a leak, so only the third member restarts.
 The first is the leader, except during some of those restarts, and the second is a follower.
+
+The members use TLS and authentication. The load has puts, reads, leases, watches, logins,
+registrations, DNS and xDS requests, and Consul's and ZooKeeper's sessions. The third member
+restarts eight times.
+
+The test samples the heap, allocated objects, file descriptors, disk use, WAL segments and p99
+latency. It fails if the lower quartile of one of them grows from the second quarter of the run to
+the last and has not leveled off. The restarted member's memory is compared at equal ages instead.
+Two more runs of 20 minutes leak ten small objects per second, one in the leader and one in the
+followers, and both leaks must be detected.
 """
 
 from __future__ import annotations

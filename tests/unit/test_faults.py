@@ -197,14 +197,6 @@ def test_every_point_is_listed_and_every_listed_one_exists() -> None:
     assert not set(faults.POINTS) & set(faults.CHOICES)
 
 
-def test_documentation_lists_every_point() -> None:
-    lines = (ROOT / "docs/internals/reliability.md").read_text().splitlines()
-    for names in (faults.POINTS, faults.CHOICES):
-        rows = [f"| `{name}` | {description} |" for name, description in names.items()]
-        at = lines.index(rows[0])
-        assert lines[at : at + len(rows) + 1] == [*rows, ""][: len(lines) - at]
-
-
 def _empty(_name: str) -> None:
     """Does nothing, as a baseline for the cost of a function call."""
 

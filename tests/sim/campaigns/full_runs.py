@@ -1,4 +1,4 @@
-"""Reads and updates the table of last full runs in docs/internals/reliability.md.
+"""Reads and updates the table of last full runs in tests/sim/NIGHTLY.md.
 
 The table is the only record, so the documentation always matches what was run. A stage without a
 row has never completed.
@@ -14,7 +14,7 @@ from tests.sim.campaigns.stages import STAGES
 
 __all__ = ("PAGE", "FullRun", "last_runs", "record")
 
-PAGE: Final = Path(__file__).resolve().parents[3] / "docs/internals/reliability.md"
+PAGE: Final = Path(__file__).resolve().parents[1] / "NIGHTLY.md"
 _HEAD: Final = (
     "| stage | last full run | commit | minutes | what it tried |\n|---|---|---|---|---|\n"
 )

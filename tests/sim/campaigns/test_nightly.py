@@ -50,7 +50,7 @@ def run(directory: Path, *more: str) -> Progress:
             *(f"--rootdir={directory}", f"--progress={file}", "--commit=abc"),
             *("-k", "not of_another_stage", directory / "test_three.py", *more),
         ],
-        cwd=full_runs.PAGE.parents[1],
+        cwd=full_runs.PAGE.parents[2],
         env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         check=False,
         capture_output=True,
