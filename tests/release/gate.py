@@ -1,12 +1,14 @@
-"""Runs every check of a release, and records the results in docs/internals/releasing.md.
+"""Runs every check of a release, and writes the table in docs/internals/releasing.md.
 
-Without arguments, runs the stages that have not passed on the current code. A stage that has failed
-runs again only after a change to the code or the tests.
+Without arguments, runs the stages that have no valid pass. A stage that has failed runs again only
+after a change to the product code or to its own tests. `--minutes 0` only rewrites the table.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
+import json
 import os
 import re
 import shutil
@@ -17,78 +19,158 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.release.stages import PREREQUISITES, STAGES, Stage
+from tests.release.stages import COMMON_INPUTS, PREREQUISITES, STAGES, Stage
 from tests.support.builds import ROOT
 from tests.support.runner.pieces import Progress
 
 PAGE = "docs/internals/releasing.md"
-HEAD = "| Stage | Result | Commit | Date |\n|---|---|---|---|\n"
-_NOT_DOCS = (".", ":!docs", ":!*.md")
-_CODE = (*_NOT_DOCS, ":!tests", ":!benchmarks", ":!.github")
+RECORD = "tests/release/results.jsonl"
+HEAD = (
+    "| Stage | Result | Commit | Date | Minutes | Lines changed since |\n"
+    "|---|---|---|---|--:|--:|\n"
+)
+SHORT_MINUTES = 20
+"""A stage that takes less must pass on the current product code."""
+_PASSES = ("passed", "passed on earlier code")
+_WITHOUT_DOCS = (":!docs", ":!*.md", f":!{RECORD}")
+_NOT_DOCS = (".", *_WITHOUT_DOCS)
+_PRODUCT = (*_NOT_DOCS, ":!tests", ":!benchmarks", ":!.github")
 _SETTINGS = ("KVSTORE_", "PYTEST_", "PYTHONS", "RESOLUTION")
 """Prefixes of the environment variables that could shorten a stage."""
 _TABLE = re.compile(re.escape(HEAD) + r"((?:\|.*\n)*)")
+_MODULE = re.compile(r"\b((?:tests|benchmarks)(?:\.\w+)*)(?: import (\([^)]*\)|.*))?")
 
 
 class Result(NamedTuple):
+    """What a run of a stage reported."""
+
     outcome: str = "pending"
     commit: str = ""
     day: str = ""
+    minutes: int | None = None
+
+
+def _line(stage: str, result: Result) -> str:
+    """Returns a line of the record. Its checksum reveals an edit, but cannot prevent a forgery."""
+    fields = [stage, *result]
+    return json.dumps([*fields, hashlib.sha256(json.dumps(fields).encode()).hexdigest()[:12]])
+
+
+def read_record(root: Path) -> dict[str, Result]:
+    results = {}
+    for line in (root / RECORD).read_text().splitlines():
+        stage, *fields, _ = json.loads(line)
+        results[stage] = Result(*fields)
+        if line != _line(stage, results[stage]):
+            sys.exit(f"cannot trust the edited result of {stage}; restore {RECORD} from Git")
+    return results
+
+
+def write_record(root: Path, results: dict[str, Result]) -> None:
+    (root / RECORD).write_text("".join(f"{_line(*each)}\n" for each in results.items()))
 
 
 class Gate:
     """The stages and the recorded results of one checkout."""
 
     def __init__(self, root: Path, stages: Sequence[Stage]) -> None:
-        self._root, self._stages = root, stages
-        rows = _TABLE.search((root / PAGE).read_text())[1].splitlines()
-        cells = ([cell.strip() for cell in row.strip("|").split("|")] for row in rows)
-        recorded = {name: Result(*rest) for name, *rest in cells}
-        self.results = {each.name: recorded.get(each.name, Result()) for each in stages}
-        for name, result in self.results.items():
-            if result.outcome == "passed" and not self._holds(name, result.commit):
-                self.results[name] = result._replace(outcome="passed on earlier code")
+        self._root, self._stages = root, {each.name: each for each in stages}
+        self._results = read_record(root)
+        self._imports: dict[str, set[str]] = {}
+
+    def outcome(self, name: str) -> str:
+        """Returns what the stage's recorded result means for the checkout."""
+        outcome, commit, _, minutes = self._results.get(name, Result())
+        if outcome != "passed":
+            return outcome
+        if self._differs(commit, self._inputs(name)):
+            return "outdated"
+        if not self._differs(commit, _PRODUCT):
+            return "passed"
+        is_ancestor = not self._git("merge-base", "--is-ancestor", commit, "HEAD").returncode
+        if (minutes or 0) < SHORT_MINUTES or not is_ancestor or self._differs("HEAD", _PRODUCT):
+            return "outdated"
+        claims = self._trailers(commit, _PRODUCT).values()
+        is_exempt = all(named and name not in named and self._are_stages(named) for named in claims)
+        return "passed on earlier code" if is_exempt else "outdated"
+
+    @property
+    def errors(self) -> list[str]:
+        """The invalid `Affects` trailers that are newer than a recorded pass."""
+        passes = (self._results.get(name, Result()) for name in self._stages)
+        return sorted(
+            {
+                f"invalid trailer in commit {commit}: 'Affects: {', '.join(named)}' must list "
+                "stages; reword the commit, or run every stage that passed before it"
+                for since in {each.commit for each in passes if each.outcome == "passed"}
+                for commit, named in self._trailers(since, ()).items()
+                if named is not None and not self._are_stages(named)
+            }
+        )
 
     @property
     def table(self) -> str:
+        results = {name: self._results.get(name, Result()) for name in self._stages}
+        changed = {it: self._lines_changed(it) for it in {each.commit for each in results.values()}}
         return HEAD + "".join(
-            f"| {name} | {' | '.join(it)} |\n" for name, it in self.results.items()
+            f"| {name} | {self.outcome(name)} | {commit} | {day} | "
+            f"{'' if minutes is None else minutes} | {changed[commit]} |\n"
+            for name, (_, commit, day, minutes) in results.items()
         )
 
     def run(self, names: Sequence[str] = (), until: float = float("inf")) -> bool:
         """Returns whether each named stage, or else each one that can run here, has passed."""
         self._clean_commit()
-        for stage in self._stages:
-            if time.time() < until and self._is_due(stage, names):
+        self._write_table()
+        for name, stage in self._stages.items():
+            if time.time() < until and self._is_due(name, names):
                 commit = self._clean_commit()
-                outcome = self._run(stage, until)
+                outcome, minutes = self._timed_run(stage, commit, until)
                 self._clean_commit()
                 if self._differs(commit, _NOT_DOCS):
-                    sys.exit(f"the code changed during stage {stage.name}; use a separate clone")
-                self.results[stage.name] = Result(outcome, commit, time.strftime("%Y-%m-%d"))
-            page = self._root / PAGE
-            page.write_text(_TABLE.sub(lambda _: self.table, page.read_text()))
-        outcomes = [self.results[name].outcome for name in names or self.results]
-        return all(it == "passed" or (not names and it.startswith("not run")) for it in outcomes)
+                    sys.exit(f"the code changed during stage {name}; use a separate clone")
+                self._results[name] = Result(outcome, commit, time.strftime("%Y-%m-%d"), minutes)
+                write_record(self._root, self._results)
+                self._write_table()
+        outcomes = map(self.outcome, names or self._stages)
+        passed = all(it in _PASSES or (not names and it.startswith("not run")) for it in outcomes)
+        return passed and not self.errors
 
-    def _is_due(self, stage: Stage, names: Sequence[str]) -> bool:
-        outcome, commit, _ = self.results[stage.name]
-        if outcome == "FAILED" and not self._differs(commit, _NOT_DOCS):
+    def _write_table(self) -> None:
+        page = self._root / PAGE
+        page.write_text(_TABLE.sub(lambda _: self.table, page.read_text()))
+
+    def _is_due(self, name: str, names: Sequence[str]) -> bool:
+        if names and name not in names:
             return False
-        return stage.name in names if names else outcome != "passed"
+        outcome = self.outcome(name)
+        if outcome == "FAILED":
+            return self._has_changed(name, self._results[name].commit)
+        return bool(names) or outcome not in _PASSES
 
-    def _run(self, stage: Stage, until: float) -> str:
+    def _timed_run(self, stage: Stage, commit: str, until: float) -> tuple[str, int]:
+        """Resumes only on the same code and tests. The minutes include the earlier parts."""
         print(f"== {stage.name}", flush=True)
-        code = self._changes(stage.name, "HEAD")[0]
-        state = self._root / "build/release-check" / code / stage.name
-        if not stage.progress or Progress.read(state / stage.progress).whole:
+        state = self._root / "build/release-check" / stage.name
+        started, spent = state / "commit", state / "seconds"
+        if (
+            not (stage.progress and started.exists())
+            or Progress.read(state / stage.progress).whole
+            or self._has_changed(stage.name, started.read_text())
+        ):
             shutil.rmtree(state, ignore_errors=True)
-        state.mkdir(parents=True, exist_ok=True)
-        started = state / "commit"
-        has_failed = stage.progress and Progress.read(state / stage.progress).named("failed")
-        if has_failed and not self._differs(started.read_text(), _NOT_DOCS):
+            state.mkdir(parents=True)
+            spent.write_text("0")
+            started.write_text(commit)
+        began = time.monotonic() - float(spent.read_text())
+        try:
+            return self._run(stage, state, until), int((time.monotonic() - began) / 60)
+        finally:
+            spent.write_text(str(time.monotonic() - began))
+
+    def _run(self, stage: Stage, state: Path, until: float) -> str:
+        if stage.progress and Progress.read(state / stage.progress).named("failed"):
             return "FAILED"  # in a run that was interrupted
-        started.write_text(self._clean_commit())
         tools = f"{Path(sys.executable).parent}:{self._root}/build/tools/bin"
         variables = {
             **{name: text for name, text in os.environ.items() if not name.startswith(_SETTINGS)},
@@ -120,30 +202,56 @@ class Gate:
             return "FAILED"
         return "passed" if progress.whole else str(progress)
 
-    def _holds(self, stage: str, commit: str) -> bool:
-        """Whether a result of that commit is valid for the checkout."""
-        if stage in ("ci", "workflows"):
-            return not self._differs(commit, _NOT_DOCS)
-        if not self._differs(commit, _CODE):
-            return True
-        is_ancestor = not self._git("merge-base", "--is-ancestor", commit, "HEAD").returncode
-        is_clean = not self._differs("HEAD", _CODE)
-        return is_ancestor and is_clean and not self._changes(stage, f"{commit}..")
+    def _has_changed(self, name: str, commit: str) -> bool:
+        return self._differs(commit, _PRODUCT) or self._differs(commit, self._inputs(name))
 
-    def _changes(self, stage: str, revisions: str) -> list[str]:
-        """Returns the commits that can affect a stage, newest first.
+    def _inputs(self, name: str) -> list[str]:
+        """Returns the pathspecs of a stage's inputs, and of the test code that those import."""
+        declared = (*COMMON_INPUTS, *self._stages[name].inputs)
+        files = self._git("ls-files", "--", *declared).stdout.splitlines()
+        pending, imported = {*files}, set()
+        while pending:
+            new = self._imported_by(pending.pop()) - imported
+            imported |= new
+            pending |= new
+        return [*declared, *imported.difference(files), *_WITHOUT_DOCS]
 
-        A change to the code affects every stage, unless an `Affects` trailer lists known ones.
-        """
-        fields = "--format=%h %(trailers:key=Affects,valueonly,unfold,separator=%x20)"
-        log = self._git("log", "--full-history", fields, revisions, "--", *_CODE).stdout.replace(
-            ",", " "
-        )
-        return [
-            commit
-            for commit, *named in map(str.split, log.splitlines())
-            if not named or stage in named or {*named} - {*self.results}
-        ]
+    def _imported_by(self, file: str) -> set[str]:
+        """Returns the test modules that a test module imports or names, as in `python -m`."""
+        if file not in self._imports:
+            path = self._root / file
+            is_test = file.startswith(("tests/", "benchmarks/")) and file.endswith(".py")
+            text = path.read_text() if is_test and path.exists() else ""
+            modules = {
+                f"{module}.{name}".strip(".").replace(".", "/")
+                for module, names in _MODULE.findall(text)
+                for name in ("", *re.findall(r"\w+", names))
+            }
+            paths = {each + suffix for each in modules for suffix in (".py", "/__init__.py")}
+            if text:
+                paths |= {f"{each}/conftest.py" for each in Path(file).parents[:-1]}
+            self._imports[file] = {each for each in paths if (self._root / each).is_file()}
+        return self._imports[file]
+
+    def _trailers(self, since: str, paths: Sequence[str]) -> dict[str, list[str] | None]:
+        """Returns the names in each later commit's `Affects` trailers, or None if it has none."""
+        fields = "--format=%h %(trailers:key=Affects,unfold,separator=%x20)"
+        log = self._git("log", "--full-history", fields, f"{since}..", "--", *paths).stdout
+        return {
+            commit: [each for each in words if each.lower() != "affects:"] if words else None
+            for commit, *words in map(str.split, log.replace(",", " ").splitlines())
+        }
+
+    def _are_stages(self, names: Sequence[str]) -> bool:
+        return bool(names) and self._stages.keys() >= {*names}
+
+    def _lines_changed(self, commit: str) -> str:
+        """Returns the number of product code lines that were added or removed since a commit."""
+        if not commit:
+            return ""
+        done = self._git("diff", "--shortstat", commit, "--", *_PRODUCT)
+        counts = re.findall(r"(\d+) \S+\([+-]\)", done.stdout)
+        return "unknown" if done.returncode else f"{sum(map(int, counts)):,}"
 
     def _clean_commit(self) -> str:
         if changes := self._git("status", "--short", "--", *_NOT_DOCS).stdout:
@@ -158,17 +266,19 @@ class Gate:
 
 
 def main() -> int:
-    gate = Gate(ROOT, STAGES)
+    gate, names = Gate(ROOT, STAGES), [each.name for each in STAGES]
     parser = argparse.ArgumentParser(prog="python -m tests.release.gate", description=__doc__)
     parser.add_argument(
         "--minutes", type=float, default=float("inf"), help="start nothing after this time"
     )
-    parser.add_argument("stages", nargs="*", metavar="STAGE", help=", ".join(gate.results))
+    parser.add_argument("stages", nargs="*", metavar="STAGE", help=", ".join(names))
     options = parser.parse_args()
-    if unknown := sorted({*options.stages} - {*gate.results}):
-        parser.error(f"unknown stage {', '.join(unknown)}; choose from {', '.join(gate.results)}")
+    if unknown := sorted({*options.stages} - {*names}):
+        parser.error(f"unknown stage {', '.join(unknown)}; choose from {', '.join(names)}")
     passed = gate.run(options.stages, time.time() + 60 * options.minutes)
     print(f"\n{gate.table}")
+    for error in gate.errors:
+        print(error, file=sys.stderr)
     return 0 if passed else 1
 
 

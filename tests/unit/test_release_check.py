@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.release.gate import HEAD, PAGE, Gate
-from tests.release.stages import PREREQUISITES, Stage
+from tests.release.gate import HEAD, PAGE, RECORD, Gate, read_record, write_record
+from tests.release.stages import PREREQUISITES, SIMULATED, STAGES, Stage
 from tests.sim.campaigns.stages import STAGES as NIGHTLY
 from tests.support.builds import ROOT
 from tests.support.runner.pieces import note
@@ -26,18 +26,33 @@ def commit(root, name, text="x", message="change"):
 def root(tmp_path):
     subprocess.run(["git", "init", "--template="], cwd=tmp_path, check=True, capture_output=True)
     (tmp_path / ".gitignore").write_text("build")
+    (tmp_path / RECORD).parent.mkdir(parents=True)
+    (tmp_path / RECORD).touch()
     commit(tmp_path, PAGE, f"before\n\n{HEAD}\nafter\n")
     return tmp_path
 
 
 def outcomes(root, stages):
-    return [each.outcome for each in Gate(root, stages).results.values()]
+    gate = Gate(root, stages)
+    return [gate.outcome(each.name) for each in stages]
+
+
+def pass_in(minutes, root, stages):
+    assert Gate(root, stages).run()
+    results = read_record(root)
+    write_record(root, {name: it._replace(minutes=minutes) for name, it in results.items()})
 
 
 @pytest.mark.integration
 def test_stages_run_again_only_after_a_change_that_concerns_them(root):
-    stages = [Stage("a", "printf a >>build/ran"), Stage("b", "printf b >>build/ran; false; true")]
-    for changed, ran in ("1.md", "ab"), ("2.md", ""), ("tests/x.py", "b"), ("raft/x.py", "ab"):
+    stages = [
+        Stage("a", "printf a >>build/ran", inputs=("tests/a",)),
+        Stage("b", "printf b >>build/ran; false; true", inputs=("tests/b.py",)),
+    ]
+    for changed, ran in (
+        *(("1.md", "ab"), ("2.md", ""), ("tests/x.py", "")),
+        *(("tests/a/x.py", "a"), ("tests/b.py", "b"), ("raft/x.py", "ab")),
+    ):
         commit(root, changed)
         (root / "build").mkdir(exist_ok=True)
         (root / "build/ran").write_text("")
@@ -45,19 +60,110 @@ def test_stages_run_again_only_after_a_change_that_concerns_them(root):
         assert (root / "build/ran").read_text() == ran
         assert outcomes(root, stages) == ["passed", "FAILED"]
     commit(root, "requirements-run.lock")
-    assert outcomes(root, stages) == ["passed on earlier code", "FAILED"]
+    assert outcomes(root, stages) == ["outdated", "FAILED"]
     assert not Gate(root, stages[:1]).run(until=0)
 
 
-@pytest.mark.parametrize(("named", "valid"), [("a", ["b"]), ("a, b", []), ("misspelled", [])])
-def test_a_fix_can_name_the_stages_that_it_affects(root, named, valid):
-    stages = [Stage(name, "true") for name in ("ci", "a", "b")]
-    assert Gate(root, stages).run()
+@pytest.mark.parametrize(
+    ("minutes", "changed", "trailer", "outcome"),
+    [
+        (20, "kvstore/cli/x.py", "Affects: b", "passed on earlier code"),
+        (19, "kvstore/cli/x.py", "Affects: b", "outdated"),
+        (None, "kvstore/cli/x.py", "Affects: b", "outdated"),
+        (20, "kvstore/cli/x.py", "Affects: b, a", "outdated"),
+        (20, "kvstore/cli/x.py", "", "outdated"),
+        (20, "kvstore/store/x.py", "Affects: b", "outdated"),
+    ],
+)
+def test_a_trailer_exempts_only_long_stages(root, minutes, changed, trailer, outcome):
+    stages = [Stage("a", "true", inputs=SIMULATED), Stage("b", "true")]
+    pass_in(minutes, root, stages[:1])
+    commit(root, changed, "1\n2\n3\n", f"Fix\n\n{trailer}")
+    assert Gate(root, stages).run(["a"], until=0) == (outcome != "outdated")
+    row = (root / PAGE).read_text().splitlines()[4]
+    assert row.startswith(f"| a | {outcome} |") and row.endswith("| 3 |")
+    (root / changed).write_text("uncommitted")
+    assert outcomes(root, stages) == ["outdated", "pending"]
+
+
+def test_the_simulated_code_is_an_input_of_the_simulator_stages():
+    assert {*SIMULATED} == {"raft", "kvstore/store", "kvstore/registry"}
+    assert {each.name for each in STAGES if {*SIMULATED} <= {*each.inputs}} == {
+        *("long-sim", "long-sim-zookeeper", "seeds", "mutants", "determinism", "scenarios"),
+        *("logs", "crashes"),
+    }
+
+
+def test_every_stage_has_inputs_that_exist():
+    assert all(each.inputs for each in STAGES)
+    paths = {path for each in STAGES for path in each.inputs}
+    subprocess.run(["git", "ls-files", "--error-unmatch", *paths], cwd=ROOT, check=True)
+
+
+@pytest.mark.parametrize(
+    ("changed", "outcome"), [("b", "outdated"), ("c", "outdated"), ("d", "passed")]
+)
+def test_own_tests_include_what_they_import(root, changed, outcome):
+    commit(root, "tests/a.py", "from tests.support import (\n    b,\n)")
+    commit(root, "tests/support/b.py", "from tests.support.c import d")
+    commit(root, "tests/support/c.py")
+    stages = [Stage("a", "true", inputs=("tests/a.py",))]
+    pass_in(60, root, stages)
+    commit(root, f"tests/support/{changed}.py", "changed")
+    assert outcomes(root, stages) == [outcome]
+
+
+@pytest.mark.parametrize("named", ["misspelled", "b, misspelled", ""])
+def test_a_trailer_that_names_no_stage_is_an_error(root, named):
+    stages = [Stage("a", "true"), Stage("b", "true")]
+    pass_in(60, root, stages)
     commit(root, "raft/x.py", message=f"Fix\n\nAffects: {named}")
-    results = Gate(root, stages).results
-    assert [name for name in results if results[name].outcome == "passed"] == valid
-    (root / "raft/x.py").write_text("uncommitted")
-    assert "passed" not in outcomes(root, stages)
+    gate = Gate(root, stages)
+    assert not gate.run(["b"])
+    assert [f"'Affects: {named}'" in each for each in gate.errors] == [True]
+    assert gate.outcome("a") == "outdated"
+    assert gate.run()
+
+
+def test_an_edit_does_not_turn_a_failure_into_a_pass(root):
+    stages = [Stage("a", "false")]
+    assert not Gate(root, stages).run()
+    page = (root / PAGE).read_text()
+    (root / PAGE).write_text(page.replace("FAILED", "passed"))
+    assert not Gate(root, stages).run()
+    assert (root / PAGE).read_text() == page
+    (root / RECORD).write_text((root / RECORD).read_text().replace("FAILED", "passed"))
+    with pytest.raises(SystemExit, match="edited result of a"):
+        Gate(root, stages)
+
+
+def test_the_table_shows_the_recorded_runs():
+    """Ignores what later commits change: whether a pass is outdated, and by how many lines."""
+    rows = (ROOT / PAGE).read_text().partition(HEAD)[2].partition("\n\n")[0].splitlines()
+    shown = {}
+    for row in rows:
+        name, outcome, *run, _ = (cell.strip() for cell in row.strip("|").split("|"))
+        if outcome != "pending":
+            shown[name] = [
+                "passed" if outcome.startswith(("passed", "outdated")) else outcome,
+                *run,
+            ]
+    recorded = read_record(ROOT)
+    assert shown == {
+        each.name: ["" if it is None else str(it) for it in recorded[each.name]]
+        for each in STAGES
+        if each.name in recorded
+    }
+
+
+@pytest.mark.parametrize(("changed", "minutes"), [("1.md", 30), ("tests/a.py", 0), ("x.py", 0)])
+def test_a_stage_resumes_only_on_the_same_code_and_tests(root, changed, minutes):
+    stages = [Stage("a", "true", "progress", inputs=("tests/a.py",))]
+    assert not Gate(root, stages).run()
+    (root / "build/release-check/a/seconds").write_text("1800")
+    commit(root, changed)
+    assert not Gate(root, stages).run()
+    assert read_record(root)["a"].minutes == minutes
 
 
 @pytest.mark.parametrize(
@@ -87,13 +193,13 @@ def test_a_failure_is_not_retried_even_if_the_run_was_interrupted(root):
     stages = [Stage("a", 'cp build/progress "$STATE"; printf a >>build/ran', "progress")]
     for _ in range(2):
         assert not Gate(root, stages).run(["a"])
-    (root / PAGE).write_text(HEAD)
+    write_record(root, {})
     assert not Gate(root, stages).run()
     assert (root / "build/ran").read_text() == "a"
 
 
 def test_ci_runs_again_after_a_change_to_the_tests(root):
-    stages = [Stage("ci", "test ! -e tests")]
+    stages = [STAGES[0]._replace(command="test ! -e tests/x.py")]
     assert Gate(root, stages).run()
     commit(root, "tests/x.py")
     assert not Gate(root, stages).run()
