@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -44,7 +45,7 @@ def test_rolling_upgrade_and_downgrade_of_one_member(
         server.variables = old
     with cluster, Writers(cluster, threads) as writers:
         first, second, third = cluster.servers
-        assert "build_id" not in first.log(), "only the current version logs this at startup"
+        old_log = first.log()
 
         def restart(server: Server, variables: dict[str, str]) -> None:
             assert server.stop() == 0
@@ -72,7 +73,8 @@ def test_rolling_upgrade_and_downgrade_of_one_member(
             return hashes
 
         restart(first, {})
-        assert "build_id" in first.log()
+        build = re.findall('"build_id": ".*?"', first.log())[-1]
+        assert build not in old_log, "the member ran another version before"
         restart(second, {})
         restart(second, old)
         restart(second, {})
