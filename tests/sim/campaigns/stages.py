@@ -69,6 +69,7 @@ STAGES = (
             "tests/sim/scenarios/test_lease_checkpoints.py",
             "tests/sim/scenarios/test_lease_stalls.py",
             "tests/sim/scenarios/test_many_learners.py",
+            "tests/sim/test_sim.py",
             "-m",
             "nightly",
         ),
