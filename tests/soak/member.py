@@ -2,6 +2,22 @@
 
 After that, any growth is a leak. The member writes its number of allocated objects to the file that
 SOAK_OBJECTS names. With SOAK_LEAK=leader or follower, it leaks while in that role.
+
+Every new name leaves an entry in a bounded structure, so a member with the default limits grows for
+hours. Shrinking the limits requires the pure Python build. Their defaults include:
+
+- DNS cache, recent registry changes, parsed xDS requests: 16 MiB; 10,000 changes; 4,096 requests.
+- Key creations and deletions, for counting keys: 32,768, then the older half is dropped.
+- Consul indexes of services and nodes, including deleted ones: 100,000.
+- Services without instances: as long as they are in the registry's history.
+- Services whose last instance failed: 1,000, for an hour each.
+- Encoded xDS endpoints: 65,536.
+- CPython's free lists, which the test fills instead of shrinking: 2,000 tuples of each size up to
+  20.
+
+A member almost never runs a full garbage collection, so a long-lived connection that ends in a
+reference cycle is a leak. `tests/unit/server/test_reference_cycles.py` checks that gRPC
+connections, watches, heartbeats and xDS streams leave none.
 """
 
 from __future__ import annotations

@@ -2,7 +2,34 @@
 
 The new log follows the newest verified state. If the old log's remains are complete, it gets their
 entries, term and vote, and nothing is lost. Otherwise it is empty and has a repair term, and the
-leader provides the rest. docs/internals/repair.md explains why that is safe.
+leader provides the rest. docs/internals/repair.md lists the steps.
+
+That is safe. Let L be the witness's term limit, and call the member's life before the repair the
+*old member*. It sent no vote and no acknowledgment in a term above L.
+
+- **No second vote.** The member never enters a term up to L again, and the old member voted in no
+  other.
+- **No stale acknowledgment.** A leader accepts only acknowledgments of its own term, and starts
+  with none. Leaders of terms above L therefore know only what the new log holds.
+- **Leaders have every committed entry.** Consider an entry that a quorum acknowledged in a term up
+  to L, even if its leader counts the old member's acknowledgment only after the loss. While the
+  member is repairing, a leader of a term above L is elected without it, as if it had crashed. The
+  two quorums overlap in another voter, so Raft's argument holds, and the leader has the entry. The
+  same applies to several repairing members.
+- **The repaired log has them too.** It contains an entry of such a leader, and with it that
+  leader's whole earlier log. Later leaders never remove committed entries. From then on, the
+  member's vote protects all that the old member's did.
+- **It counts toward a commit only when it is repaired.** A leader commits by counting only entries
+  of its own term. The write that lets the member acknowledge one also ends the repair.
+- **The quorum is unchanged.** The member stays a voter. If the others are not a majority, no leader
+  is elected and the repair waits, because the entries may have existed only on corrupt disks. This
+  includes a cluster of two. The checks of `member add` and `member remove` count a repairing member
+  as one that is down.
+- **Crashes.** The repair term is in the header of every segment that is created during the repair.
+  If that log is lost too, a new repair starts above the new term limit.
+
+A repairing member's replies still keep a leader from stepping down for lack of a quorum. That
+affects only liveness.
 """
 
 from __future__ import annotations

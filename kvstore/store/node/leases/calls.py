@@ -6,6 +6,11 @@ yet that authentication is enabled, and would skip the check. A forwarded keep-a
 
 Single keep-alives that arrive in the same loop iteration are renewed as one batch. Those that the
 leader defers are sent again on their own, so that the others do not wait for them.
+
+If a lease is expiring, the response waits until its keys are deleted, and the leader revokes it
+ahead of the other expired leases. It marks that renewal `DEFERRED`. A new leader waits until it has
+applied the entries of earlier terms, because one of them may revoke the lease. A leader that is
+deposed forwards its pending renewals to the next one.
 """
 
 from __future__ import annotations

@@ -8,6 +8,13 @@ state. This only extends leases: the client's response still comes from the orig
 
 A renewal restores the stored status of an instance that has missed its heartbeat. A request that
 is about to replace that status sends an *extension* instead, which only postpones the deadlines.
+The request's write then brings the instance back with the new status.
+
+The permission check is always a linearizable read, even on the leader: a paused host whose clocks
+both stop would reuse an outdated confirmation. Such a leader can still acknowledge renewals that
+need no check for up to 100 ms, which extends no lease. The renewals that arrive before a round
+starts share one read, so each of them is checked against every permission change that was
+acknowledged before it arrived.
 """
 
 from __future__ import annotations

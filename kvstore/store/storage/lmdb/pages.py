@@ -8,6 +8,16 @@
 Only records have checksums (`checksummed`). The rest is redundant enough to be verified: nodes fill
 the end of their page exactly, keys lie between their parent's, each database counts its pages and
 records, and every page is either free or referenced once.
+
+Each verification of a store above 4 MiB records the checksums of its pages. The next one reads
+every page, but parses only the records of those that have changed since. `kvstore check` and
+snapshots are always parsed in full.
+
+If more than 1,000 pages have changed, a start verifies only what a read cannot: the tree, the
+record counts, each page's offsets, and that its keys belong there. A read verifies the checksums
+and the order of the records that it finds and of their neighbors, so the member answers from no
+corrupt record. The background check then starts immediately, and is retried until it has a result.
+A subprocess checks a large store while the member loads its modules and reads its log.
 """
 
 from __future__ import annotations

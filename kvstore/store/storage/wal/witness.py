@@ -3,6 +3,17 @@
 A log cannot show that its own end is missing. The witness may lag behind the log, but is never
 ahead of its synced part. It is written to two sectors in turn, so that a power loss or a bad sector
 leaves the previous version. See docs/internals/repair.md.
+
+A new segment, term limit or start is synced to both sectors, so either one suffices. They record:
+
+- The cluster and member ID, written with the log, so that the identity survives the loss of the
+  segments.
+- The synced position, with the last entry, term and vote there. It is written every heartbeat
+  interval, and synced after a second without writes, for each new segment and at shutdown. A log
+  that ends earlier has lost data, and reading can resume here after a corrupt part.
+- The term limit, which is synced 8 terms in advance, before the member sends anything in a higher
+  term. No lost vote or acknowledgment has a higher term.
+- With the position, whether the member is the only voter, and so has no peer to repair from.
 """
 
 from __future__ import annotations
