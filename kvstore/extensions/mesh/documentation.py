@@ -222,7 +222,8 @@ These Istio kinds are rejected:
 _LIMITATIONS = """
 ## Limitations by client type
 
-Sidecars, proxyless gRPC (`xds:///payment`) and the Python client support all fields but these."""
+Sidecars, proxyless gRPC (`xds:///payment`) and the Python client support every field that is
+not marked unsupported, with these exceptions."""
 
 
 def markdown() -> str:

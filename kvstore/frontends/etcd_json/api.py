@@ -73,7 +73,7 @@ class EtcdJsonApi(HttpApi):
     def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
         match error:
             case EtcdError() if (exchange := exchange_of(request)) and error is exchange.failure:
-                return stream_error_response(error)  # from `_keep_alive`
+                return stream_error_response(error)  # from a keep-alive's callback
             case EtcdError():
                 return error_response(error)
             case BodyTooLargeError():

@@ -154,7 +154,8 @@ The field tables below are generated
 _LIMITATIONS: Final = """
 ## Limitations by client type
 
-Sidecars and gateways support all fields. Clients without a sidecar do not support these."""
+Sidecars and gateways support every field that is not marked unsupported. Clients without a
+sidecar have these limitations."""
 
 
 def markdown() -> str:

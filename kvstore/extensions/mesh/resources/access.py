@@ -288,7 +288,11 @@ class Condition(NamedTuple):
     """The Istio attribute, such as `request.headers`, `source.ip` or `connection.sni`."""
     names: tuple[str, ...] = ()
     """The bracketed names after the key: a header name or a claim path."""
-    values: Annotated[tuple[StringMatch, ...], _VALUES, f"any must match{_WILDCARDS}"] = ()
+    values: Annotated[
+        tuple[StringMatch, ...],
+        _VALUES,
+        f"any of `values` must match, and none of `notValues`{_WILDCARDS}",
+    ] = ()
     """Any of these must match. Addresses and ports are stored as exact matchers."""
     not_values: Annotated[tuple[StringMatch, ...], _VALUES, "none may match"] = ()
 
