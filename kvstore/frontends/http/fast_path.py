@@ -169,7 +169,8 @@ def offer_callback(request: web.BaseRequest, callback: Callback, is_current: Che
     The offer is ignored unless the request is authenticated and its body, if any, is small. It is
     also ignored for browsers, because whether their origin may write depends on the member's state.
 
-    Without callbacks, `txn-get` and `etcd-json-keepalive` take about twice the CPU time.
+    Without callbacks, `txn-get` takes about 1.6 times the CPU time on a two-core host, and
+    `etcd-json-keepalive` about twice.
     """
     exchange, headers = exchange_of(request), request.headers
     if exchange is not None and not ("Origin" in headers or "Sec-Fetch-Site" in headers):

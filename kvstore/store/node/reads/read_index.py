@@ -123,7 +123,7 @@ class ReadRounds:
         miss the next requests of the clients that the previous one has served. A lone read is not
         delayed, and long turns end the delay after SLICE_S.
 
-        Without the delay, `etcd-keepalive` with authentication takes 1.2 times the CPU time on a
+        Without the delay, `etcd-keepalive` with authentication takes 1.1 times the CPU time on a
         two-core host.
         """
         if self.delay_turns:

@@ -484,7 +484,7 @@ async def test_recursive_watches_respect_acls_and_can_be_removed(tmp_path: Path)
 async def test_only_the_response_to_a_single_request_is_flushed_at_once(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect()
-        with patch.object(client, "flush") as flush:
+        with patch.object(client, "flush", return_value=None) as flush:
             await client.call(zk.create("/a"))
             await client.call(zk.get_data("/a"))
             assert flush.call_count == 2
