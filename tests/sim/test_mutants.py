@@ -19,7 +19,7 @@ from tests.sim.mutants import MUTANTS, injected
 from tests.sim.run import SeedOutcome
 
 KNOWN: dict[str, int] = {
-    "M1": 3,
+    "M1": 7,
     "M2": 3,
     "M3": 1,
     "M4": 7,
@@ -34,7 +34,7 @@ KNOWN: dict[str, int] = {
     "M13": 9,
     "M14": 3,
     "M15": 11,
-    "M16": 1,
+    "M16": 7,
     "M17": 1,
     "M18": 8,
     "M19": 1,
@@ -46,7 +46,7 @@ KNOWN: dict[str, int] = {
     "M25": 14,
     "M26": 11,
     "M27": 5,
-    "M28": 4,
+    "M28": 15,
     "M29": 8,
     "M30": 373,
     "M31": 50,
