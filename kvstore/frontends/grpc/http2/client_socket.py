@@ -27,7 +27,8 @@ ProtocolFactory = Callable[[], asyncio.Protocol]
 _HTTP1_START: Final = re.compile(rb"[A-Z]{1,16}(?: [^\r\n]*)?")
 _HTTP1_RESPONSE: Final = (
     b"HTTP/1.1 505 HTTP Version Not Supported\r\nConnection: close\r\n"
-    b"Content-Type: text/plain\r\n\r\nThis port serves gRPC, by HTTP/2 alone.\n"
+    b"Content-Type: text/plain\r\n\r\nThis port does not serve HTTP/1. "
+    b"Use HTTP/2, or a URL in the member's --listen-client-http-urls.\n"
 )
 _SHUTDOWN_POLL_S: Final = 0.02
 """Interval at which a server that is shutting down checks for open calls."""

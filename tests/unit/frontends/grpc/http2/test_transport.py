@@ -145,6 +145,7 @@ def test_http1_is_rejected_without_a_handler() -> None:
     with running() as server:
         answer = exchange(server.target, b"GET / HTTP/1.1\r\n\r\n")
         assert answer.startswith(b"HTTP/1.1 505 ")
+        assert b"--listen-client-http-urls" in answer
 
 
 # Sockets
