@@ -64,3 +64,7 @@ class Users:
         response = await self._call("/kvstore.auth.v1.Tokens/Create", request)
         secret: str = tokens_pb2.CreateTokenResponse.FromString(response).secret
         return secret
+
+    async def revoke_token(self, name: str) -> None:
+        request = tokens_pb2.RevokeTokenRequest(name=name).SerializeToString()
+        await self._call("/kvstore.auth.v1.Tokens/Revoke", request)

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.errors import TIMEOUT, USER_EMPTY
+from kvstore.extensions.audit.http_requests import PORT, audit_middleware
 from kvstore.extensions.consul import app as consul_app
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.extensions.consul.model.keys import lease_of
@@ -154,6 +155,39 @@ async def test_each_keep_alive_is_authorized(tmp_path):
         assert await client.compare(KEEP_ALIVE, {"ID": 1}, token) == (403, False)
 
 
+@pytest.mark.patches
+@on_loop
+async def test_a_keep_alive_with_a_certificate_is_rejected_once_users_apply(tmp_path, monkeypatch):
+    for module in ("http.messages", "etcd_json.api"):
+        monkeypatch.setattr(f"kvstore.frontends.{module}.certificate_user", lambda _: "user")
+    async with http_frontends(tmp_path, json_app) as frontends:
+        await grant(frontends, b"key")
+        client, users = Client(frontends), Users(frontends)
+        await users.enable()
+        token = f"Authorization: {await users.long_lived_token('root')}"
+        await users("AuthDisable")
+        await client.warm_up(KEEP_ALIVE, {"ID": 1}, token)
+        await users("AuthEnable")
+        assert await client.compare(KEEP_ALIVE, {"ID": 1}, token) == (400, False)
+
+
+@on_loop
+async def test_an_audit_log_disables_callbacks_because_they_record_no_denial(tmp_path):
+    log = Mock()
+
+    def audited_app(context):
+        app = json_app(context)
+        app[PORT] = "http"
+        app.middlewares.append(audit_middleware(log, Mock()))
+        return app
+
+    async with http_frontends(tmp_path, audited_app) as frontends:
+        await grant(frontends, b"key")
+        client = Client(frontends)
+        await client.send(*[request(KEEP_ALIVE, {"ID": 1})] * 3)
+        assert (client.fast.served, log.record.call_count) == (0, 0)
+
+
 @on_loop
 async def test_transactions(tmp_path):
     async with http_frontends(tmp_path, consul_app.make_app) as frontends:
@@ -206,6 +240,24 @@ async def test_a_transaction_waits_once_for_a_read_round(tmp_path, monkeypatch):
         monkeypatch.setattr(frontends.world.nodes.by_name["a"].kv, "confirm", confirm)
         ((status, _, body),) = await client.send(request(TXN, read))
         assert (status, body.decode(), len(rounds)) == (500, TIMEOUT.message, 1)
+
+
+@on_loop
+async def test_a_transaction_is_authorized_again_after_its_wait(tmp_path, monkeypatch):
+    async with http_frontends(tmp_path, consul_app.make_app) as frontends:
+        client, users, read, waiting = Client(frontends), Users(frontends), [kv("get", "a")], []
+        await client.send(request(TXN, [kv("set", "a")]))
+        await users.enable()
+        token = f"X-Consul-Token: {await users.long_lived_token('root')}"
+        await client.warm_up(TXN, read, token)
+        with monkeypatch.context() as patch:
+            patch.setattr(frontends.world.nodes.by_name["a"].kv, "confirm", waiting.append)
+            sending = asyncio.create_task(client.send(request(TXN, read, token)))
+            await until_async(lambda: waiting)
+        await users.revoke_token("root")
+        waiting[0](None)
+        ((status, _, _),) = await sending
+        assert status == 403
 
 
 @on_loop
