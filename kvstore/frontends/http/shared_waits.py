@@ -4,6 +4,8 @@ The first query blocks in its handler, as the *carrier* of a group. Identical
 queries are *parked* in that group, without a task, and get the bytes of the carrier's response. If
 the carrier times out or disconnects, a parked query takes its place. A parked query that times out
 runs its handler, with no time left to wait.
+
+A request that a callback serves is parked too, without a group, until the callback has its result.
 """
 
 from __future__ import annotations
