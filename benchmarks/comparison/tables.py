@@ -9,7 +9,7 @@ from typing import Any
 
 from benchmarks.comparison.results import Document, Result
 
-__all__ = ("describe_host", "headline", "peer_tables", "table", "wrapped")
+__all__ = ("describe_host", "headline", "peer_tables", "ratio_cell", "table", "wrapped")
 
 _BUILDS = ("compiled", "source")
 _PEERS = {"consul": "Consul", "coredns": "CoreDNS", "etcd": "etcd"}
@@ -66,7 +66,7 @@ def _tool(result: Result) -> str:
     return _TOOLS.get(result.tool, f"`{result.tool}`")
 
 
-def _ratio(result: Result, build: str, contender: str, *, spread: bool) -> str:
+def ratio_cell(result: Result, build: str, contender: str, *, spread: bool) -> str:
     ratios = result.ratios(build, contender)
     if not ratios:
         return "–"
@@ -83,7 +83,7 @@ def _cells(result: Result, contender: str) -> list[str]:
 
     return [
         _number(result.median(contender)) + ("/s" if result.unit == "/s" else f" {result.unit}"),
-        *(_ratio(result, build, contender, spread=True) for build in _BUILDS),
+        *(ratio_cell(result, build, contender, spread=True) for build in _BUILDS),
         all_three("p99_ms"),
         all_three("cpu_us"),
     ]
@@ -135,7 +135,7 @@ def headline(documents: Sequence[Document]) -> str:
         for document, result in _measured(documents, peer):
             if result.name in names:
                 contender = _fastest_mode(result, peer)
-                ratios = [_ratio(result, build, contender, spread=False) for build in _BUILDS]
+                ratios = [ratio_cell(result, build, contender, spread=False) for build in _BUILDS]
                 version = f"{_PEERS[peer]} {document.versions[peer]}"
                 rows.append([version, result.title, _tool(result), *ratios])
                 machines.append(f"{document.machine['cores']} cores ({document.machine['cpu']})")

@@ -10,7 +10,7 @@ from benchmarks.comparison.results import Document, Result
 from benchmarks.comparison.tables import describe_host, table, wrapped
 from tests.support.builds import BUILDS
 
-_PEERS = {"consul": "Consul", "etcd": "etcd", "zookeeper": "ZooKeeper"}
+PEERS = {"consul": "Consul", "etcd": "etcd", "zookeeper": "ZooKeeper"}
 _MISSING = "–"
 
 
@@ -24,7 +24,7 @@ class _Column(NamedTuple):
         return cls(int(result.title.split()[0].replace(",", "")), ", " in result.title)
 
 
-def _figure(result: Result, contender: str) -> str:
+def figure(result: Result, contender: str) -> str:
     value = result.median(contender)
     if value is None:
         return _MISSING
@@ -50,14 +50,14 @@ def _line(
     name: str, results: Mapping[_Column, Result], columns: Sequence[_Column], build: str
 ) -> tuple[tuple[bool, float], list[str]]:
     """Returns a row's sort key and its cells."""
-    peer = next((p for p in _PEERS for each in results.values() if each.median(p)), "")
+    peer = next((p for p in PEERS for each in results.values() if each.median(p)), "")
     if peer:
         ratios = {at: median(r) for at, each in results.items() if (r := each.ratios(build, peer))}
         cells = {column: f"{ratio:.2f}x" for column, ratio in ratios.items()}
         worst = min(ratios.values(), default=0.0)
-        baseline = f"{_PEERS[peer]}, {_figure(results[min(results)], peer)}"
+        baseline = f"{PEERS[peer]}, {figure(results[min(results)], peer)}"
     else:
-        cells = {column: _figure(each, build) for column, each in results.items()}
+        cells = {column: figure(each, build) for column, each in results.items()}
         worst = min(_growth(results, build), default=0.0)
         baseline = "Smallest size"
     waits = [each.median(build, "p99_ms") or 0 for each in results.values() if each.unit == "ms"]
@@ -100,7 +100,7 @@ def markdown(documents: Sequence[Document]) -> str:
         f"{each.seconds}` on {describe_host(each.machine)}"
         for each in used
     )
-    versions = {f"{_PEERS.get(n, n)} {v}" for each in used for n, v in each.versions.items()}
+    versions = {f"{PEERS.get(n, n)} {v}" for each in used for n, v in each.versions.items()}
     caption = "; ".join((*runs, *sorted(versions, key=str.lower))) + "."
     if invalid := sum(len(result.invalid) for each in used for result in each.results):
         caption += f" Invalid runs that were discarded: {invalid}."
