@@ -4,6 +4,9 @@ A record is a dict in the JSON form that Eureka servers write; XML input is pars
 form. Only values that the common instance fields cannot represent are stored in `extra["eureka"]`.
 Everything else is derived, so the record stays correct when another API changes the instance, and
 instances from other APIs have a record too.
+
+A Java client cannot read any part of a list if one record in it does not fit Eureka's classes.
+Fields are therefore normalized on output as well as on input.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ STATUSES: Final = ("DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN", "UP")
 """Eureka's instance statuses."""
 AMAZON_CLASS: Final = "com.netflix.appinfo.AmazonInfo"
 DEFAULT_CLASS: Final = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
-"""Java class names that Eureka uses for Amazon data centers and for all others."""
+"""Java class names that Eureka uses for data centers with and without metadata."""
 _MY_OWN: Final[Mapping[str, Any]] = MappingProxyType({"@class": DEFAULT_CLASS, "name": "MyOwn"})
 _DATA_CENTERS: Final = {"myown": "MyOwn", "netflix": "Netflix", "amazon": "Amazon"}
 """Eureka's data center names, keyed by their lowercase form."""
@@ -35,6 +38,7 @@ _RENEWAL_S: Final = 30
 _PORT: Final = 7001
 _NO_SECURE_PORT: Final = MappingProxyType({"$": 443, "@enabled": "false"})
 _NUMBER_MAX: Final = 2**63 - 1
+_INT32_MAX: Final = 2**31 - 1
 _NOT_METADATA: Final = "@class"
 """The key with which Eureka's JSON records the Java type of a map."""
 _OUR_STATUS: Final = "kvstore-status"
@@ -65,7 +69,7 @@ def from_eureka(raw: Mapping[str, Any]) -> Instance:
     renewal interval later. Within that interval, all instances affected by the same outage have
     missed a heartbeat, so self-preservation can engage first.
 
-    The result's `override` is for importers; registering does not apply it.
+    The result's `override` is the record's `overriddenStatus`, which the registry does not store.
 
     Raises `MalformedRecordError`, `MissingFieldError`, or another `ValidationError` for values that
     the registry cannot store.
@@ -91,8 +95,7 @@ def from_eureka(raw: Mapping[str, Any]) -> Instance:
         id=id_of(id_),
         address=record["ipAddr"],
         ports=_ports(record),
-        zone=_short(record["dataCenterInfo"].get("metadata", {}).get("availability-zone", ""))
-        or _short(metadata.get("zone", "")),
+        zone=_zone(record, metadata),
         version=_short(metadata.get("version", "")),
         metadata=metadata,
         reported=Status(record.pop("status", "UP")),
@@ -105,6 +108,16 @@ def from_eureka(raw: Mapping[str, Any]) -> Instance:
     if renewal_s != derived["leaseInfo"]["renewalIntervalInSecs"]:
         extra_fields["leaseInfo"] = {"renewalIntervalInSecs": renewal_s}
     return instance._replace(extra={"eureka": extra_fields})
+
+
+def metadata_fields(instance: Instance, more: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the instance fields that change when `more` is added to its metadata."""
+    fields: dict[str, Any] = {"metadata": {**instance.metadata, **more}}
+    if "zone" in more:
+        fields["zone"] = _zone(to_eureka(instance), more)
+    if "version" in more:
+        fields["version"] = _short(more["version"])
+    return fields
 
 
 def records_in(response: Any) -> Iterator[Mapping[str, Any]]:
@@ -127,6 +140,12 @@ def _default_id(record: Mapping[str, Any]) -> str:
     and otherwise the host name."""
     ec2_id: str = record["dataCenterInfo"].get("metadata", {}).get("instance-id", "")
     return ec2_id or record["hostName"]
+
+
+def _zone(record: Mapping[str, Any], metadata: Mapping[str, str]) -> str:
+    """Returns the availability zone on Amazon, and otherwise the zone in the metadata."""
+    amazon = record["dataCenterInfo"].get("metadata", {})
+    return _short(amazon.get("availability-zone", "")) or _short(metadata.get("zone", ""))
 
 
 def _ports(record: Mapping[str, Any]) -> dict[str, int]:
@@ -299,6 +318,11 @@ def _number(raw: Any) -> int:
     return raw
 
 
+def _int32(raw: Any) -> int:
+    """Parses an integer, and clamps it to the range of Java's `int`."""
+    return max(-_INT32_MAX, min(_number(raw), _INT32_MAX))
+
+
 def _digits(raw: Any) -> str:
     return str(_number(raw))
 
@@ -335,15 +359,17 @@ def _data_center(raw: Any) -> dict[str, Any]:
     if name is None or "@class" not in center:
         choices = ", ".join(_DATA_CENTERS.values())
         raise MalformedRecordError(f"expected an @class and a name, which must be one of {choices}")
-    read = {"@class": _text(center["@class"]), "name": name}
     metadata = _text_map(center.get("metadata") or {})
-    return {**read, "metadata": metadata} if metadata else read
+    # Java clients load the class. Amazon's requires metadata, and the default class rejects it.
+    if metadata or name == "Amazon":
+        return {"@class": AMAZON_CLASS, "name": name, "metadata": metadata}
+    return {"@class": DEFAULT_CLASS, "name": name}
 
 
 def _lease(raw: Any) -> dict[str, int]:
     lease = _object(raw)
     names = ("renewalIntervalInSecs", "durationInSecs")
-    return {name: _number(lease[name]) for name in names if lease.get(name) is not None}
+    return {name: _int32(lease[name]) for name in names if lease.get(name) is not None}
 
 
 def _text_map(raw: Any) -> dict[str, str]:
@@ -380,7 +406,7 @@ _FIELDS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "overriddenStatus": _status,
     "port": _port,
     "securePort": _port,
-    "countryId": _number,
+    "countryId": _int32,
     "dataCenterInfo": _data_center,
     "leaseInfo": _lease,
     "metadata": _text_map,

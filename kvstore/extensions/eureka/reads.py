@@ -8,7 +8,7 @@ from http import HTTPStatus
 from aiohttp import web
 
 from kvstore.extensions.eureka.lists import ListBody, ListCache
-from kvstore.extensions.eureka.model import to_eureka
+from kvstore.extensions.eureka.registry_view import ListedInstance
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import respond
 from kvstore.frontends.http.api_base import ApiError, gzip_body
@@ -16,7 +16,14 @@ from kvstore.frontends.http.interface import (
     offer,
 )
 from kvstore.model.interface import DEFAULT_NAMESPACE, id_of
-from kvstore.registry.interface import ANY_SERVICE, CacheSection, Catalog, CatalogEntry, may_read
+from kvstore.registry.interface import (
+    ANY_SERVICE,
+    HEALTHY,
+    CacheSection,
+    Catalog,
+    CatalogEntry,
+    may_read,
+)
 
 
 class ReadEndpoints:
@@ -49,8 +56,9 @@ class ReadEndpoints:
         """GET instances/ID"""
         instance_id = id_of(id_)
         for of, service in self._catalog.services.items():
-            if of.namespace == DEFAULT_NAMESPACE and instance_id in service.entries:
-                return await self._one(req, service.entries[instance_id], id_, ANY_SERVICE)
+            entry = service.entries.get(instance_id) if of.namespace == DEFAULT_NAMESPACE else None
+            if entry is not None and entry.instance is not None and may_read(req.permissions, of):
+                return await self._one(req, entry, id_, ANY_SERVICE)
         return await self._one(req, None, id_, ANY_SERVICE)
 
     async def _one(
@@ -64,10 +72,16 @@ class ReadEndpoints:
         body = self._cache.get(key)
         if body is None:
             start, end = output_format.instance_envelope
-            body = start + output_format.instance(to_eureka(entry.instance)) + end
+            body = start + self._listed(entry).text(output_format) + end
             body = gzip_body(body) if gzip else body
             self._cache.put(key, body, len(body), (dependency,))
         return _respond(req, ListBody(body, self._cache.validator(key, body)))
+
+    def _listed(self, entry: CatalogEntry) -> ListedInstance:
+        """Returns an instance as lists show it. Reads its service only if it may be on standby."""
+        instance, service = entry.valid_instance, self._catalog.services[entry.name.of]
+        others = service.instances() if instance.stale or not instance.weight else ()
+        return ListedInstance(entry, instance, HEALTHY.standby_rule(others))
 
     async def at_vip(
         self, req: EurekaRequest, vip: str, *, secure: bool = False

@@ -11,6 +11,7 @@ from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.eureka.model import (
     app_of,
     dirty_ms,
+    metadata_fields,
     to_eureka,
 )
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
@@ -45,6 +46,8 @@ class WriteEndpoints:
         host = requested.extra["eureka"].get("hostName", "")  # Eureka clients connect to this
         if is_wildcard(host):
             raise ApiError(HTTPStatus.BAD_REQUEST, wildcard_message(host))
+        if requested.override is not None and requested.reported is Status.UP:
+            requested = requested._replace(reported=requested.override)
         name = requested.name
 
         async def attempt() -> None:
@@ -212,9 +215,9 @@ def _in_service(instance: Instance, now_ms: int) -> Instance:
 
 
 def _with_metadata(instance: Instance, more: Mapping[str, str], now_ms: int) -> Instance:
-    metadata = {**instance.metadata, **more}
-    if metadata == instance.metadata:
+    fields = metadata_fields(instance, more)
+    if instance._replace(**fields) == instance:
         return instance
-    after = instance.changed(Reason("updated", "metadata changed"), now_ms, metadata=metadata)
+    after = instance.changed(Reason("updated", "metadata changed"), now_ms, **fields)
     check(after, instance)
     return after

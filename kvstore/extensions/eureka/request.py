@@ -18,6 +18,7 @@ from kvstore.frontends.http.interface import (
     AuthenticatedRequest,
     accepts_gzip,
     content_type,
+    header_list,
     is_json,
     parse_body,
     parse_unsigned,
@@ -55,7 +56,7 @@ class EurekaRequest(AuthenticatedRequest):
     def variant(self) -> ListVariant:
         """The requested format and encoding. Raises `ApiError` if the client accepts neither JSON
         nor XML."""
-        output_format = negotiate_format(",".join(self.request.headers.getall("Accept", ())))
+        output_format = negotiate_format(header_list(self.request.headers, "Accept"))
         if output_format is None:
             raise ApiError(HTTPStatus.NOT_ACCEPTABLE, "responses are available only as JSON or XML")
         return ListVariant(output_format, accepts_gzip(self.request), self.permissions)

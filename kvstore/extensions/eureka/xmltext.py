@@ -12,10 +12,12 @@ from typing import Any, Final
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
-from kvstore.extensions.eureka.model import AMAZON_CLASS, DEFAULT_CLASS, MalformedRecordError
+from kvstore.extensions.eureka.model import DEFAULT_CLASS, MalformedRecordError
 
 XML_DEPTH_MAX: Final = 8
 XML_ELEMENTS_MAX: Final = 4_096
+_NAME_CHARS_MAX: Final = 1_000
+"""Java's parser rejects a document with a longer element name, so such metadata is omitted."""
 
 _ENTITIES: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\r": "&#13;"}
 _NOT_TEXT: Final = re.compile('[&<>"\r\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]')
@@ -54,10 +56,8 @@ def read_xml(body: bytes) -> dict[str, Any]:
 
 
 def _data_center(field: Element) -> dict[str, Any]:
-    """Parses `dataCenterInfo`. In XML the class is optional, because the name implies it."""
-    is_amazon = field.findtext("name", "").strip().lower() == "amazon"
-    center: dict[str, Any] = {"@class": AMAZON_CLASS if is_amazon else DEFAULT_CLASS}
-    center |= {f"@{name}": value for name, value in field.items()}
+    """Parses `dataCenterInfo`. The class is optional in XML, and `from_eureka` derives it."""
+    center: dict[str, Any] = {"@class": DEFAULT_CLASS}
     for each in field:
         center[each.tag] = _metadata(each) if each.tag == "metadata" else each.text
     return center
@@ -119,7 +119,7 @@ def _fields(record: Mapping[str, Any]) -> Iterator[str]:
             case "dataCenterInfo":
                 metadata = value.get("metadata")
                 more = f"<metadata>{_entries(metadata)}</metadata>" if metadata else ""
-                kind = text_xml(value["@class"])
+                kind = value["@class"]
                 yield f'<{name} class="{kind}"><name>{value["name"]}</name>{more}</{name}>'
             case "leaseInfo":
                 entries = "".join(f"<{key}>{number}</{key}>" for key, number in value.items())
@@ -136,7 +136,7 @@ def _entries(metadata: Mapping[str, str]) -> str:
     entries = []
     for key, value in metadata.items():
         name = key if _PLAIN_NAME.fullmatch(key) else _escaped(key)
-        if name:
+        if 0 < len(name) <= _NAME_CHARS_MAX:
             entries.append(f"<{name}>{text_xml(value)}</{name}>")
     return "".join(entries)
 

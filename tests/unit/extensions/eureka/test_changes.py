@@ -260,3 +260,41 @@ async def test_instances_are_shared_with_other_apis(tmp_path: Path) -> None:
         assert await client.put("apps/SHOP/shop-2") == 404
         assert (await client.post(record("SHOP", instanceId="shop-2"))).status == 204
         assert await client.put("apps/SHOP/shop-2") == 200
+
+
+@on_loop
+async def test_metadata_updates_the_version_and_zone(tmp_path: Path) -> None:
+    amazon = {**MY_OWN, "name": "Amazon", "metadata": {"availability-zone": "z1"}}
+    async with eureka(tmp_path) as client:
+        catalog = client.frontends.world.registries["a"].service.catalog
+        for host, center, zone in (("own", MY_OWN, "b"), ("aws", amazon, "z1")):
+            metadata = {"version": "1", "zone": "a"}
+            await client.post(record(host=host, dataCenterInfo=center, metadata=metadata))
+            for query in ("version=2&zone=b", "rack=r1"):
+                assert await client.put(f"apps/PAY/{host}/metadata?{query}") == 200
+                entry = catalog.entry(InstanceName("default", "pay", host))
+                assert entry is not None
+                assert (entry.valid_instance.version, entry.valid_instance.zone) == ("2", zone)
+
+
+@on_loop
+async def test_overridden_status_in_a_registration_replaces_only_up(tmp_path: Path) -> None:
+    async with eureka(tmp_path) as client:
+        for status, overridden, listed in (
+            ("UP", "OUT_OF_SERVICE", "OUT_OF_SERVICE"),
+            ("DOWN", "UP", "DOWN"),
+            ("UP", "UNKNOWN", "UP"),
+        ):
+            await client.post(record(status=status, overriddenStatus=overridden))
+            assert (await client.instance("PAY/h1"))["status"] == listed
+
+
+@on_loop
+async def test_standby_instance_has_the_same_status_as_in_lists(tmp_path: Path) -> None:
+    async with eureka(tmp_path) as client:
+        registry = client.frontends.world.registries["a"].service
+        await registry.register(Instance("default", "pay", "spare", "h", {"http": 1}, weight=0))
+        for other, status in (("DOWN", "UP"), ("UP", "OUT_OF_SERVICE"), ("DOWN", "UP")):
+            await client.post(record(status=other))
+            for path in ("apps/PAY/spare", "instances/spare"):
+                assert (await client.json(path))["instance"]["status"] == status

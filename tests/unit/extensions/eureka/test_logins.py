@@ -56,6 +56,9 @@ async def test_each_user_has_a_list_of_its_own(tmp_path: Path) -> None:
         for headers, status in ((pay, 200), (shop, 403), (root, 200)):
             assert await client.put("apps/PAY/h1", headers=headers) == status
 
+        for headers, app in ((pay, "PAY"), (shop, "SHOP")):
+            assert (await client.json("instances/h1", headers=headers))["instance"]["app"] == app
+
         copies = {}
         for headers, apps in ((pay, {"PAY"}), (shop, {"SHOP"}), (root, {"PAY", "SHOP"})):
             copy = ClientCache(client, headers=headers)

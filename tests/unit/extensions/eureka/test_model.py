@@ -13,6 +13,7 @@ from kvstore.extensions.eureka.model import (
     records_in,
     to_eureka,
 )
+from kvstore.extensions.eureka.xmltext import instance_xml, read_xml
 from kvstore.model.instances import Instance, Status, ValidationError, check, decode, encode
 
 MY_OWN = {
@@ -228,3 +229,32 @@ def test_records_in_apps_response() -> None:
     for response in ([], {}, {"applications": {"application": [1]}}):
         with pytest.raises(MalformedRecordError):
             list(records_in(response))
+
+
+@pytest.mark.parametrize(
+    ("written", "served"),
+    [
+        ({**MY_OWN, "@class": "com.netflix.appinfo.InstanceInfo"}, MY_OWN),
+        ({**MY_OWN, "@class": ""}, MY_OWN),
+        ({**MY_OWN, "@class": AMAZON["@class"]}, MY_OWN),
+        ({**MY_OWN, "metadata": {}}, MY_OWN),
+        ({**MY_OWN, "metadata": AMAZON["metadata"]}, {**AMAZON, "name": "MyOwn"}),
+        ({**MY_OWN, "name": "Amazon"}, {**AMAZON, "metadata": {}}),
+        ({**AMAZON, "metadata": {}}, {**AMAZON, "metadata": {}}),
+        (AMAZON, AMAZON),
+    ],
+)
+def test_new_and_stored_records_fit_the_java_classes(written: object, served: object) -> None:
+    lease = {"renewalIntervalInSecs": 30_000_000_000}
+    fields = {"dataCenterInfo": written, "countryId": -(2**40), "leaseInfo": lease}
+    new = from_eureka({**SMALLEST, **fields})
+    for instance in (new, new._replace(extra={"eureka": fields})):
+        record = to_eureka(stored(instance))
+        assert record["dataCenterInfo"] == served
+        assert record["leaseInfo"]["renewalIntervalInSecs"] == -record["countryId"] == 2**31 - 1
+
+
+def test_xml_omits_metadata_keys_that_java_cannot_parse() -> None:
+    metadata = {"a" * 1000: "fits", "a" * 1001: "too long", " " * 200: "too long when escaped"}
+    text = instance_xml(to_eureka(from_eureka({**SMALLEST, "metadata": metadata})))
+    assert list(read_xml(text.encode())["metadata"].values()) == ["fits"]
