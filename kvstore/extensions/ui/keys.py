@@ -158,6 +158,8 @@ class KeyHandlers(HandlerGroup):
 
     async def put_key(self, req: ApiRequest) -> web.StreamResponse:
         """PUT /keys/{key}"""
+        if "Content-Range" in req.request.headers:
+            reject("Content-Range is not supported", "Send the whole value.")
         put = PutRequest(
             key=req.keys["key"],
             value=await req.body(self._context.max_request_bytes),

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
 from aiohttp import web
 
 from kvstore.base.audit_notes import note_kind
+from kvstore.errors import Code, EtcdError
 from kvstore.extensions.ui import representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, respond
@@ -16,7 +18,7 @@ from kvstore.model.checks.interface import BadAddressError, split_address
 from kvstore.model.instances import Instance, Status, ValidationError, decode
 from kvstore.model.interface import DEFAULT_GRACE_S, InstanceName, check_instance_id, instance_key
 from kvstore.pb import registry_pb2 as pb
-from kvstore.registry.interface import permit_key
+from kvstore.registry.interface import PRINCIPAL, CatalogEntry, permit_key
 
 _HEARTBEAT: Final = "/kvstore.registry.v1.Registry/Heartbeat"
 _OUTPUT_ONLY: Final = frozenset(
@@ -35,8 +37,14 @@ _OUTPUT_ONLY: Final = frozenset(
         "why",
     )
 )
-"""Output-only fields. They are ignored in requests, so a client can send back an instance that it
-read."""
+"""Output-only fields. They are ignored in an instance that a client has read and sends back."""
+_NOT_SETTINGS: Final = {
+    "check": "Use `checks` to define health checks.",
+    "lease": "Use `ttl_s` or `lasting`.",
+    "override": "Use `reported`, or set the status after registering.",
+}
+"""The output-only fields that look like settings, with remedies. A new instance must not have
+them."""
 
 
 class RegistrationHandlers(HandlerGroup):
@@ -46,18 +54,40 @@ class RegistrationHandlers(HandlerGroup):
         """POST /services/{service}/instances"""
         service = req.service()
         body = await req.json()
-        persistent = body.pop("lasting", False)
-        if type(persistent) is not bool:
-            reject("`lasting` must be true or false")
+        persistent = _pop_persistent(body)
         id_ = body.get("id") or ""
         if not isinstance(id_, str):
             reject("id must be a string")
         name = InstanceName(*service, check_instance_id(id_) if id_ else "")
-        done = await self._registry.register(read_instance(body, name), persistent=persistent)
-        status = HTTPStatus.CREATED if done.created else HTTPStatus.OK
-        return respond(
-            {"created": done.created, "instance": representations.entry(done.entry)}, status
-        )
+        requested = read_instance(body, name)
+        if id_ and _was_read(body):
+            entry, created = await self._edit(requested, body.get("revision"), persistent)
+        else:
+            entry, created = await self._registry.register(requested, persistent=persistent)
+        status = HTTPStatus.CREATED if created else HTTPStatus.OK
+        return respond({"created": created, "instance": representations.entry(entry)}, status)
+
+    async def _edit(
+        self, requested: Instance, read_at: object, persistent: bool
+    ) -> tuple[CatalogEntry, bool]:
+        """Registers an instance that was read at revision `read_at`. Returns its entry, and whether
+        it is new."""
+        registry, name = self._registry, requested.name
+
+        async def attempt() -> tuple[CatalogEntry, bool]:
+            extra = _retained_extra(requested, registry.catalog.entry(name), read_at)
+            return await registry.register(
+                requested._replace(extra=extra),
+                persistent=persistent,
+                portless=bool(extra),
+                caught_up=True,
+                only_at=registry.catalog.revision_of(name),
+            )
+
+        with registry.keeping_alive((), (name,), PRINCIPAL.get(), requested.reported is Status.UP):
+            await registry.catch_up()
+            permit_key(self._node, instance_key(name))
+            return await registry.writes.run((instance_key(name),), attempt)
 
     async def heartbeat(self, req: ApiRequest) -> web.StreamResponse:
         """PUT /services/{service}/instances/{id}/heartbeat"""
@@ -113,9 +143,53 @@ def _status(text: str, allowed: Any) -> Status:
     return Status(normalized)
 
 
+def _was_read(body: Mapping[str, Any]) -> bool:
+    """Returns whether a registration is an instance that the client has read and sends back."""
+    return "revision" in body or "registered_at" in body
+
+
+def _pop_persistent(body: dict[str, Any]) -> bool:
+    """Removes `lasting` from a registration, and returns whether the instance is persistent.
+
+    Responses have no `lasting`: a persistent instance has a TTL of 0 and no lease.
+    """
+    has_no_ttl = body.get("ttl_s") == 0
+    persistent = body.pop("lasting", has_no_ttl and _was_read(body) and not body.get("lease"))
+    if type(persistent) is not bool:
+        reject("`lasting` must be true or false")
+    if has_no_ttl and not persistent:
+        reject("invalid ttl_s 0: must be at least 1", 'For no heartbeats, send "lasting": true.')
+    return persistent
+
+
+def _retained_extra(
+    requested: Instance, entry: CatalogEntry | None, read_at: object
+) -> Mapping[str, Any]:
+    """Returns what other APIs have stored in an edited instance, which responses omit. It describes
+    one endpoint, so it is obsolete if the address or ports change."""
+    if entry is None or (stored := entry.instance) is None:
+        return {}
+    if (stored.address, stored.ports) != (requested.address, requested.ports):
+        return {}
+    if stored.extra and stored.reported is not requested.reported and read_at != entry.revision:
+        # The other API would not report the status again until it changes.
+        raise EtcdError(
+            Code.FAILED_PRECONDITION,
+            f"cannot update {stored.name}: it has changed and now reports {stored.reported}; read "
+            "it again",
+        )
+    return stored.extra
+
+
 def read_instance(body: dict[str, Any], name: InstanceName) -> Instance:
     """Parses the instance in a registration request. Raises ValidationError or `UiApiError`."""
     fields = {key: value for key, value in body.items() if key not in _OUTPUT_ONLY}
+    if not _was_read(body):
+        for field, remedy in _NOT_SETTINGS.items():
+            if body.get(field):
+                reject(f"{field} cannot be set in a registration", remedy)
+        if body.get("status") and fields.setdefault("reported", body["status"]) != body["status"]:
+            reject("status and reported differ", "Send only `reported`.")
     fields.setdefault("grace_s", DEFAULT_GRACE_S)
     address, ports = fields.get("address"), fields.get("ports")
     if isinstance(address, str) and not (ports or "port" in fields):

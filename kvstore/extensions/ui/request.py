@@ -225,7 +225,9 @@ def read_query(query: str, route: ApiRoute) -> dict[str, Value]:
                 else "this operation takes no parameters"
             )
             reject(f"unknown parameter {name!r:.60}", f"See {BASE}/openapi.json: {hint}.")
-        values[name] = _value(param, text)
+        value = _value(param, text)
+        if values.setdefault(name, value) != value:
+            reject(f"parameter {name} is repeated", "Send it once. Separate list items by commas.")
     return values
 
 

@@ -135,3 +135,12 @@ async def test_slow_bodies_share_one_buffer_budget(
         arrived.set()
         await slow
         assert request_budget.REQUEST_BUDGET.bytes == 0
+
+
+@on_loop
+async def test_partial_upload_is_rejected(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        await put(opened, "file", b"01234")
+        tail = {"data": b"56789", "headers": {"Content-Range": "bytes 5-9/10"}}
+        assert (await fetch_error(opened, "PUT", f"{KEYS}/file", **tail))[:2] == (400, "invalid")
+        assert (await opened.get(f"{KEYS}/file")).body == b"01234"

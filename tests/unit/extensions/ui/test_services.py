@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
 
+from kvstore.model.instances import Instance, Status
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, HttpResponse
 from tests.support.ui.site import site
@@ -33,7 +35,7 @@ async def fetch_error(
     return response.status, body["error"], body["message"]
 
 
-async def register(opened: Frontends, id_: str, status: int = 201, **fields: Any) -> Any:
+async def register(opened: Frontends, id_: str, status: int = 201, /, **fields: Any) -> Any:
     body = {"id": id_, "address": "10.0.0.1:8080", **fields}
     return await fetch_json(opened, "POST", f"{PAYMENT}/instances", status, json=body)
 
@@ -108,6 +110,7 @@ async def test_invalid_requests_are_rejected_with_the_cause(tmp_path: Path) -> N
             ("GET", "/api/v1/service", {}, (404, "not_found", "unknown path")),
             ("GET", "/api/v1/services?namspace=a", {}, (400, "invalid", "parameter 'namspace'")),
             ("GET", "/api/v1/services?limit=many", {}, (400, "invalid", "non-negative integer")),
+            ("GET", "/api/v1/find/a?tags=b&tags=c", {}, (400, "invalid", "tags is repeated")),
             ("GET", "/api/v1/services?filter=%FF", {}, (400, "invalid", "not valid UTF-8")),
             ("GET", "/api/v1/services/%FF", {}, (400, "invalid", "not valid UTF-8")),
             ("GET", "/api/v1/services/Payment", {}, (400, "invalid", "lower-case")),
@@ -169,3 +172,67 @@ async def test_lists_are_filtered_and_paginated(tmp_path: Path) -> None:
             + (await fetch_json(opened, "GET", "/api/v1/find/a"))["instances"][0]["id"],
         )
         assert (await fetch_json(opened, "GET", "/api/v1/services"))["total"] == 3
+
+
+async def read(opened: Frontends, id_: str) -> Any:
+    return (await fetch_json(opened, "GET", f"{PAYMENT}/instances/{id_}"))["instance"]
+
+
+@on_loop
+async def test_instance_that_is_sent_back_keeps_its_lifetime(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        await register(opened, "persistent", lasting=True)
+        await register(opened, "expiring", ttl_s=2, grace_s=0)
+        for id_ in ("persistent", "expiring"):
+            await register(opened, id_, 200, **{**await read(opened, id_), "tags": ["edited"]})
+        await asyncio.sleep(20)
+        (remaining,) = (await fetch_json(opened, "GET", PAYMENT))["instances"]
+        assert (remaining["id"], remaining["tags"]) == ("persistent", ["edited"])
+
+        # An instance on a client's own lease also has no TTL, but must not become persistent.
+        for fields in ({"lease": "7"}, {"lasting": False}):
+            error = await register(opened, "persistent", 400, **remaining, **fields)
+            assert "invalid ttl_s 0" in error["message"]
+
+
+@on_loop
+async def test_instance_that_is_sent_back_keeps_the_data_of_other_apis(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        registry = opened.world.registries["a"].service
+        extra = {"eureka": {"hostName": "pay.example.org"}}
+        instance = Instance("default", "payment", "p1", "10.0.0.1", {"http": 80}, extra=extra)
+        await registry.register(instance, persistent=True)
+
+        def stored() -> Instance:
+            entry = registry.catalog.entry(instance.name)
+            assert entry is not None
+            return entry.valid_instance
+
+        edited = {**await read(opened, "p1"), "tags": ["edited"]}
+        for _ in range(2):
+            await register(opened, "p1", 200, **edited)
+            assert (stored().tags, stored().extra) == (("edited",), extra)
+
+        await registry.report(instance.name, Status.DOWN)
+        assert "now reports DOWN" in (await register(opened, "p1", 409, **edited))["message"]
+        await register(opened, "p1", 200, **{**await read(opened, "p1"), "reported": "UP"})
+        assert (stored().status, stored().extra) == (Status.UP, extra)
+
+        await register(opened, "p1", 200, **{**edited, "address": "10.0.0.2"})
+        assert not stored().extra, "the host name belongs to the old address"
+
+
+@on_loop
+async def test_settings_in_a_registration_are_applied_or_rejected(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        rejected: tuple[dict[str, Any], ...] = (
+            {"ttl_s": 0},
+            {"check": {"tcp": "h:1"}},
+            {"override": "DRAINING"},
+            {"lease": "7"},
+            {"status": "DOWN", "reported": "UP"},
+        )
+        for fields in rejected:
+            assert next(iter(fields)) in (await register(opened, "p1", 400, **fields))["message"]
+        body = await register(opened, "p1", status="STARTING", ttl_s=0, lasting=True)
+        assert body["instance"]["status"] == "STARTING"
