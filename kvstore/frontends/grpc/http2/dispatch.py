@@ -43,5 +43,5 @@ class Dispatcher:
         if kind is BidiMethod:
             return BidiCall(self._context, connection, stream_id, request, timeout_s)
         if kind is Method and self._http1 is not None:
-            return Http1BridgeStream(connection, stream_id, request.head, timeout_s, self._http1)
+            return Http1BridgeStream(connection, stream_id, request, timeout_s, self._http1)
         return StreamCall(self._context, connection, stream_id, request, timeout_s)

@@ -18,7 +18,13 @@ from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.flow import ReceiveWindow
 from kvstore.frontends.grpc.http2.headers import Field, encode
 from kvstore.frontends.grpc.http2.output import SendState
-from kvstore.frontends.grpc.http2.requests import HEAD_END, HOP_BY_HOP, LINE_END, deadline_line
+from kvstore.frontends.grpc.http2.requests import (
+    HEAD_END,
+    HOP_BY_HOP,
+    LINE_END,
+    Request,
+    deadline_line,
+)
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 
 _LAST_CHUNK: Final = b"0\r\n\r\n"
@@ -51,12 +57,16 @@ class Http1BridgeStream(SendingStream):
         self,
         connection: Connection,
         stream_id: int,
-        head: bytes,
+        request: Request,
         timeout_s: float | None,
         connect: Callable[[], Any],
     ) -> None:
         super().__init__(_RawSender(connection, stream_id), stream_id)
         self._connection = connection
+        head = request.head
+        self._content_length = request.content_length
+        self._body_bytes = 0
+        """Bytes of the request body received so far."""
         self._has_body = not head.startswith(b"HEAD ")
         self._window = ReceiveWindow(limits.STREAM_WINDOW_BYTES)
         self._response = bytearray()
@@ -89,6 +99,10 @@ class Http1BridgeStream(SendingStream):
         if self._connection.usage.exceeds_request_limit(self._connection.buffered_bytes):
             self._connection.reset(self._stream_id, ErrorCode.ENHANCE_YOUR_CALM)
             return
+        self._body_bytes += len(payload)
+        if 0 <= self._content_length < self._body_bytes:
+            self._connection.reset(self._stream_id, ErrorCode.PROTOCOL_ERROR)
+            return
         if payload:
             self._forward(b"%x\r\n%b\r\n" % (len(payload), payload))
         if end:
@@ -96,7 +110,10 @@ class Http1BridgeStream(SendingStream):
         self._release_window()
 
     def half_closed(self) -> None:
-        self._forward(_LAST_CHUNK)
+        if self._body_bytes < self._content_length:
+            self._connection.reset(self._stream_id, ErrorCode.PROTOCOL_ERROR)
+        else:
+            self._forward(_LAST_CHUNK)
 
     def drain(self) -> SendState:
         state = self._sender.drain()

@@ -161,8 +161,9 @@ class RequestReader:
             pseudo.get(b":method") and pseudo.get(b":scheme") and pseudo.get(b":path")
         ):
             return MALFORMED
+        content_length = int(length) if length else -1
         if self._serves_http and not self._is_for_grpc(pseudo, regular):
-            return Request(NON_GRPC, head=http1_head(fields))
+            return Request(NON_GRPC, content_length=content_length, head=http1_head(fields))
         rejected = self._check_grpc(pseudo, regular)
         if rejected is not None:
             return rejected
@@ -173,7 +174,7 @@ class RequestReader:
         return Request(
             method,
             metadata=_metadata(regular),
-            content_length=int(length) if length else -1,
+            content_length=content_length,
             encoding=ENCODINGS[regular.get(b"grpc-encoding", b"identity")],
         )
 

@@ -113,6 +113,14 @@ def test_request_is_translated_faithfully(server: Running, app: App) -> None:
         assert raw.response(5)[0][":status"] == "200"
 
 
+@pytest.mark.parametrize("body", [b"", b"four", b"longer"])
+def test_body_must_match_its_content_length(server: Running, body: bytes) -> None:
+    with Raw(server.target) as raw:
+        raw.send(raw.headers(1, plain("/echo", "PUT", ("content-length", "5"))))
+        raw.data(1, body, end=True)
+        assert raw.reset(1) == ErrorCode.PROTOCOL_ERROR
+
+
 def test_large_bodies_respect_flow_control(server: Running) -> None:
     size = limits.STREAM_WINDOW_BYTES
     with Raw(server.target) as raw:
