@@ -30,8 +30,7 @@ from kvstore.frontends.http.interface import (
     Route,
     ServerContext,
 )
-from kvstore.model.instances import ValidationError
-from kvstore.model.interface import rfc3339
+from kvstore.model.interface import ValidationError, rfc3339
 
 Handler = Callable[..., Awaitable[web.StreamResponse]]
 """Takes the request and the path segments that match `*` in the route."""

@@ -20,7 +20,6 @@ from kvstore.extensions.eureka.registry_view import (
     EMPTY,
     Application,
     ChangeTracker,
-    InstanceChange,
     ListedInstance,
     RegistrySnapshot,
 )
@@ -48,7 +47,7 @@ READY_WAIT_S: Final = 3.0
 
 
 Body = bytes | bytearray
-Part = tuple[str, Iterable[ListedInstance | InstanceChange]]
+Part = tuple[str, Iterable[ListedInstance]]
 """An application's name and its entries in a list."""
 _SNAPSHOT: Final = "eureka snapshot"
 """The cache dependency of the lists that are built from the current snapshot."""
@@ -106,22 +105,19 @@ class ListCache:
             async with asyncio.timeout(READY_WAIT_S):
                 await self._catalog.wait_ready()
         change_count = self._tracker.change_count
-        if self._is_as_of(change_count):
-            return self._state
-        async with self._lock:
-            return await self._newest(change_count)
+        if not self._is_as_of(change_count):
+            async with self._lock:
+                # Another request may have taken a snapshot while this one waited for the lock.
+                if not self._is_as_of(change_count):
+                    await self._throttle.rest()
+                    with self._throttle:
+                        self._advance(await self._tracker.snapshot(self._throttle))
+                    self._responses.invalidate(_SNAPSHOT)
+                    self._oversized.clear()
+        return self._state
 
     def _is_as_of(self, change_count: int) -> bool:
         return self._state.change_count >= change_count and self._clock() < self._state.expires_at
-
-    async def _newest(self, change_count: int) -> RegistrySnapshot:
-        if not self._is_as_of(change_count):
-            await self._throttle.rest()
-            with self._throttle:
-                self._advance(await self._tracker.snapshot(self._throttle))
-            self._responses.invalidate(_SNAPSHOT)
-            self._oversized.clear()
-        return self._state
 
     def _advance(self, state: RegistrySnapshot) -> None:
         """Replaces the snapshot, and updates the status counts."""
@@ -197,14 +193,14 @@ class ListCache:
         """Returns the entries of a delta. If the change log is incomplete, includes every current
         instance."""
         state = self._state
-        changed: dict[str, list[ListedInstance | InstanceChange]] = {}
+        changed: dict[str, list[ListedInstance]] = {}
         if not state.is_complete:
             async for application in self._readable(permissions):
                 changed.setdefault(application.name, []).extend(application.instances.values())
-        async for change in time_sliced(state.changes, self._throttle):
-            service = change.listed.entry.name.of
-            if (change.removed or state.is_complete) and may_read(permissions, service):
-                changed.setdefault(change.listed.app, []).append(change)
+        async for listed, _ in time_sliced(state.changes, self._throttle):
+            service = listed.entry.name.of
+            if (listed.removed or state.is_complete) and may_read(permissions, service):
+                changed.setdefault(listed.app, []).append(listed)
         return changed.items()
 
     async def application(self, name: str, variant: ListVariant) -> ListBody | None:

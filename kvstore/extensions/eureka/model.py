@@ -110,14 +110,13 @@ def from_eureka(raw: Mapping[str, Any]) -> Instance:
     return instance._replace(extra={"eureka": extra_fields})
 
 
-def metadata_fields(instance: Instance, more: Mapping[str, str]) -> dict[str, Any]:
-    """Returns the instance fields that change when `more` is added to its metadata."""
-    fields: dict[str, Any] = {"metadata": {**instance.metadata, **more}}
-    if "zone" in more:
-        fields["zone"] = _zone(to_eureka(instance), more)
-    if "version" in more:
-        fields["version"] = _short(more["version"])
-    return fields
+def with_metadata(instance: Instance, more: Mapping[str, str]) -> Instance:
+    """Returns the instance with more metadata, and with the zone and version that those set."""
+    return instance._replace(
+        metadata={**instance.metadata, **more},
+        zone=_zone(to_eureka(instance), more) if "zone" in more else instance.zone,
+        version=_short(more.get("version", instance.version)),
+    )
 
 
 def records_in(response: Any) -> Iterator[Mapping[str, Any]]:
@@ -323,10 +322,6 @@ def _int32(raw: Any) -> int:
     return max(-_INT32_MAX, min(_number(raw), _INT32_MAX))
 
 
-def _digits(raw: Any) -> str:
-    return str(_number(raw))
-
-
 def _boolean(raw: Any) -> str:
     if isinstance(raw, bool):
         return "true" if raw else "false"
@@ -339,10 +334,6 @@ def _status(raw: Any) -> str:
     """Parses a Eureka status, ignoring case."""
     status = _text(raw).strip().upper()
     return status if status in STATUSES else "UNKNOWN"
-
-
-def _upper(raw: Any) -> str:
-    return _text(raw).upper()
 
 
 def _port(raw: Any) -> dict[str, Any]:
@@ -397,7 +388,7 @@ _ALIASES: Final = {"overriddenstatus": "overriddenStatus"}
 _FIELDS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "instanceId": _text,
     "hostName": _text,
-    "app": _upper,
+    "app": lambda raw: _text(raw).upper(),
     "appGroupName": _text,
     "ipAddr": _text,
     "sid": _text,
@@ -417,7 +408,7 @@ _FIELDS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "vipAddress": _text,
     "secureVipAddress": _text,
     "isCoordinatingDiscoveryServer": _boolean,
-    "lastDirtyTimestamp": _digits,
+    "lastDirtyTimestamp": lambda raw: str(_number(raw)),
     "asgName": _text,
 }
 _REQUIRED: Final = {

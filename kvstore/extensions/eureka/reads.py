@@ -12,9 +12,7 @@ from kvstore.extensions.eureka.registry_view import ListedInstance
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import respond
 from kvstore.frontends.http.api_base import ApiError, gzip_body
-from kvstore.frontends.http.interface import (
-    offer,
-)
+from kvstore.frontends.http.interface import offer
 from kvstore.model.interface import DEFAULT_NAMESPACE, id_of
 from kvstore.registry.interface import (
     ANY_SERVICE,
@@ -81,7 +79,7 @@ class ReadEndpoints:
         """Returns an instance as lists show it. Reads its service only if it may be on standby."""
         instance, service = entry.valid_instance, self._catalog.services[entry.name.of]
         others = service.instances() if instance.stale or not instance.weight else ()
-        return ListedInstance(entry, instance, HEALTHY.standby_rule(others))
+        return ListedInstance(entry, HEALTHY.standby_rule(others))
 
     async def at_vip(
         self, req: EurekaRequest, vip: str, *, secure: bool = False

@@ -11,8 +11,8 @@ from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.eureka.model import (
     app_of,
     dirty_ms,
-    metadata_fields,
     to_eureka,
+    with_metadata,
 )
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import NO_CONTENT, RawBodyError, empty, respond
@@ -90,7 +90,7 @@ class WriteEndpoints:
                 and client_dirty_ms is not None
                 and client_dirty_ms < dirty_ms(instance)
             ):
-                return await _conflict(req, instance)
+                return _conflict(req, instance)
         return empty(
             HTTPStatus.OK if await self._heartbeat(name, permitted) else HTTPStatus.NOT_FOUND
         )
@@ -169,7 +169,7 @@ class WriteEndpoints:
         """PUT apps/APP/ID/metadata?rack=r2"""
         more = dict(req.request.query)
         await self._registry.update(
-            instance_name(app, id_), lambda instance, now_ms: _with_metadata(instance, more, now_ms)
+            instance_name(app, id_), lambda instance, now_ms: _annotated(instance, more, now_ms)
         )
         return empty()
 
@@ -196,14 +196,12 @@ def _must_register(instance: Instance, client_dirty_ms: int | None) -> bool:
     return instance.reported is Status.UNKNOWN and instance.override is None
 
 
-async def _conflict(req: EurekaRequest, instance: Instance) -> web.StreamResponse:
+def _conflict(req: EurekaRequest, instance: Instance) -> web.StreamResponse:
     """Builds the 409 response that gives a replicating server the newer state."""
     output_format = req.variant.output_format
     start, end = output_format.instance_envelope
     body = start + output_format.instance(to_eureka(instance)) + end
-    response = respond(output_format, body)
-    response.set_status(HTTPStatus.CONFLICT)
-    return response
+    return respond(output_format, body, status=HTTPStatus.CONFLICT)
 
 
 def _in_service(instance: Instance, now_ms: int) -> Instance:
@@ -214,10 +212,9 @@ def _in_service(instance: Instance, now_ms: int) -> Instance:
     return after_override(instance, None, "", now_ms)
 
 
-def _with_metadata(instance: Instance, more: Mapping[str, str], now_ms: int) -> Instance:
-    fields = metadata_fields(instance, more)
-    if instance._replace(**fields) == instance:
+def _annotated(instance: Instance, more: Mapping[str, str], now_ms: int) -> Instance:
+    after = with_metadata(instance, more)
+    if after == instance:
         return instance
-    after = instance.changed(Reason("updated", "metadata changed"), now_ms, **fields)
     check(after, instance)
-    return after
+    return after.changed(Reason("updated", "metadata changed"), now_ms)

@@ -41,53 +41,39 @@ def _status(instance: Instance, rule: StandbyRule | None) -> str:
 
 
 class ListedInstance:
-    """An instance as it appears in lists. Its serialized form is cached."""
+    """An instance as it appears in lists or, if `removed`, in deltas. Its serialized form is
+    cached."""
 
-    __slots__ = ("_serialized", "app", "entry", "status")
+    __slots__ = ("_serialized", "app", "entry", "removed", "status")
 
     def __init__(
-        self, entry: CatalogEntry, instance: Instance, rule: StandbyRule | None = None
+        self, entry: CatalogEntry, rule: StandbyRule | None = None, *, removed: bool = False
     ) -> None:
         self.entry = entry
-        self.app = app_of(instance)
-        self.status = _status(instance, rule)
+        self.removed = removed
+        self.app = app_of(entry.valid_instance)
+        self.status = _status(entry.valid_instance, rule)
         self._serialized: dict[OutputFormat, bytes] = {}
 
     def text(self, output_format: OutputFormat) -> bytes:
         """Returns the serialized record."""
         text = self._serialized.get(output_format)
         if text is None:
-            text = self._serialized[output_format] = output_format.instance(
-                {**to_eureka(self.entry.valid_instance), "status": self.status}
-            )
+            record = {**to_eureka(self.entry.valid_instance), "status": self.status}
+            if self.removed:
+                record["actionType"] = "DELETED"
+            text = self._serialized[output_format] = output_format.instance(record)
         return text
 
     def index_keys(self) -> list[IndexKey]:
         return [self.entry.name.of, *vips_of(self.entry.valid_instance)]
 
 
-class InstanceChange:
+class InstanceChange(NamedTuple):
     """The most recent change to an instance."""
 
-    __slots__ = ("_serialized", "at", "listed", "removed")
-
-    def __init__(self, listed: ListedInstance, at: float, *, removed: bool) -> None:
-        self.listed = listed
-        self.at = at
-        self.removed = removed
-        self._serialized: dict[OutputFormat, bytes] = {}
-
-    def text(self, output_format: OutputFormat) -> bytes:
-        """Returns the serialized record, marked as DELETED if the instance was removed."""
-        if not self.removed:
-            return self.listed.text(output_format)
-        text = self._serialized.get(output_format)
-        if text is None:
-            record = to_eureka(self.listed.entry.valid_instance)
-            text = self._serialized[output_format] = output_format.instance(
-                {**record, "actionType": "DELETED"}
-            )
-        return text
+    listed: ListedInstance
+    at: float
 
 
 class Application:
@@ -254,19 +240,16 @@ class ChangeTracker:
             self._touched.add(name.of)
         elif before.status == _status(before.entry.valid_instance, rule):
             return
-        instance = entry.instance if entry is not None else None
-        after = None if entry is None or instance is None else ListedInstance(entry, instance, rule)
+        after = None if entry is None or entry.instance is None else ListedInstance(entry, rule)
         self._reindex(name, before, after)
         if before is not None and (after is None or after.app != before.app):
             self._application(before).remove(name)
-            self._record(InstanceChange(before, now, removed=True))
+            self._record(ListedInstance(before.entry, removed=True), now)
         if after is not None:
             self._application(after).put(after)
-            self._record(InstanceChange(after, now, removed=False))
+            self._record(after, now)
         elif before is None and removed is not None and removed.instance is not None:
-            self._record(
-                InstanceChange(ListedInstance(removed, removed.instance), now, removed=True)
-            )
+            self._record(ListedInstance(removed, removed=True), now)
 
     def _reindex(
         self, name: InstanceName, before: ListedInstance | None, after: ListedInstance | None
@@ -290,10 +273,10 @@ class ChangeTracker:
             self._unpublished.add(key)
         return found
 
-    def _record(self, change: InstanceChange) -> None:
-        key = change.listed.entry.name, change.listed.app
+    def _record(self, listed: ListedInstance, now: float) -> None:
+        key = listed.entry.name, listed.app
         self._changes.pop(key, None)
-        self._changes[key] = change
+        self._changes[key] = InstanceChange(listed, now)
         if len(self._changes) > CHANGES_MAX:
             dropped = self._changes.popitem(last=False)[1]
             self._complete_since = max(self._complete_since, dropped.at)

@@ -85,10 +85,14 @@ def empty(status: HTTPStatus = HTTPStatus.OK) -> web.Response:
 
 
 def respond(
-    output_format: OutputFormat, body: bytes | bytearray, *, gzip: bool = False
+    output_format: OutputFormat,
+    body: bytes | bytearray,
+    *,
+    gzip: bool = False,
+    status: int = HTTPStatus.OK,
 ) -> web.Response:
     """Builds a response with a body in the given format."""
     headers = {"Content-Type": output_format.content_type, "Vary": "Accept, Accept-Encoding"}
     if gzip:
         headers["Content-Encoding"] = "gzip"
-    return web.Response(body=body, headers=headers)
+    return web.Response(status=status, body=body, headers=headers)

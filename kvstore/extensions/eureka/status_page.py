@@ -86,8 +86,7 @@ def _row(application: Application) -> Iterator[str]:
         by_status.setdefault(listed.status, []).append(listed)
     for status, group in sorted(by_status.items(), reverse=True):
         named = ", ".join(map(_link, group[:PAGE_IDS_MAX]))
-        more = f", and {len(group) - PAGE_IDS_MAX} more"
-        more = more if len(group) > PAGE_IDS_MAX else ""
+        more = f", and {len(group) - PAGE_IDS_MAX} more" if len(group) > PAGE_IDS_MAX else ""
         kind = "up" if status == "UP" else "other"
         yield f"<div><b class={kind}>{escape(status)} ({len(group)})</b> {named}{more}</div>"
 

@@ -21,7 +21,6 @@ _NAME_CHARS_MAX: Final = 1_000
 
 _ENTITIES: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\r": "&#13;"}
 _NOT_TEXT: Final = re.compile('[&<>"\r\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]')
-_PLAIN_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9.-]*")
 _NOT_IN_NAMES: Final = re.compile(r"^[^A-Za-z]|[^A-Za-z0-9.-]")
 _ESCAPED: Final = re.compile(r"__|_-|(?:_\.[0-9a-fA-F]{4})+")
 
@@ -37,15 +36,18 @@ def read_xml(body: bytes) -> dict[str, Any]:
     record: dict[str, Any] = {}
     for field in root:
         match field.tag:
-            case "port":
-                is_open = field.get("enabled", "").strip().lower() != "false"
-                record[field.tag] = {"$": field.text, "@enabled": is_open}
-            case "securePort":
-                # Unlike `port`, this one is disabled by default.
-                is_open = field.get("enabled", "").strip().lower() == "true"
+            case "port" | "securePort":
+                enabled = field.get("enabled", "").strip().lower()
+                # Only `port` is enabled by default.
+                is_open = enabled != "false" if field.tag == "port" else enabled == "true"
                 record[field.tag] = {"$": field.text, "@enabled": is_open}
             case "dataCenterInfo":
-                record[field.tag] = _data_center(field)
+                center = {
+                    each.tag: _metadata(each) if each.tag == "metadata" else each.text
+                    for each in field
+                }
+                # The class is optional in XML, and `from_eureka` derives it.
+                record[field.tag] = {"@class": DEFAULT_CLASS, **center}
             case "leaseInfo":
                 record[field.tag] = {each.tag: each.text for each in field}
             case "metadata":
@@ -53,14 +55,6 @@ def read_xml(body: bytes) -> dict[str, Any]:
             case _:
                 record[field.tag] = field.text
     return record
-
-
-def _data_center(field: Element) -> dict[str, Any]:
-    """Parses `dataCenterInfo`. The class is optional in XML, and `from_eureka` derives it."""
-    center: dict[str, Any] = {"@class": DEFAULT_CLASS}
-    for each in field:
-        center[each.tag] = _metadata(each) if each.tag == "metadata" else each.text
-    return center
 
 
 def _metadata(field: Element) -> dict[str, str]:
@@ -133,12 +127,11 @@ def _fields(record: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _entries(metadata: Mapping[str, str]) -> str:
-    entries = []
-    for key, value in metadata.items():
-        name = key if _PLAIN_NAME.fullmatch(key) else _escaped(key)
-        if 0 < len(name) <= _NAME_CHARS_MAX:
-            entries.append(f"<{name}>{text_xml(value)}</{name}>")
-    return "".join(entries)
+    return "".join(
+        f"<{name}>{text_xml(value)}</{name}>"
+        for key, value in metadata.items()
+        if 0 < len(name := _escaped(key)) <= _NAME_CHARS_MAX
+    )
 
 
 def text_xml(text: str) -> str:
