@@ -83,9 +83,8 @@ class WebUi(AuthenticatedApi):
             case UiApiError():
                 problem = error
             case ValidationError():
-                text = str(error)
                 problem = UiApiError(
-                    HTTPStatus.BAD_REQUEST, "invalid", text, "Correct the request."
+                    HTTPStatus.BAD_REQUEST, "invalid", str(error), "Correct the request."
                 )
             case BodyTooLargeError():
                 problem = UiApiError(

@@ -261,15 +261,13 @@ def _conditions(req: ApiRequest) -> list[Compare]:
             reject(f"invalid If-None-Match {text!r:.60}: only * is supported")
         compares.append(Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=0))
     text = headers.get("If-Match")
-    if text is None:
-        return compares
-    if text.strip() == "*":
+    if text is not None and text.strip() == "*":
         compares.append(Compare(key=key, target=Compare.VERSION, result=Compare.GREATER, version=0))
-        return compares
-    revision = parse_unsigned(text.strip().removeprefix("W/").strip('"'), digits=18)
-    if revision is None:
-        reject(f'invalid If-Match {text!r:.60}: expected a revision such as "42"')
-    compares.append(
-        Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
-    )
+    elif text is not None:
+        revision = parse_unsigned(text.strip().removeprefix("W/").strip('"'), digits=18)
+        if revision is None:
+            reject(f'invalid If-Match {text!r:.60}: expected a revision such as "42"')
+        compares.append(
+            Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
+        )
     return compares

@@ -109,8 +109,7 @@ class RegistrationHandlers(HandlerGroup):
         name = req.instance()
         permit_key(self._node, instance_key(name))
         last = (await self._registry.deregister(name, req.text("reason"))).last
-        is_instance = last is not None and last.instance is not None
-        instance_json = representations.entry(last) if last is not None and is_instance else None
+        instance_json = representations.entry(last) if last and last.instance else None
         return respond({"existed": last is not None, "instance": instance_json})
 
     async def set_status(self, req: ApiRequest) -> web.StreamResponse:

@@ -27,9 +27,11 @@ from kvstore.registry.interface import may_read
 Value = str | int | bool | bytes
 T = TypeVar("T")
 
-_TRUE: Final = frozenset(("true", "1", "yes", "on", ""))
+_FLAGS: Final = {
+    **dict.fromkeys(("true", "1", "yes", "on", ""), True),
+    **dict.fromkeys(("false", "0", "no", "off"), False),
+}
 """A parameter without a value, such as `?cluster`, is true."""
-_FALSE: Final = frozenset(("false", "0", "no", "off"))
 BASE: Final = "/api/v1"
 
 
@@ -242,9 +244,9 @@ def _value(param: Param, text: str) -> Value:
         return text
     stripped = text.strip()
     if isinstance(param.default, bool):
-        if stripped.lower() not in _TRUE and stripped.lower() not in _FALSE:
+        if stripped.lower() not in _FLAGS:
             reject(f"invalid {param.name} {text!r:.60}: expected true or false")
-        return stripped.lower() in _TRUE
+        return _FLAGS[stripped.lower()]
     number = parse_unsigned(stripped)
     if number is None:
         reject(f"invalid {param.name} {text!r:.60}: expected a non-negative integer")

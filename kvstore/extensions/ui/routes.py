@@ -10,7 +10,6 @@ from kvstore.extensions.ui.request import ANY_NAMESPACE, ApiRoute, Param
 
 _NAMESPACE: Final = Param("namespace", "Namespace of the service.", "default", form=schemas.LABEL)
 _AFTER: Final = Param("after", "Pagination cursor: the `next` value of the previous response.")
-_KEYS_AFTER: Final = _AFTER._replace(form=schemas.CURSOR)
 _PRESERVE: Final = Param(
     "preserve",
     "Change nothing else: keep the lease and Consul's flags, and reject a key of ZooKeeper's tree.",
@@ -26,7 +25,10 @@ _IF_NONE_MATCH: Final = Param(
     "If-None-Match", "Set to * to write the key only if it does not exist.", choices=("*",)
 )
 
-_SERVICES: Final = (
+EXTENSION_HANDLERS: Final = [each for group in declared("api_handlers") for each in group]
+"""The `HandlerGroup` classes of other extensions."""
+
+ROUTES: Final[tuple[ApiRoute, ...]] = (
     ApiRoute(
         "overview",
         "GET",
@@ -122,8 +124,6 @@ _SERVICES: Final = (
         ),
         other_types=("text/plain",),
     ),
-)
-_INSTANCES: Final = (
     ApiRoute(
         "register",
         "POST",
@@ -169,8 +169,6 @@ _INSTANCES: Final = (
         (_NAMESPACE,),
         body=schemas.STATUS,
     ),
-)
-_EVENTS: Final = (
     ApiRoute(
         "events",
         "GET",
@@ -196,8 +194,6 @@ _EVENTS: Final = (
         ),
         other_types=("text/event-stream",),
     ),
-)
-_KEYS: Final = (
     ApiRoute(
         "keys",
         "GET",
@@ -217,7 +213,7 @@ _KEYS: Final = (
                 limits.KEYS_DEFAULT,
                 limits.KEYS_MAX,
             ),
-            _KEYS_AFTER,
+            _AFTER._replace(form=schemas.CURSOR),
         ),
     ),
     ApiRoute(
@@ -269,8 +265,7 @@ _KEYS: Final = (
         (_PRESERVE,),
         (_IF_MATCH,),
     ),
-)
-_CLUSTER: Final = (
+    *(route for each in EXTENSION_HANDLERS for route in each.routes),
     ApiRoute(
         "cluster",
         "GET",
@@ -304,11 +299,5 @@ _CLUSTER: Final = (
         is_open=True,
     ),
 )
-
-EXTENSION_HANDLERS: Final = [each for group in declared("api_handlers") for each in group]
-"""The `HandlerGroup` classes of other extensions."""
-_EXTENSIONS: Final[list[ApiRoute]] = [route for each in EXTENSION_HANDLERS for route in each.routes]
-
-ROUTES: Final = (*_SERVICES, *_INSTANCES, *_EVENTS, *_KEYS, *_EXTENSIONS, *_CLUSTER)
 """All routes, with paths relative to BASE. {key} matches the rest of the path, including
 slashes."""

@@ -118,9 +118,13 @@ _CLUSTER_STATUS: Final = object_of(
     id=_STRING, healthy=FLAG, leader=_STRING, member=_STRING, members=list_of(_ref("Member"))
 )
 AT_REVISION: Final = object_of(revision=_NUMBER)
-_KEY_NAME: Final = object_of(key=_STRING, path=_STRING)
-_KEY: Final = with_fields(
-    _KEY_NAME, create_revision=_NUMBER, mod_revision=_NUMBER, version=_NUMBER, lease=_STRING
+_KEY: Final = object_of(
+    key=_STRING,
+    path=_STRING,
+    create_revision=_NUMBER,
+    mod_revision=_NUMBER,
+    version=_NUMBER,
+    lease=_STRING,
 )
 _VALUE: Final = with_fields(
     _KEY, value={"type": "string", "contentEncoding": "base64"}, text=_or_null(_STRING)

@@ -143,7 +143,6 @@ class ServiceList:
             self._subscription = None
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-            self._idle_timer = None
         self._rows, self._lists, self._dirty = {}, {}, None
 
     # ---- refreshing ------------------------------------------------------------------------
@@ -244,15 +243,14 @@ async def _build_row(
         if summary is None:
             continue
         counts[summary.status] += 1
-        if summary.version:
-            versions[summary.version] += 1
-        if summary.zone:
-            zones[summary.zone] += 1
+        versions[summary.version] += 1
+        zones[summary.zone] += 1
         if summary.tags:
             tags.update(dict.fromkeys(summary.tags))
         stale += summary.stale
         if summary.status in ROUTABLE:
             healthy.append(summary)
+    del versions[""], zones[""]
     health = HEALTHY
     if not healthy:
         health = FAILING

@@ -96,12 +96,11 @@ class ServiceHandlers(HandlerGroup):
         explanation = await self._registry.explain(name)
         permit(self._authenticator, name.of)
         entry = explanation.entry
-        is_instance = entry is not None and entry.instance is not None
         return respond(
             {
                 "revision": self._registry.catalog.revision,
                 "instance": {**representations.entry(entry), "routable": explanation.routable}
-                if entry is not None and is_instance
+                if entry is not None and entry.instance is not None
                 else None,
                 **representations.explanation(explanation),
                 "recent": [representations.history_event(each) for each in explanation.recent],

@@ -56,9 +56,7 @@ def _is_local(request: web.Request) -> bool:
         return False
     if not _is_loopback(name_of(request.headers.get("Host", "").lower())):
         return False
-    if request.transport is None:
-        return False
-    peer = request.transport.get_extra_info("peername")
+    peer = None if request.transport is None else request.transport.get_extra_info("peername")
     if isinstance(peer, tuple):
         return _is_loopback(str(peer[0]))
     # A Unix socket client has an empty peer name. None means that the client has already

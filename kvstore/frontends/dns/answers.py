@@ -24,9 +24,7 @@ from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
 from kvstore.frontends.dns import records
-from kvstore.frontends.dns.dependencies import (
-    Dependency,
-)
+from kvstore.frontends.dns.dependencies import Dependency
 from kvstore.frontends.dns.limits import (
     ANSWER_INSTANCES_MAX,
     NAME_BYTES_MAX,
@@ -218,7 +216,9 @@ class AnswerBuilder:
         if parsed.is_awaited:
             return 0
         service = self.services.service(parsed.service) if parsed.service else None
-        if service is not None and (is_draining(service) or not _has_routable(service)):
+        if service is not None and (
+            is_draining(service) or not any(each.routable for each in service.instances())
+        ):
             return 0
         return min(self.settings.ttl_s, NEGATIVE_TTL_S_MAX)
 
@@ -282,11 +282,7 @@ class AnswerBuilder:
 
     def ttl_s(self, instances: Iterable[Instance]) -> int:
         """Returns the TTL of an answer with these instances."""
-        ttl_s = self.settings.ttl_s
-        for instance in instances:
-            if instance.ttl_s and instance.ttl_s // 3 < ttl_s:
-                ttl_s = instance.ttl_s // 3
-        return ttl_s
+        return min([self.settings.ttl_s, *[each.ttl_s // 3 for each in instances if each.ttl_s]])
 
     def add_addresses(
         self, answer: DnsAnswer, found: InstanceSelection, zone: Zone, owner: bytes, kind: int
@@ -385,13 +381,10 @@ class AnswerBuilder:
         return [], (each for each in self.candidates(packed) if each.routable)
 
     def _reverse(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
-        ttl_s = self.settings.ttl_s
-        targets, instances = self.at_address(parsed.address)
-        for instance in instances:
-            if packed_address(instance.address) == parsed.address:
-                targets.append(self.instance_name(instance, parsed.address))
-                if instance.ttl_s:
-                    ttl_s = min(ttl_s, instance.ttl_s // 3)
+        targets, candidates = self.at_address(parsed.address)
+        instances = [each for each in candidates if packed_address(each.address) == parsed.address]
+        targets += [self.instance_name(each, parsed.address) for each in instances]
+        ttl_s = self.ttl_s(instances)
         distinct = dict.fromkeys(targets)
         add_records(answer, kind, [Record(owner, PTR, ttl_s, each) for each in distinct])
         return bool(targets)
@@ -431,10 +424,6 @@ def is_draining(service: Instances) -> bool:
     return any(each.status is Status.DRAINING for each in service.instances())
 
 
-def _has_routable(service: Instances) -> bool:
-    return any(each.routable for each in service.instances())
-
-
 def _predicate(parsed: ParsedName, service: Instances) -> Callable[[Instance], bool]:
     """Returns a predicate for the instances that a name selects."""
     detail = parsed.detail
@@ -465,10 +454,8 @@ def summary_txt(instance: Instance) -> list[str]:
     if instance.port:
         fields.append(f"port={instance.port}")
     fields.append(f"status={instance.status}")
-    for name in ("version", "zone", "region"):
-        value = getattr(instance, name)
-        if value:
-            fields.append(f"{name}={value}")
+    optional = {"version": instance.version, "zone": instance.zone, "region": instance.region}
+    fields += [f"{name}={value}" for name, value in optional.items() if value]
     if instance.stale:
         fields.append("stale=true")
     return fields

@@ -70,11 +70,10 @@ class ReverseIndex:
 
     def _discard(self, name: InstanceName, keys: Iterable[IndexKey]) -> None:
         for key in keys:
-            names = self._names.get(key)
-            if names is not None:
-                names.discard(name)
-                if not names:
-                    del self._names[key]
+            names = self._names.get(key, set())
+            names.discard(name)
+            if not names:
+                self._names.pop(key, None)
 
     def _rebuild(self) -> None:
         self._generation += 1

@@ -46,7 +46,7 @@ class TcpEndpoint:
         self.connections: dict[TcpConnection, None] = {}
         """Open connections, ordered from least to most recently active."""
         self._idle_s = idle_s
-        self._connections_max = connections_max
+        self.connections_max = connections_max
         self._listener: ConnectionListener | None = None
         self._sweep: asyncio.TimerHandle | None = None
 
@@ -70,10 +70,6 @@ class TcpEndpoint:
             connection.abort()
         # The transports need one event loop iteration to finish closing.
         await asyncio.sleep(0)
-
-    def has_capacity(self) -> bool:
-        """Returns whether another connection can be accepted."""
-        return len(self.connections) < self._connections_max
 
     def _close_idle(self) -> None:
         loop = asyncio.get_running_loop()
@@ -107,7 +103,7 @@ class TcpConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         name = transport.get_extra_info("peername")
         self._client = str(name[0]) if name else ""
-        if not self._endpoint.has_capacity():
+        if len(self._endpoint.connections) >= self._endpoint.connections_max:
             self._endpoint.counts.drops["connections"] += 1
             self._transport.abort()
             return

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
-from types import MappingProxyType
 
 from aiohttp import web
 
@@ -20,7 +19,6 @@ from kvstore.frontends.http.bodies import BODY_TIMEOUT, body_chunks, read_body
 from kvstore.frontends.http.time_slicing import TimeSlice
 
 _METADATA_PREFIX = "grpc-metadata-"
-_NO_METADATA: Mapping[str, str | bytes] = MappingProxyType({})
 
 
 def caller_of(request: web.Request) -> CallerInfo:
@@ -39,7 +37,7 @@ def caller_of(request: web.Request) -> CallerInfo:
                 text = f"invalid grpc-timeout: {value[:20]}"
                 raise EtcdError(Code.INVALID_ARGUMENT, text)
     peer = "" if request.transport is None else peer_name(request.transport)
-    return CallerInfo(metadata or _NO_METADATA, peer, timeout_s)
+    return CallerInfo(metadata, peer, timeout_s)
 
 
 class BodyReader:

@@ -232,17 +232,13 @@ def make_starting_app(
     app.router.add_get("/livez/{check}", live)
     app.router.add_get("/health", health)
     if node is not None:
-        app.router.add_get("/metrics", _metrics_handler(node))
+        exposition = Exposition()
+        collectors = (node.status.metrics.registry, NodeCollector(node), OsCollector())
+
+        async def metrics(request: web.Request) -> web.Response:
+            families = (family for collector in collectors for family in collector.collect())
+            return exposition.respond(request, families)
+
+        app.router.add_get("/metrics", metrics)
     app.router.add_route("*", "/{path:.*}", not_ready)
     return app
-
-
-def _metrics_handler(node: Node) -> Handler:
-    exposition = Exposition()
-    collectors = (node.status.metrics.registry, NodeCollector(node), OsCollector())
-
-    async def metrics(request: web.Request) -> web.Response:
-        families = (family for collector in collectors for family in collector.collect())
-        return exposition.respond(request, families)
-
-    return metrics

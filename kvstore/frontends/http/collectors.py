@@ -134,11 +134,7 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
 )
 
 
-class _LazyCollector(Collector):
-    """A collector that is not scraped when it is registered."""
-
-
-class NodeCollector(_LazyCollector):
+class NodeCollector(Collector):
     """Exports the member's state, using etcd's metric names where they exist."""
 
     def __init__(self, node: Node) -> None:
@@ -211,7 +207,7 @@ class NodeCollector(_LazyCollector):
             yield family
 
 
-class HealthCollector(_LazyCollector):
+class HealthCollector(Collector):
     """Exports /health results. etcd's names lack the `_total` suffix that the library adds to
     counters."""
 
@@ -236,7 +232,7 @@ class HealthCollector(_LazyCollector):
             yield family
 
 
-class OsCollector(_LazyCollector):
+class OsCollector(Collector):
     """Exports file descriptor usage and its limit."""
 
     def collect(self) -> Iterator[Metric]:
@@ -247,7 +243,7 @@ class OsCollector(_LazyCollector):
         )
 
 
-class PortsCollector(_LazyCollector):
+class PortsCollector(Collector):
     """Exports client connections and fast path responses by listener type, and unsent responses."""
 
     def collect(self) -> Iterator[Metric]:

@@ -58,7 +58,8 @@ class OriginPolicy:
         if listed and ("*" in self._listed or (origin or "").lower() in self._listed):
             return None
         host = headers.get("Host", "").lower()
-        if site not in ("none", "same-origin") or _host_of(origin, host) != host:
+        origin_host = host if origin is None else origin.lower().partition("://")[2]
+        if site not in ("none", "same-origin") or origin_host != host:
             return (
                 "cross-origin write request denied",
                 (
@@ -69,7 +70,8 @@ class OriginPolicy:
         if self._requires_credentials():
             return None  # browsers send credentials only to the host name that issued them
         name = name_of(host)
-        if not (request.secure or address_of(name) is not None or self._is_own_name(name)):
+        is_own = name in self._names or name.endswith(f".{LOCAL_NAME}")
+        if not (request.secure or address_of(name) is not None or is_own):
             return (
                 f"write request denied: {name!r:.80} is not a known host name of this member",
                 "Open the web UI by IP address, or add the host name to --host-whitelist.",
@@ -83,9 +85,6 @@ class OriginPolicy:
 
     def _requires_credentials(self) -> bool:
         return self._authenticator.enabled
-
-    def _is_own_name(self, name: str) -> bool:
-        return name in self._names or name.endswith(f".{LOCAL_NAME}")
 
 
 def host_check(allowed: Collection[str]) -> Middleware:
@@ -105,11 +104,6 @@ def host_check(allowed: Collection[str]) -> Middleware:
         )
 
     return check
-
-
-def _host_of(origin: str | None, host: str) -> str:
-    """Returns the host and port of the request's origin."""
-    return host if origin is None else origin.lower().partition("://")[2]
 
 
 def name_of(host: str) -> str:

@@ -14,8 +14,8 @@ TIME_SLICE_S: Final = 0.002
 
 
 class TimeSlice:
-    """One time slice of a long computation. At each safe point, write `if turn.due: await
-    turn.pause()`."""
+    """One time slice of a long computation. At each safe point, call `yield_to_loop` if it has
+    `expired`."""
 
     def __init__(self) -> None:
         self.restart()

@@ -91,11 +91,9 @@ class WebSocketLimiter:
         wide = _LENGTHS.get(short, 0)
         if len(head) < 2 + wide:
             return False
-        self._remaining = int.from_bytes(head[2:], "big") if wide else short
-        self._remaining += (
-            4 if head[1] & 0x80 else 0
-        )  # treat the masking key as part of the payload
-        self._length = self._remaining
+        length = int.from_bytes(head[2:], "big") if wide else short
+        # Treat the masking key as part of the payload.
+        self._length = self._remaining = length + (4 if head[1] & 0x80 else 0)
         return True
 
     def _frame_ended(self) -> None:
