@@ -12,14 +12,15 @@ from typing import Any, Final
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
-from kvstore.extensions.eureka.model import AMAZON_CLASS, DEFAULT_CLASS, MalformedRecordError
+from kvstore.extensions.eureka.model import DEFAULT_CLASS, MalformedRecordError
 
 XML_DEPTH_MAX: Final = 8
 XML_ELEMENTS_MAX: Final = 4_096
+_NAME_CHARS_MAX: Final = 1_000
+"""Java's parser rejects a document with a longer element name, so such metadata is omitted."""
 
 _ENTITIES: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\r": "&#13;"}
 _NOT_TEXT: Final = re.compile('[&<>"\r\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]')
-_PLAIN_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9.-]*")
 _NOT_IN_NAMES: Final = re.compile(r"^[^A-Za-z]|[^A-Za-z0-9.-]")
 _ESCAPED: Final = re.compile(r"__|_-|(?:_\.[0-9a-fA-F]{4})+")
 
@@ -35,15 +36,18 @@ def read_xml(body: bytes) -> dict[str, Any]:
     record: dict[str, Any] = {}
     for field in root:
         match field.tag:
-            case "port":
-                is_open = field.get("enabled", "").strip().lower() != "false"
-                record[field.tag] = {"$": field.text, "@enabled": is_open}
-            case "securePort":
-                # Unlike `port`, this one is disabled by default.
-                is_open = field.get("enabled", "").strip().lower() == "true"
+            case "port" | "securePort":
+                enabled = field.get("enabled", "").strip().lower()
+                # Only `port` is enabled by default.
+                is_open = enabled != "false" if field.tag == "port" else enabled == "true"
                 record[field.tag] = {"$": field.text, "@enabled": is_open}
             case "dataCenterInfo":
-                record[field.tag] = _data_center(field)
+                center = {
+                    each.tag: _metadata(each) if each.tag == "metadata" else each.text
+                    for each in field
+                }
+                # The class is optional in XML, and `from_eureka` derives it.
+                record[field.tag] = {"@class": DEFAULT_CLASS, **center}
             case "leaseInfo":
                 record[field.tag] = {each.tag: each.text for each in field}
             case "metadata":
@@ -51,16 +55,6 @@ def read_xml(body: bytes) -> dict[str, Any]:
             case _:
                 record[field.tag] = field.text
     return record
-
-
-def _data_center(field: Element) -> dict[str, Any]:
-    """Parses `dataCenterInfo`. In XML the class is optional, because the name implies it."""
-    is_amazon = field.findtext("name", "").strip().lower() == "amazon"
-    center: dict[str, Any] = {"@class": AMAZON_CLASS if is_amazon else DEFAULT_CLASS}
-    center |= {f"@{name}": value for name, value in field.items()}
-    for each in field:
-        center[each.tag] = _metadata(each) if each.tag == "metadata" else each.text
-    return center
 
 
 def _metadata(field: Element) -> dict[str, str]:
@@ -119,7 +113,7 @@ def _fields(record: Mapping[str, Any]) -> Iterator[str]:
             case "dataCenterInfo":
                 metadata = value.get("metadata")
                 more = f"<metadata>{_entries(metadata)}</metadata>" if metadata else ""
-                kind = text_xml(value["@class"])
+                kind = value["@class"]
                 yield f'<{name} class="{kind}"><name>{value["name"]}</name>{more}</{name}>'
             case "leaseInfo":
                 entries = "".join(f"<{key}>{number}</{key}>" for key, number in value.items())
@@ -133,12 +127,11 @@ def _fields(record: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _entries(metadata: Mapping[str, str]) -> str:
-    entries = []
-    for key, value in metadata.items():
-        name = key if _PLAIN_NAME.fullmatch(key) else _escaped(key)
-        if name:
-            entries.append(f"<{name}>{text_xml(value)}</{name}>")
-    return "".join(entries)
+    return "".join(
+        f"<{name}>{text_xml(value)}</{name}>"
+        for key, value in metadata.items()
+        if 0 < len(name := _escaped(key)) <= _NAME_CHARS_MAX
+    )
 
 
 def text_xml(text: str) -> str:
