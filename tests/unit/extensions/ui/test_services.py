@@ -226,7 +226,6 @@ async def test_instance_that_is_sent_back_keeps_the_data_of_other_apis(tmp_path:
 async def test_settings_in_a_registration_are_applied_or_rejected(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         rejected: tuple[dict[str, Any], ...] = (
-            {"ttl_s": 0},
             {"check": {"tcp": "h:1"}},
             {"override": "DRAINING"},
             {"lease": "7"},
@@ -234,5 +233,6 @@ async def test_settings_in_a_registration_are_applied_or_rejected(tmp_path: Path
         )
         for fields in rejected:
             assert next(iter(fields)) in (await register(opened, "p1", 400, **fields))["message"]
+        assert (await register(opened, "p0", ttl_s=0))["instance"]["ttl_s"] == 10
         body = await register(opened, "p1", status="STARTING", ttl_s=0, lasting=True)
         assert body["instance"]["status"] == "STARTING"
