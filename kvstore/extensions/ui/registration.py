@@ -153,10 +153,12 @@ def _pop_persistent(body: dict[str, Any]) -> bool:
     Responses have no `lasting`: a persistent instance has a TTL of 0 and no lease. In a new
     instance, 0 selects the default TTL, as in gRPC.
     """
-    has_no_ttl = body.get("ttl_s") == 0
-    persistent = body.pop("lasting", has_no_ttl and _was_read(body) and not body.get("lease"))
+    has_no_ttl = body.get("ttl_s") == 0 and _was_read(body)
+    persistent = body.pop("lasting", has_no_ttl and not body.get("lease"))
     if type(persistent) is not bool:
         reject("`lasting` must be true or false")
+    if has_no_ttl and not persistent:
+        reject("invalid ttl_s 0: must be at least 1", 'For no heartbeats, send "lasting": true.')
     return persistent
 
 
