@@ -150,3 +150,11 @@ def test_the_limit_does_not_apply_to_other_routes(site: Site, uploads: Uploads) 
     limited = route("limited", {"uri": {"prefix": "/limited"}}, to="files", max_body="10")
     site.apply(limited, route("files", EVERYTHING, to="files"))
     assert upload(site, "/other", 4_000, 1_000, uploads.started["/other"]) == 200
+
+
+@pytest.mark.parametrize("kind", ["application/grpc-x", "application/grpc-web"])
+def test_a_content_type_does_not_lift_the_limit(site: Site, kind: str) -> None:
+    site.apply(route("files", EVERYTHING, to="files", max_body="1000"))
+    headers = {"content-type": kind}
+    sizes = (1_001, 1_000)
+    assert [site.status(headers, body=iter([b"x" * size])) for size in sizes] == [413, 200]

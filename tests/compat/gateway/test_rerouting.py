@@ -140,3 +140,92 @@ def test_a_listener_without_a_filter_for_a_provider_denies(site: Site) -> None:
     translation = site.translation(route("all", {"uri": {"prefix": "/"}}), custom("a"), second)
     site.publish(Edited(translation, ResourceType.LISTENER, with_one_slot))
     assert (site.status(path="/one"), site.status(path="/both")) == (200, 403)
+
+
+def test_a_key_is_checked_for_the_selected_destination(site: Site) -> None:
+    def checked_and_called(**weights: int) -> set[tuple[str, str]]:
+        targets = [{"destination": {"host": to}, "weight": it} for to, it in weights.items()]
+        spec = {"hosts": ["shop.test"], "gateways": ["shop"], "http": [{"route": targets}]}
+        site.apply(resource("VirtualService", "split", spec, open="false"))
+        found = set()
+        for _ in range(40):
+            assert site.status({"x-api-key": "good"}) == 200
+            service = site.gateway.keys.requests[-1].context_extensions["service"]
+            found.add((service, *site.called()))
+        return found
+
+    assert checked_and_called(a=0, b=100) == {("shop/b", "b")}
+    assert checked_and_called(a=50, b=50) == {("shop/a", "a"), ("shop/b", "b")}
+
+
+ADMIN = {"exact": "admin.shop.test"}
+SPELLINGS: dict[str, tuple[Any, str, dict[str, int]]] = {
+    # the match, whether its route is open, and the status for each host, path or `x-role` header
+    "host": (
+        {"authority": ADMIN},
+        "false",
+        {"admin.shop.test": 401, "ADMIN.shop.test": 403, "admin.shop.test:80": 403}
+        | {"www.shop.test": 200, "WWW.shop.test:80": 200, "xadmin.shop.test": 200},
+    ),
+    "host expression": (
+        {"authority": {"regex": r"^admin[0-9]\.shop\.test$"}},
+        "false",
+        {"admin1.shop.test": 401, "Admin1.shop.test:80": 403, "admin.shop.test:80": 200},
+    ),
+    "open host": (
+        {"authority": ADMIN},
+        "true",
+        {"admin.shop.test": 200, "ADMIN.shop.test:80": 401},
+    ),
+    "negated host": (
+        {"withoutHeaders": {":authority": ADMIN}},
+        "true",
+        {"admin.shop.test": 401, "ADMIN.shop.test": 403, "WWW.shop.test:80": 200},
+    ),
+    "query": (
+        {"queryParams": {"admin": {"exact": "1"}}},
+        "false",
+        {"/?admin=1": 401, "/?admin=%31": 403, "/?%61dmin=1": 403, "/?admin=0&admin=1": 403}
+        | {"/?admin=0&admin=10": 200, "/?admin=a%20b&q=%31": 200, "/?xadmin=1": 200},
+    ),
+    "query expression": (
+        {"queryParams": {"admin": {"regex": "^(1|yes)$"}}},
+        "false",
+        {"/?admin=yes": 401, "/?admin=%79es": 403, "/?admin&admin=1": 403, "/?admin=0&q=%31": 200},
+    ),
+    "present parameter": (
+        {"queryParams": {"admin": {}}},
+        "false",
+        {"/?admin": 401, "/?%61dmin": 403, "/?%61dmin=x": 403, "/?administrator=1": 200},
+    ),
+    "open query": (
+        {"queryParams": {"view": {"exact": "all"}}},
+        "true",
+        {"/?view=all&a=1&a=2&viewer=1": 200, "/?view=all&%76iew=x": 403, "/?view=%61ll": 401},
+    ),
+    "header": (
+        {"headers": {"x-role": {"exact": "admin"}}},
+        "false",
+        {"admin": 401, "user,admin": 403, "user,administrator": 200},
+    ),
+}
+
+
+@pytest.mark.parametrize("case", SPELLINGS)
+def test_another_spelling_does_not_skip_the_key_check(site: Site, case: str) -> None:
+    match, is_open, expected = SPELLINGS[case]
+
+    def apply(others_are_open: str) -> None:
+        first = route("first", match, "*.shop.test", open=is_open)
+        others = route("others", {"uri": {"prefix": "/"}}, "*.shop.test", open=others_are_open)
+        site.apply(first, others)
+
+    def send(text: str) -> int:
+        if text.startswith("/"):
+            return site.status({"host": "www.shop.test"}, text)
+        return site.status({"host": "www.shop.test", "host" if "." in text else "x-role": text})
+
+    apply("true" if is_open == "false" else "false")
+    assert {each: send(each) for each in expected} == expected
+    apply(is_open)
+    assert set(map(send, expected)) == {200 if is_open == "true" else 401}

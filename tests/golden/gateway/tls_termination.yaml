@@ -706,11 +706,6 @@ gateway:
                 - name: upgrade
                   present_match: true
                   invert_match: true
-                - name: content-type
-                  invert_match: true
-                  string_match:
-                    prefix: application/grpc
-                  treat_missing_header_as_empty: true
             route:
               cluster: outbound|8080|v2|payment.shop
               timeout: 0s
@@ -827,11 +822,6 @@ gateway:
                 - name: upgrade
                   present_match: true
                   invert_match: true
-                - name: content-type
-                  invert_match: true
-                  string_match:
-                    prefix: application/grpc
-                  treat_missing_header_as_empty: true
             route:
               cluster: outbound|8080|v1|payment.shop
               timeout: 5s

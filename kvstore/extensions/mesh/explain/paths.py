@@ -1,18 +1,18 @@
-"""Finds out whether a gateway's routes deny a request because its path is ambiguous."""
+"""Finds out whether a gateway's routes deny a request because it is ambiguous."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from urllib.parse import parse_qsl
 
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     PatternIndex,
     RouteEntry,
     ambiguous_for_host,
     ambiguous_for_prefix,
-    is_catch_all,
+    in_order,
     rewrite_probes,
 )
+from kvstore.extensions.mesh.envoy.gateway.spellings import with_guards
 from kvstore.extensions.mesh.explain.rules import Attributes, claim_values
 from kvstore.extensions.mesh.resources.common_types import StringMatch, is_match
 from kvstore.extensions.mesh.resources.routing import HttpMatch
@@ -31,10 +31,10 @@ def is_ambiguous_for_routes(
     path = seen.path or ""
     if any(is_match(each, path) for each in ambiguous_for_host(entries, is_gateway_open)):
         return True
-    selected = [(it, match) for it in entries for match in it.matches if _selects(match, seen)]
-    if not selected:
+    entry = next((it for it in in_order(entries) if _selects(it.matches[0], seen)), None)
+    if entry is None:
         return False
-    entry, match = min(selected, key=lambda each: is_catch_all(each[1]))
+    (match,) = entry.matches
     for regex, denied in rewrite_probes(entry.rewrite, match, patterns):
         template = re2.sub(r"(\\\\)|\\(\d)", lambda it: it[1] or rf"\g<{it[2]}>", regex.rewrite)
         if any(is_match(each, re2.sub(regex.match, template, path)) for each in denied):
@@ -42,10 +42,26 @@ def is_ambiguous_for_routes(
     return any(is_match(it, path) for it in ambiguous_for_prefix(entry.rewrite, match, patterns))
 
 
+def is_guarded(entries: Sequence[RouteEntry], is_gateway_open: bool, seen: Attributes) -> bool:
+    """Whether the routes of a host deny a request's spelling of its host, query or headers."""
+    headers = seen.headers or {}
+    for guards, entry in with_guards(entries, is_gateway_open):
+        for match, conditions in guards:
+            if _selects(match, seen) and all(
+                name in headers and is_match(it.regex, headers[name]) for name, it in conditions
+            ):
+                return True
+        if _selects(entry.matches[0], seen):
+            break
+    return False
+
+
 def _selects(match: HttpMatch, seen: Attributes) -> bool:
     """Whether a request matches a route. The scheme is not known, and always matches."""
     headers = seen.headers or {}
-    query = dict(parse_qsl(headers[":path"].partition("?")[2], keep_blank_values=True)[::-1])
+    parameters = headers[":path"].partition("?")[2].split("&")
+    # Envoy takes the first value, and does not decode it.
+    query = dict(each.partition("=")[::2] for each in reversed(parameters))
     case = "(?i)" if match.ignore_uri_case else ""
     conditions: Sequence[tuple[StringMatch | None, Sequence[str | None], bool]] = (
         (match.method, [headers[":method"]], True),

@@ -42,6 +42,7 @@ PATTERN_CACHE_SIZE: Final = 8_192
 _PATTERN_STEPS_MAX: Final = REGEX_STEPS_MAX // 4
 """Program size above which a pattern counts as one that checks every segment. The rest of Envoy's
 limit is for the expression around it."""
+_ANCHORS: Final = ("^", "$", r"\A", r"\z")
 _DENIALS: Final = range(400, 500)
 _NEXT_SEGMENT: Final = r"(?a)^\\?/((?:(?:[\w-]|\\[.-]|\([\w|-]+\))(?![?*{]))*)"
 """Matches a slash at the start of a regular expression, and the words that must follow it."""
@@ -51,6 +52,16 @@ at the end of the path."""
 
 PatternIndex: TypeAlias = dict[str, list[StringMatch]]
 """Path patterns by each prefix of their `_letters`, and by all of them followed by `$`."""
+
+
+class RouteChecks(NamedTuple):
+    """The checks of a route. Each is false if the route does not have it."""
+
+    requires_key: bool
+    rate_limit_owner: object
+    body_bytes_max: int
+    claims: Sequence[object]
+    rejects: bool
 
 
 class RouteEntry(NamedTuple):
@@ -89,27 +100,27 @@ class RouteEntry(NamedTuple):
         is_open = self.route.name in self.annotations.open_routes or self.annotations.is_open
         return not (is_gateway_open if is_open is None else is_open)
 
+    def checks(self, is_gateway_open: bool) -> RouteChecks:
+        """Returns what this route checks."""
+        annotations, response = self.annotations, self.route.direct_response
+        is_limited = annotations.limit or annotations.limit_by_address
+        claims = ((each.claims, each.without_claims) for each in self.route.match)
+        return RouteChecks(
+            self.requires_key(is_gateway_open),
+            (annotations.owner or self.resource.key) if is_limited else None,
+            annotations.body_bytes_max,
+            [each for each in claims if any(each)],
+            bool(response and response.status in _DENIALS),
+        )
+
 
 def is_split(entries: Sequence[RouteEntry], is_gateway_open: bool) -> bool:
-    """Returns whether the routes of a host match on paths and differ in their checks: API keys,
-    rate limits, body limits, token claims, or the rejection of certain paths."""
+    """Returns whether the routes of a host match on paths and differ in their checks. A rejection
+    counts only if it applies to certain paths."""
     checks = [
-        (
-            each.requires_key(is_gateway_open),
-            (each.annotations.limit or each.annotations.limit_by_address)
-            and (each.annotations.owner or each.resource.key),
-            each.annotations.body_bytes_max,
-            [
-                (it.claims, it.without_claims)
-                for it in each.route.match
-                if it.claims or it.without_claims
-            ],
-            bool(
-                each.paths
-                and (response := each.route.direct_response)
-                and response.status in _DENIALS
-            ),
-        )
+        each.checks(is_gateway_open)
+        if each.paths
+        else each.checks(is_gateway_open)._replace(rejects=False)
         for each in entries
     ]
     return any(each.paths for each in entries) and any(each != checks[0] for each in checks)
@@ -312,6 +323,14 @@ def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
             yield "({})({})".format(*_halves(tokens, at))
 
 
+def enclosed(before: str, regex: str, after: str) -> StringMatch:
+    """Returns a pattern for a match of `regex` between two other expressions, or for any value if
+    Envoy would reject that."""
+    inner = "".join("(?:)" if it in _ANCHORS else it for it in _tokens(regex))
+    found = f"{before}{inner}{after}"
+    return StringMatch(Match.REGEX, found if _is_within(found, REGEX_STEPS_MAX) else r"\C*")
+
+
 def _tokens(regex: str) -> list[str]:
     """Splits an RE2 expression, enclosed in group 0. Every capturing group opens with `(`."""
     plain = re.sub(r"\\Q(.*?)(?:\\E|$)|\\.", lambda it: re.escape(it[1] or "") or it[0], regex)
@@ -357,6 +376,20 @@ def is_catch_all(match: HttpMatch) -> bool:
     """Returns whether a match accepts every request. Its port and gateway have already been
     checked."""
     return replace(match, port=0, gateways=(), source_labels={}, source_namespace="").is_catch_all
+
+
+def in_order(entries: Iterable[RouteEntry]) -> list[RouteEntry]:
+    """Returns one entry per match, in evaluation order. The first catch-all is placed last and any
+    others are dropped, as are routes that follow one in the same resource."""
+    found: list[RouteEntry] = []
+    catch_alls: list[RouteEntry] = []
+    for entry in entries:
+        if catch_alls and catch_alls[-1].resource.key == entry.resource.key:
+            continue
+        for match in entry.matches:
+            single = RouteEntry(entry.resource, replace(entry.route, match=(match,)))
+            (catch_alls if is_catch_all(match) else found).append(single)
+    return found + catch_alls[:1]
 
 
 def longest_first(resources: Sequence[Sequence[HttpRoute]]) -> list[tuple[int, HttpRoute]]:

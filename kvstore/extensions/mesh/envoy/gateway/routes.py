@@ -40,7 +40,8 @@ from kvstore.extensions.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_rate_limits
 from kvstore.extensions.mesh.envoy.gateway.paths import normalize_route, rewrite_checks
-from kvstore.extensions.mesh.envoy.matching import header_match
+from kvstore.extensions.mesh.envoy.gateway.spellings import Guard, with_guards
+from kvstore.extensions.mesh.envoy.matching import header_match, route_match
 from kvstore.extensions.mesh.envoy.messages import Message
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, by_grpc
 from kvstore.extensions.mesh.envoy.principals import claim
@@ -54,7 +55,12 @@ from kvstore.extensions.mesh.policy.path_normalization import (
 )
 from kvstore.extensions.mesh.policy.precedence import virtual_service_of
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
-from kvstore.extensions.mesh.resources.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute
+from kvstore.extensions.mesh.resources.routing import (
+    DEFAULT_RETRIES,
+    HttpMatch,
+    HttpRoute,
+    weighted_targets,
+)
 
 MAINTENANCE_S: Final = 60
 """The `Retry-After` value for a service under maintenance."""
@@ -64,14 +70,9 @@ AMBIGUOUS_PATH: Final = "ambiguous_path"
 _UNKNOWN_LENGTH: Final = (
     HeaderMatcher(name="content-length", present_match=True, invert_match=True),
     HeaderMatcher(name="upgrade", present_match=True, invert_match=True),
-    HeaderMatcher(
-        name="content-type",
-        string_match=header_match("", StringMatch(Match.PREFIX, "application/grpc")).string_match,
-        invert_match=True,
-        treat_missing_header_as_empty=True,
-    ),
 )
-"""Matches non-streaming requests whose body length is unknown."""
+"""Matches requests whose body length is unknown, except for upgrades. gRPC calls have already taken
+an earlier route."""
 
 
 class GatewayRoutes:
@@ -95,42 +96,33 @@ class GatewayRoutes:
         return (*found, *map(by_grpc, found))
 
     def of(self, entries: Sequence[RouteEntry], domains: Sequence[str]) -> list[Route]:
-        """Builds routes in evaluation order. The first catch-all route is placed last and any
-        others are dropped, as are routes that follow one in the same resource."""
+        """Builds routes in evaluation order."""
         found = list(self._path_guards(entries))
-        rest: list[Route] = []
-        ended, parameter = b"", ""
+        has_catch_all, parameter = False, ""
         patterns = paths_for_host(entries, self._policy_paths, domains)
-        for entry in entries:
-            resource, annotations = entry.resource, entry.annotations
-            if resource.key == ended:
-                continue
-            for match, built in zip(entry.matches, self._builder.routes(entry.route), strict=True):
-                _match_claims(built, match)
-                self._certificates.add_to_route(resource, built)
-                checks = rewrite_checks(rewrite_probes(entry.rewrite, match, patterns))
-                finished = [*self._finished(entry, built, checks)]
-                for paths in ambiguous_for_prefix(entry.rewrite, match, patterns):
-                    guard = _ambiguous(built.match)
-                    guard.match.headers.append(
-                        header_match(":path", StringMatch(Match.REGEX, paths))
-                    )
-                    finished.insert(0, guard)
-                if annotations.key_parameter or annotations.key_header:
-                    parameter = annotations.key_parameter or parameter
-                    for each in finished:
-                        take_from_url(each, annotations.key_parameter, annotations.key_header)
-                if not is_catch_all(match):
-                    found += finished
-                    continue
-                ended = resource.key
-                if not rest:
-                    rest += finished
-        if parameter and not rest:
+        for guards, entry in with_guards(entries, self._is_open):
+            (match,), (built,) = entry.matches, self._builder.routes(entry.route)
+            _match_claims(built.match, match)
+            self._certificates.add_to_route(entry.resource, built)
+            checks = rewrite_checks(rewrite_probes(entry.rewrite, match, patterns))
+            finished = [*self._finished(entry, built, checks)]
+            for paths in ambiguous_for_prefix(entry.rewrite, match, patterns):
+                guard = _ambiguous(built.match)
+                guard.match.headers.append(header_match(":path", StringMatch(Match.REGEX, paths)))
+                finished.insert(0, guard)
+            finished = [*map(_guard_route, guards), *finished]
+            annotations = entry.annotations
+            if annotations.key_parameter or annotations.key_header:
+                parameter = annotations.key_parameter or parameter
+                for each in finished:
+                    take_from_url(each, annotations.key_parameter, annotations.key_header)
+            found += finished
+            has_catch_all = is_catch_all(match)
+        if parameter and not has_catch_all:
             # Without a route, the key would stay in the URL and appear in traces.
-            rest.append(no_route())
-            take_from_url(rest[0], parameter)
-        return found + rest
+            found.append(no_route())
+            take_from_url(found[-1], parameter)
+        return found
 
     def _path_guards(self, entries: Sequence[RouteEntry]) -> Iterator[Route]:
         """Builds a host's first routes, for the paths that could evade another route."""
@@ -149,9 +141,7 @@ class GatewayRoutes:
             return
         requires_key = entry.requires_key(self._is_open)
         if requires_key:
-            key_config = require_key(_service(entry.route), built.name or "default")
-            built.typed_per_filter_config[KEY_FILTER].CopyFrom(key_config)
-            built.request_headers_to_remove.append(KEY_HEADER)
+            self._require_key(built, entry.route)
         elif not self._is_open:
             require_no_key(built)
         if built.HasField("route"):
@@ -165,6 +155,20 @@ class GatewayRoutes:
             if annotations.body_bytes_max:
                 yield from _limits(built, annotations.body_bytes_max, checks)
         yield built
+
+    def _require_key(self, built: Route, route: HttpRoute) -> None:
+        """Requires an API key for the service that receives the request. Envoy selects a weighted
+        cluster together with the route, before the check."""
+        name = built.name or "default"
+        targets = weighted_targets(self._context.resolved(route).route or route.route)
+        services = [str(target.destination.host.service or "") for target, _ in targets]
+        clusters = built.route.weighted_clusters.clusters
+        for cluster, service in zip(clusters, services, strict=False):
+            cluster.typed_per_filter_config[KEY_FILTER].CopyFrom(require_key(service, name))
+        # A cluster without a service would inherit that of the route.
+        service = services[0] if services and not clusters else ""
+        built.typed_per_filter_config[KEY_FILTER].CopyFrom(require_key(service, name))
+        built.request_headers_to_remove.append(KEY_HEADER)
 
     def _maintenance_message(self, route: HttpRoute) -> str:
         """Returns the maintenance message if all of a route's destinations are under
@@ -207,18 +211,12 @@ def _for_grpc(built: Route) -> Route:
     return found
 
 
-def _service(route: HttpRoute) -> str:
-    """Returns the service for which an API key must be valid: that of the first target."""
-    service = route.route[0].destination.host.service if route.route else None
-    return str(service) if service else ""
-
-
-def _match_claims(built: Route, match: HttpMatch) -> None:
+def _match_claims(built: RouteMatch, match: HttpMatch) -> None:
     for claims, is_absent in ((match.claims, False), (match.without_claims, True)):
         for path, expected in claims.items():
             matcher = claim(path, expected).sourced_metadata.metadata_matcher
             matcher.invert = is_absent
-            built.match.dynamic_metadata.append(matcher)
+            built.dynamic_metadata.append(matcher)
 
 
 ANY_REQUEST: Final = RouteMatch(prefix="/")
@@ -288,6 +286,21 @@ def _ambiguous(match: RouteMatch) -> Route:
         AMBIGUOUS_PATH,
         "the path could select another route once it is normalized",
         "remove dot segments, path parameters, repeated slashes and unnecessary escapes",
+        match,
+    )
+
+
+def _guard_route(guard: Guard) -> Route:
+    """Builds a 403 route for an ambiguous host, query or header."""
+    match = route_match(guard.match)
+    _match_claims(match, guard.match)
+    match.headers.extend(header_match(name, pattern) for name, pattern in guard.headers)
+    return _error_route(
+        403,
+        "ambiguous_request",
+        "another spelling of the host, a parameter or a header selects a route with other checks",
+        "send the host as the route names it, and each parameter and header once, without "
+        "unnecessary escapes",
         match,
     )
 
