@@ -109,6 +109,8 @@ def test_lint(values: dict[str, Any]) -> None:
         ({"extraArgs": ["--force-new-cluster"]}, "extraArgs cannot contain"),
         ({"extraEnv": [{"name": "ETCD_FORCE_NEW_CLUSTER"}]}, "extraEnv cannot contain"),
         ({"extraEnv": [{"name": "KVSTORE_WAL_DIR"}]}, "extraEnv cannot contain"),
+        ({"extraEnv": [{"name": "KVSTORE_AUTO_COMPACTION_RETENTION"}]}, "has no effect"),
+        ({"extraEnv": [{"name": "ETCD_PEER_CLIENT_CERT_AUTH"}]}, "has no effect"),
         ({"agent": {"enabled": True}}, "nothing to synchronize"),
         ({"agent": {"register": ["*"]}}, "agent.enabled"),
         ({"enabled": False}, "condition: kvstore.enabled"),
@@ -454,7 +456,7 @@ def test_replacing_and_scaling_members(port: int, tmp_path: Path) -> None:
 def test_every_api_and_operation_with_authentication(port: int, tmp_path: Path) -> None:
     release = Release(port, "secured", tmp_path)
     password = 'two words: "$(POD)"'
-    release.create_secret("root", {"password": password + "\n"})
+    release.create_secret("root", {"password": f"\ufeff{password}\r\n"})
     values = {
         "replicas": 1,
         "auth": {"enabled": True, "rootPasswordSecret": "root"},

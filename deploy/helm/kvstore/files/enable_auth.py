@@ -7,15 +7,17 @@ import sys
 import time
 from pathlib import Path
 
+from kvstore.base.parsing.text_files import read_credential
 from kvstore.client import Client, KvError, LoginError, users
 
 ATTEMPTS = 60
 
 endpoint, password_file, *files = sys.argv[1:]
 tls = dict(zip(("ca", "cert", "key"), files, strict=False))
-password = Path(password_file).read_text().rstrip("\r\n")
-if not password:
-    sys.exit("cannot enable authentication: the password in auth.rootPasswordSecret is empty")
+try:
+    password = read_credential(Path(password_file))
+except ValueError as error:
+    sys.exit(f"cannot read the password in auth.rootPasswordSecret: {error}")
 
 
 def enable() -> None:
@@ -35,7 +37,8 @@ for _ in range(ATTEMPTS):
     except LoginError:
         sys.exit(
             "cannot log in as root: authentication is enabled with another password; put it into "
-            "auth.rootPasswordSecret, or change it with `kvstore user passwd root`"
+            "auth.rootPasswordSecret, or change it with `kvstore user passwd root`. A byte order "
+            "mark in the Secret is not part of the password"
         )
     except KvError as error:
         print(f"cannot enable authentication yet: {error}", file=sys.stderr)

@@ -32,6 +32,13 @@
 {{- if toString .name | regexMatch (printf "^(POD|(KVSTORE|ETCD)_%s)$" (upper $managed | replace "-" "_")) }}
 {{- fail (printf "extraEnv cannot contain %s: the chart manages each member's identity and storage" .name) }}
 {{- end }}
+{{- $variable := toString .name }}
+{{- range include "kvstore.memberFlags" $ | fromYamlArray }}
+{{- $flag := splitList "=" . | first }}
+{{- if regexMatch (printf "^(KVSTORE|ETCD)_%s$" (trimPrefix "--" $flag | upper | replace "-" "_")) $variable }}
+{{- fail (printf "%s in extraEnv has no effect, because the chart passes %s: set the chart's value for it, or put %s into extraArgs" $variable . $flag) }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- $auth := .Values.auth }}

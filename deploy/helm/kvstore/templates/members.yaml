@@ -54,50 +54,7 @@ spec:
           {{- include "kvstore.container" . | nindent 10 }}
           args:
             - serve
-            - --name=$(POD)
-            - --data-dir=/var/lib/kvstore/data
-            - --listen-client-urls=https://0.0.0.0:2379
-            - --advertise-client-urls=https://$(POD).{{ include "kvstore.domain" . }}:2379
-            - --listen-peer-urls=https://0.0.0.0:2380
-            - --initial-advertise-peer-urls=https://$(POD).{{ include "kvstore.domain" . }}:2380
-            - --listen-metrics-urls=http://0.0.0.0:2381
-            {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
-            - --listen-{{ $api }}={{ if (get $.Values $api).tls }}https://{{ end }}0.0.0.0:{{ $port }}
-            {{- end }}
-            - --auto-compaction-retention={{ if kindIs "string" .Values.compactionRetention }}{{ .Values.compactionRetention }}{{ else }}{{ int64 .Values.compactionRetention }}{{ end }}
-            {{- with include "kvstore.compactionPercent" . }}
-            - --auto-compaction-quota-percent={{ . }}
-            {{- end }}
-            - --cert-file=/etc/kvstore/client/tls.crt
-            - --key-file=/etc/kvstore/client/tls.key
-            {{- if .Values.tls.client.requireCertificates }}
-            - --client-cert-auth
-            - --trusted-ca-file=/etc/kvstore/client/ca.crt
-            {{- end }}
-            - --peer-cert-file=/etc/kvstore/peer/tls.crt
-            - --peer-key-file=/etc/kvstore/peer/tls.key
-            - --peer-client-cert-auth
-            - --peer-trusted-ca-file=/etc/kvstore/peer/ca.crt
-            # A pod's address changes when it is replaced, and DNS lags behind. The dedicated CA identifies peers.
-            - --peer-skip-client-san-verification
-            {{- with include "kvstore.location" .Values.backup }}
-            - {{ printf "--backup-destination=%s" . | quote }}
-            {{- end }}
-            {{- with .Values.backup.interval }}
-            - --backup-interval={{ . }}
-            {{- end }}
-            {{- if toString .Values.backup.retainCount }}
-            - --backup-retain-count={{ int64 .Values.backup.retainCount }}
-            {{- end }}
-            {{- with .Values.backup.retainAge }}
-            - --backup-retain-age={{ . }}
-            {{- end }}
-            {{- with .Values.backup.s3.endpoint }}
-            - {{ printf "--backup-s3-endpoint=%s" . | quote }}
-            {{- end }}
-            {{- if .Values.backup.encryptionSecret }}
-            - --backup-encryption-key-file=/etc/kvstore/backup/key
-            {{- end }}
+            {{- include "kvstore.memberFlags" . | nindent 12 }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -153,3 +110,51 @@ spec:
         name: data
       spec:
         {{- include "kvstore.claim" . | nindent 8 }}
+
+{{- /* The flags that the chart passes to a member, as a YAML list. */}}
+{{- define "kvstore.memberFlags" -}}
+- --name=$(POD)
+- --data-dir=/var/lib/kvstore/data
+- --listen-client-urls=https://0.0.0.0:2379
+- --advertise-client-urls=https://$(POD).{{ include "kvstore.domain" . }}:2379
+- --listen-peer-urls=https://0.0.0.0:2380
+- --initial-advertise-peer-urls=https://$(POD).{{ include "kvstore.domain" . }}:2380
+- --listen-metrics-urls=http://0.0.0.0:2381
+{{- range $api, $port := include "kvstore.apis" . | fromYaml }}
+- --listen-{{ $api }}={{ if (get $.Values $api).tls }}https://{{ end }}0.0.0.0:{{ $port }}
+{{- end }}
+- --auto-compaction-retention={{ if kindIs "string" .Values.compactionRetention }}{{ .Values.compactionRetention }}{{ else }}{{ int64 .Values.compactionRetention }}{{ end }}
+{{- with include "kvstore.compactionPercent" . }}
+- --auto-compaction-quota-percent={{ . }}
+{{- end }}
+- --cert-file=/etc/kvstore/client/tls.crt
+- --key-file=/etc/kvstore/client/tls.key
+{{- if .Values.tls.client.requireCertificates }}
+- --client-cert-auth
+- --trusted-ca-file=/etc/kvstore/client/ca.crt
+{{- end }}
+- --peer-cert-file=/etc/kvstore/peer/tls.crt
+- --peer-key-file=/etc/kvstore/peer/tls.key
+- --peer-client-cert-auth
+- --peer-trusted-ca-file=/etc/kvstore/peer/ca.crt
+# A pod's address changes when it is replaced, and DNS lags behind. The dedicated CA identifies peers.
+- --peer-skip-client-san-verification
+{{- with include "kvstore.location" .Values.backup }}
+- {{ printf "--backup-destination=%s" . | quote }}
+{{- end }}
+{{- with .Values.backup.interval }}
+- --backup-interval={{ . }}
+{{- end }}
+{{- if toString .Values.backup.retainCount }}
+- --backup-retain-count={{ int64 .Values.backup.retainCount }}
+{{- end }}
+{{- with .Values.backup.retainAge }}
+- --backup-retain-age={{ . }}
+{{- end }}
+{{- with .Values.backup.s3.endpoint }}
+- {{ printf "--backup-s3-endpoint=%s" . | quote }}
+{{- end }}
+{{- if .Values.backup.encryptionSecret }}
+- --backup-encryption-key-file=/etc/kvstore/backup/key
+{{- end }}
+{{- end }}
