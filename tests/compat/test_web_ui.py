@@ -460,3 +460,15 @@ async def test_open_ui_misses_no_update_and_detects_enabled_auth(tmp_path: Path)
         await register(registry.node, payment(1, ttl_s=60))
         await tab.until("document.activeElement?.name == 'user'")
         tab.console_errors.clear()  # caused by the 401 responses
+
+
+@in_real_time("drives a browser")
+async def test_keys_that_a_url_cannot_name(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as frontends, open_ui(frontends, "keys") as tab:
+        await put((await frontends.world.leader()).node, b"a/../b", b"the value")
+        texts = {"..": "cannot contain", "k" * 9_000: "too long", "a/../b": "the value"}
+        for key, text in texts.items():
+            await tab.run(f"location.hash = '#/keys/{key}'")
+            await tab.until(f"document.querySelector('.key-panel')?.innerText.includes('{text}')")
+        tab.console_errors.clear()  # caused by the 414 responses

@@ -1,6 +1,8 @@
 // Client for the public HTTP API of the member that served the web UI.
 
 const BASE = new URL("api/v1/", document.baseURI);
+const DOT_SEGMENT = /(^|\/)(\.|%2e){1,2}(\/|$)/i; // the browser would request another path
+const USE_CLI = "Use the kvstore command instead.";
 
 /** A failed API request, with a message and a suggested remedy. */
 export class ApiError extends Error {
@@ -33,6 +35,9 @@ export function address(route, query = {}) {
 
 /** Sends a request and returns the JSON response. Throws ApiError on failure. */
 export async function request(route, { query, method = "GET", body, headers, signal } = {}) {
+  if (DOT_SEGMENT.test(route)) {
+    throw new ApiError(400, { message: "A URL cannot contain the name . or ..", do: USE_CLI });
+  }
   const url = address(route, query);
   const init = { method, signal, headers: { Accept: "application/json", ...headers } };
   if (body !== undefined) {
@@ -54,6 +59,9 @@ export async function request(route, { query, method = "GET", body, headers, sig
   const data = await response.json().catch(() => ({}));
   signal?.throwIfAborted(); // the caller no longer needs the result
   if (response.ok) return data;
+  if (response.status === 414) {
+    throw new ApiError(414, { message: "The name is too long for a URL.", do: USE_CLI });
+  }
   const failure = new ApiError(response.status, data);
   if (response.status === 401) for (const callback of loginCallbacks) callback(failure);
   throw failure;
