@@ -185,16 +185,8 @@ def _accounts(rule: AuthorizationRule) -> Iterator[ServiceName]:
 
 def _requires_token(found: MeshResource[RequestAuthentication], policies: Policies) -> bool:
     """Returns whether any AuthorizationPolicy for the same workloads matches on JWT attributes."""
-    for policy in authorization_policies_of(
-        policies, found.name.namespace, found.spec.selector or {}
-    ):
-        for rule in policy.spec.rules:
-            sources = rule.sources
-            if any(each.request_principals or each.not_request_principals for each in sources):
-                return True
-            if any(each.key.startswith("request.auth.") for each in rule.conditions):
-                return True
-    return False
+    applying = authorization_policies_of(policies, found.name.namespace, found.spec.selector or {})
+    return any(rule.matches_tokens for policy in applying for rule in policy.spec.rules)
 
 
 # ---- requests -----------------------------------------------------------------------------------

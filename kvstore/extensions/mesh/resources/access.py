@@ -496,6 +496,12 @@ class AuthorizationRule:
         tuple[Condition, ...], Field("when", ListOf(_CONDITION, 1), "further conditions")
     ] = ()
 
+    @property
+    def matches_tokens(self) -> bool:
+        """Whether the rule has a condition on a JWT."""
+        by_source = any(it.request_principals or it.not_request_principals for it in self.sources)
+        return by_source or any(it.key.startswith("request.auth.") for it in self.conditions)
+
 
 _RULE: Final = Message(
     "Rule", "A rule applies if any `from`, any `to` and every `when` match.", AuthorizationRule
@@ -570,11 +576,7 @@ def _check_policy(policy: AuthorizationPolicy, present: PresentFields) -> None:
 def _check_custom(policy: AuthorizationPolicy) -> None:
     if not policy.provider:
         raise FieldError("action", "CUSTOM requires provider.name")
-    sources = [source for rule in policy.rules for source in rule.sources]
-    keys = [condition.key for rule in policy.rules for condition in rule.conditions]
-    if any(each.request_principals or each.not_request_principals for each in sources) or any(
-        key.startswith("request.auth.") for key in keys
-    ):
+    if any(rule.matches_tokens for rule in policy.rules):
         raise FieldError(
             "rules",
             "CUSTOM rules cannot match on JWT attributes because they run before JWT "
