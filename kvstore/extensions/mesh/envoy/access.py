@@ -73,11 +73,9 @@ class RbacRules:
     def of(self, is_dry_run: bool) -> RBAC:
         """Returns the dry-run or enforced rule set, creating it if necessary."""
         if is_dry_run:
-            if self.dry_run is None:
-                self.dry_run = RBAC(action=_ACTIONS[self.action])
+            self.dry_run = self.dry_run or RBAC(action=_ACTIONS[self.action])
             return self.dry_run
-        if self.enforced is None:
-            self.enforced = RBAC(action=_ACTIONS[self.action])
+        self.enforced = self.enforced or RBAC(action=_ACTIONS[self.action])
         return self.enforced
 
 

@@ -67,6 +67,7 @@ from kvstore.extensions.mesh.resources.routing import (
     Redirect,
     RedirectPort,
     Retries,
+    Rewrite,
     Target,
     weighted_targets,
 )
@@ -494,14 +495,12 @@ def _fraction(per_million: int) -> RuntimeFractionalPercent | None:
 
 
 def _rewrite(action: RouteAction, route: HttpRoute, match: HttpMatch) -> None:
-    rewrite = route.rewrite
+    rewrite = route.rewrite or Rewrite()
     targets = weighted_targets(route.route)
     single = targets[0][0].headers.host if len(targets) == 1 else ""
-    host = route.headers.host or single or (rewrite.authority if rewrite else "")
+    host = route.headers.host or single or rewrite.authority
     if host:
         action.host_rewrite_literal = host
-    if rewrite is None:
-        return
     if rewrite.uri_regex_rewrite:
         action.regex_rewrite.pattern.regex = rewrite.uri_regex_rewrite.match
         action.regex_rewrite.substitution = rewrite.uri_regex_rewrite.rewrite

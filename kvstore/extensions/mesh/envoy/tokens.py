@@ -84,7 +84,10 @@ def authentication(
     """
     common = list(rules)
     scoped = {id(rule): rule for _, own in by_host for rule in own}.values()
-    usable = sorted((each for each in (*common, *scoped) if each.has_keys), key=_by_issuer)
+    usable = sorted(
+        (each for each in (*common, *scoped) if each.has_keys),
+        key=lambda rule: (rule.issuer, rule.jwks_uri),
+    )
     if not usable:
         return None
     providers = {f"issuer-{at}": _provider(rule, agent_fetches) for at, rule in enumerate(usable)}
@@ -104,10 +107,6 @@ def _optional_token(providers: Sequence[str]) -> JwtRequirement | None:
     any_of = [JwtRequirement(provider_name=name) for name in sorted(providers)]
     any_of.append(JwtRequirement(allow_missing=Empty()))
     return JwtRequirement(requires_any=JwtRequirementOrList(requirements=any_of))
-
-
-def _by_issuer(rule: JwtRule) -> tuple[str, str]:
-    return rule.issuer, rule.jwks_uri
 
 
 def _provider(rule: JwtRule, agent_fetches: bool) -> JwtProvider:

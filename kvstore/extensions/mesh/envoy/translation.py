@@ -422,6 +422,8 @@ def traits_of(policies: Policies) -> CallerTraits:
 
 
 def _uses_labels(policies: Policies) -> bool:
+    balancers = (each.load_balancer for each in _policies(policies))
+    localities = (each.locality_lb_setting for each in balancers if each)
     return (
         any(
             match.source_labels
@@ -429,18 +431,13 @@ def _uses_labels(policies: Policies) -> bool:
             for match in each.spec.matches()
         )
         or any(each.spec.workload_selector for each in policies.destination_rules)
-        or any(map(_has_failover_priority, _policies(policies)))
+        or any(each.failover_priority for each in localities if each)
     )
 
 
 def _policies(policies: Policies) -> Iterator[TrafficPolicy]:
     for each in policies.destination_rules:
         yield from each.spec.traffic_policies()
-
-
-def _has_failover_priority(policy: TrafficPolicy) -> bool:
-    locality = policy.load_balancer and policy.load_balancer.locality_lb_setting
-    return bool(locality and locality.failover_priority)
 
 
 def _uses_names(policy: TrafficPolicy) -> bool:

@@ -14,14 +14,14 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.gateway_api.grants import Grants
 from kvstore.extensions.mesh.gateway_api.values import GROUP, Backend, Grantee, Route, Rule
-from kvstore.extensions.mesh.names import Host, ResourceName
+from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.resources.common_types import (
     ONE_MILLION,
     SCHEME_PORTS,
     Match,
     StringMatch,
 )
-from kvstore.extensions.mesh.resources.model import AnyResource, Kind, MeshResource
+from kvstore.extensions.mesh.resources.model import Kind, MeshResource
 from kvstore.extensions.mesh.resources.routing import (
     Abort,
     Destination,
@@ -89,7 +89,8 @@ def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
         for at, rule in enumerate(resource.spec.rules):
             rules.append((each, rule))
             for match_at, ranked in enumerate(rule.matches):
-                order = (each.host_rank, ranked.rank, *_age(resource), at, match_at)
+                # The specification orders resources by age, then by name.
+                order = (each.host_rank, ranked.rank, resource.age[0], resource.name, at, match_at)
                 match = replace(ranked.match, port=each.port) if each.port else ranked.match
                 entries.append(_MatchEntry(order, len(rules) - 1, match))
     entries.sort(key=lambda entry: entry.order)
@@ -101,11 +102,6 @@ def http_routes(attached: Iterable[Attached]) -> tuple[HttpRoute, ...]:
         if found[-1].is_catch_all:
             break  # later routes are unreachable
     return tuple(found)
-
-
-def _age(resource: AnyResource) -> tuple[int, ResourceName]:
-    """Returns the specification's sort key for resources: oldest first, then by name."""
-    return resource.age[0], resource.name
 
 
 def _build_routes(

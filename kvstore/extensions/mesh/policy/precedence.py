@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import NamedTuple, TypeVar
 
 from kvstore.extensions.mesh.gateway_api.targeting import rules_at, tokens_at, tokens_by_host
@@ -45,7 +46,12 @@ from kvstore.extensions.mesh.resources.common_types import (
 )
 from kvstore.extensions.mesh.resources.egress_policy import EgressPolicy, OutboundMode
 from kvstore.extensions.mesh.resources.gateway import Gateway, Server
-from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, qualified_name
+from kvstore.extensions.mesh.resources.model import (
+    AnyResource,
+    MeshResource,
+    group_by_key,
+    qualified_name,
+)
 from kvstore.extensions.mesh.resources.registry_entries import Endpoint, ServiceEntry
 from kvstore.extensions.mesh.resources.routing import (
     Destination,
@@ -180,9 +186,8 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
         else:
             matching.append((named, each))
     namespaces = (caller.namespace, _owner(policies, host, caller), ROOT_NAMESPACE)
-    candidates = next(
-        (found for namespace in namespaces if (found := _in_namespace(matching, namespace))), []
-    )
+    by_namespace = group_by_key((each.name.namespace, (named, each)) for named, each in matching)
+    candidates = next((by_namespace[each] for each in namespaces if each in by_namespace), [])
     if not candidates:
         hidden += (
             Hidden(each, f"applies only to callers in {each.name.namespace}")
@@ -202,12 +207,6 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
             )
             hidden.append(Hidden(each, why))
     return Choice(replace(best, spec=merge_rules(each.spec for each in joined)), tuple(hidden))
-
-
-def _in_namespace(
-    pairs: list[tuple[str, MeshResource[DestinationRule]]], namespace: str
-) -> list[tuple[str, MeshResource[DestinationRule]]]:
-    return [pair for pair in pairs if pair[1].name.namespace == namespace]
 
 
 def _why_hidden(each: AnyResource, best: MeshResource[DestinationRule], caller: Caller) -> str:
@@ -308,16 +307,18 @@ def _levels(
     resources: SelectorIndex[SelectingT], namespace: str, labels: Labels | None
 ) -> Iterator[tuple[int, MeshResource[SelectingT]]]:
     """Yields resources from most to least specific, oldest first within a level."""
-    found = []
-    for each in resources.of(labels or {}):
-        if each.spec.selector:
-            if each.name.namespace == namespace:
-                found.append((0, each))
-        elif each.name.namespace == namespace:
-            found.append((1, each))
-        elif each.name.namespace == ROOT_NAMESPACE:
-            found.append((2, each))
-    yield from sorted(found, key=lambda pair: pair[0])
+    found = resources.of(labels or {})
+    own = [each for each in found if each.name.namespace == namespace]
+    root = [
+        each
+        for each in found
+        if each.name.namespace == ROOT_NAMESPACE and namespace != ROOT_NAMESPACE
+    ]
+    return chain(
+        ((0, each) for each in own if each.spec.selector),
+        ((1, each) for each in own if not each.spec.selector),
+        ((2, each) for each in root if not each.spec.selector),
+    )
 
 
 def mode_of(spec: PeerAuthentication, port: int) -> MutualTls:

@@ -111,10 +111,8 @@ def _of_table(table: Mapping[str, Any]) -> Iterator[Rules]:
 
 
 def _of_listener(listener: Mapping[str, Any]) -> Iterator[tuple[str, Sequence[Rules]]]:
-    chains = [*listener.get("filter_chains", ())]
-    if "default_filter_chain" in listener:
-        chains.append(listener["default_filter_chain"])
-    for chain in chains:
+    chains = (*listener.get("filter_chains", ()), listener.get("default_filter_chain"))
+    for chain in filter(None, chains):
         configs = (each.get("typed_config", {}) for each in chain["filters"])
         name = chain.get("name", "")
         if name and chain["filters"][-1].get("name") == _HTTP_FILTER:

@@ -262,7 +262,8 @@ def misdirected() -> Route:
 def under_maintenance(match: RouteMatch, message: str) -> Route:
     """Builds the 503 route for a service under maintenance."""
     remedy = f"try again in {MAINTENANCE_S} seconds"
-    found = _error_route(503, "maintenance", _escaped(message), remedy, match)
+    # Envoy treats percent signs as command operators.
+    found = _error_route(503, "maintenance", message.replace("%", "%%"), remedy, match)
     found.response_headers_to_add.append(
         HeaderValueOption(header=HeaderValue(key="retry-after", value=str(MAINTENANCE_S)))
     )
@@ -336,8 +337,3 @@ def _error_route(
     )
     require_no_key(found)
     return found
-
-
-def _escaped(text: str) -> str:
-    """Escapes percent signs, which Envoy treats as command operators."""
-    return text.replace("%", "%%")
