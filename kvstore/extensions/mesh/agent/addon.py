@@ -207,7 +207,11 @@ class _Sidecars(AgentAddon):
             if each.mesh:
                 _check_open_ports(each, each.mesh, has_command=bool(each.command or config.command))
             if each.mesh and each.mesh.transparent:
-                _check_transparent(config)
+                if not config.stop_with_agent:
+                    raise ConfigError(
+                        "--transparent cannot be combined with --no-stop-with-agent: the "
+                        "application has no network access without the agent"
+                    )
             elif each.mesh and each.address and not (each.command or config.command):
                 raise ConfigError(
                     f"{each.service}: a sidecar must run on the same host as its application; "
@@ -364,15 +368,6 @@ def _check_one_envoy(services: Sequence[ServiceConfig]) -> None:
             f"one_envoy: {' and '.join([*settings.values()][:2])} have different Envoy settings; "
             "use the same envoy, envoy_threads, envoy_connections and envoy_memory for all "
             "services"
-        )
-
-
-def _check_transparent(config: AgentConfig) -> None:
-    """Checks that transparent interception is possible. Raises ConfigError."""
-    if not config.stop_with_agent:
-        raise ConfigError(
-            "--transparent cannot be combined with --no-stop-with-agent: the application has no "
-            "network access without the agent"
         )
 
 

@@ -23,16 +23,12 @@ from kvstore.extensions.mesh.traffic_stats import TrafficEdge, failed_share, sho
 # ---- tables -------------------------------------------------------------------------------------
 
 
-def _percentile_ms(edge: TrafficEdge, share: float) -> float:
-    return edge.calls.quantile_ms(share) or 0.0
-
-
 _SORTS: Final[tuple[tuple[str, Callable[[TrafficEdge], Any]], ...]] = (
     ("caller", lambda edge: (edge.caller, edge.callee)),
     ("destination", lambda edge: (edge.callee, edge.caller)),
     ("requests/s", lambda edge: -edge.per_second),
     ("failed", lambda edge: -failed_share(edge)),
-    ("p99", lambda edge: -_percentile_ms(edge, 0.99)),
+    ("p99", lambda edge: -(edge.calls.quantile_ms(0.99) or 0.0)),
 )
 
 

@@ -51,8 +51,7 @@ def applied(outcomes: Iterable[Any], *, dry_run: bool = False) -> Iterator[Cell]
         word, color = _OUTCOMES[each.outcome]
         summary = word if each.outcome == pb.UNCHANGED else f"{verb_prefix}{word}"
         yield Cell(f"{title(each.document)} {summary}", color)
-        for change in each.changes:
-            yield _change(change)
+        yield from map(_change, each.changes)
 
 
 def _change(change: Any) -> Cell:

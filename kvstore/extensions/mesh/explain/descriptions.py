@@ -112,10 +112,9 @@ def _conditions(match: HttpMatch) -> Iterator[str]:
     for prefix, matchers in by_prefix.items():
         for name, matcher in matchers.items():
             yield f"{prefix}{name} {_text(matcher)}"
-    for path, matcher in match.claims.items():
-        yield f"claim {'.'.join(path)} {_text(matcher)}"
-    for path, matcher in match.without_claims.items():
-        yield f"not: claim {'.'.join(path)} {_text(matcher)}"
+    for prefix, claims in (("", match.claims), ("not: ", match.without_claims)):
+        for path, matcher in claims.items():
+            yield f"{prefix}claim {'.'.join(path)} {_text(matcher)}"
 
 
 def describe_stream_match(match: StreamMatch) -> str:

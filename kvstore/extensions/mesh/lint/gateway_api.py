@@ -119,14 +119,16 @@ def _check_parents(route: MeshResource[Route], directory: HostDirectory) -> Iter
             continue
         known = directory.lookup(parent.host)
         numbers = [each.number for each in known.ports] if known else []
-        text = ""
         if known is None:
             text = f"{unknown_host(parent.host, directory)}; the route gets no traffic"
         elif parent.port and numbers and parent.port not in numbers:
-            text = f"{parent.host} has no port {parent.port}, so the route is ignored; "
-            text += f"available ports: {format_list(numbers)}"
-        if text:
-            yield LintWarning(route, f"spec.parentRefs[{at}]", text)
+            text = (
+                f"{parent.host} has no port {parent.port}, so the route is ignored; "
+                f"available ports: {format_list(numbers)}"
+            )
+        else:
+            continue
+        yield LintWarning(route, f"spec.parentRefs[{at}]", text)
 
 
 def _check_backends(route: MeshResource[Route], directory: HostDirectory) -> Iterator[LintWarning]:

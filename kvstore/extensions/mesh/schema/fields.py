@@ -337,7 +337,7 @@ class Message:
         for written, inner in node.pairs().items():
             name = written if written in self.fields_by_name else camel(written)
             row = self.fields_by_name.get(name)
-            problem = self._problem(row, written, reader)
+            problem = row.unsupported if row else f"unknown field{self._hint(written, reader)}"
             if name in nodes:
                 problem = "duplicate field: set in both camelCase and snake_case"
             if row is None or problem:
@@ -370,11 +370,6 @@ class Message:
         if sum(not each.is_warning for each in present.reader.problems) > before:
             raise InvalidFieldsError
         return value
-
-    def _problem(self, row: Field | None, written: str, reader: Reader) -> str:
-        if row is None:
-            return f"unknown field{self._hint(written, reader)}"
-        return row.unsupported
 
     def _hint(self, written: str, reader: Reader) -> str:
         """Returns a suggestion to append to an unknown-field error."""

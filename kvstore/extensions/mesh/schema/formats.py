@@ -42,10 +42,7 @@ def check_format(text: str) -> str:
         raise ValueError("value must not contain line breaks or other control characters")
     at = text.find("%")
     while at >= 0:
-        if text.startswith("%%", at):
-            end = at + 2
-        else:
-            end = _end_of_operator(text, at + 1)
+        end = at + 2 if text.startswith("%%", at) else _end_of_operator(text, at + 1)
         at = text.find("%", end)
     return text
 

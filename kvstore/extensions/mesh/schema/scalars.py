@@ -258,15 +258,11 @@ def _warn_if_empty(labels: Mapping[str, str], present: PresentFields) -> None:
         present.warn("", "selector has no labels and matches all workloads")
 
 
-def _labels(match_labels: Mapping[str, str] | None = None) -> Mapping[str, str]:
-    return match_labels or {}
-
-
 SELECTOR: Final = Message(
     "WorkloadSelector",
     "Workloads with all these labels. An instance's labels are `app` (its service), `version`, "
     "each tag with the value `true`, and its metadata.",
-    _labels,
+    lambda match_labels=None: match_labels or {},
     (Field("matchLabels", LABELS, "labels to match"),),
     check=_warn_if_empty,
 )

@@ -392,16 +392,15 @@ def _apply_txn(
     plans: Sequence[PlanChange], clients: Sequence[ClientChange], revision: int
 ) -> rpc_pb2.TxnRequest:
     """Returns a transaction that writes the differences if nothing has changed since `revision`."""
+    changed = (each.after for each in plans if each.before != each.after)
     write = rpc_pb2.TxnRequest(
         compare=[
             _unmodified_since(revision, PLANS_PREFIX),
             _unmodified_since(revision, CLIENTS_PREFIX),
-        ]
+        ],
+        success=[put_op(plan_key(each.name), encode_plan(each)) for each in changed],
     )
     new_plans = {each.after.name for each in plans}
-    for plan in plans:
-        if plan.before != plan.after:
-            write.success.append(put_op(plan_key(plan.after.name), encode_plan(plan.after)))
     for client in clients:
         if client.before != client.after:
             write.success.append(put_op(client_key(client.after.name), encode_client(client.after)))
@@ -458,10 +457,9 @@ def _read_limits(message: pb.Plan | pb.ServiceQuota) -> dict[str, int]:
 
 
 def _plan_change(change: PlanChange) -> pb.AppliedPlan:
-    response = pb.AppliedPlan(plan=_plan_message(change.after), outcome=_outcome(change))
-    if change.before and response.outcome == pb.CHANGED:
-        response.before.CopyFrom(_plan_message(change.before))
-    return response
+    is_changed = change.before != change.after
+    before = _plan_message(change.before) if is_changed and change.before else None
+    return pb.AppliedPlan(plan=_plan_message(change.after), outcome=_outcome(change), before=before)
 
 
 def _client_change(change: ClientChange) -> pb.AppliedClient:

@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.names import ResourceName, Scope, resource_key
 from kvstore.extensions.mesh.policy.workloads import service_view
 from kvstore.extensions.mesh.proxies import GatewayAcks, Proxy
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE
-from kvstore.extensions.mesh.resources.model import AnyResource, Kind
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind, group_by_key
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.kind_permissions import without_denied
@@ -251,10 +251,8 @@ def _unsupported_warnings(resource: AnyResource, source: str) -> Iterator[Any]:
 
 def _group_by_resource(problems: list[Any]) -> list[Any]:
     """Groups problems by resource, in order of each resource's first problem."""
-    order: dict[bytes, int] = {}
-    for each in problems:
-        order.setdefault(each.document.SerializeToString(), len(order))
-    return sorted(problems, key=lambda it: order[it.document.SerializeToString()])
+    groups = group_by_key((each.document.SerializeToString(), each) for each in problems)
+    return [each for group in groups.values() for each in group]
 
 
 # ---- explanations -------------------------------------------------------------------------------

@@ -112,10 +112,7 @@ class MeshHandlers(HandlerGroup):
 
     async def mesh_proxies(self, req: ApiRequest) -> web.StreamResponse:
         """GET /mesh/proxies"""
-        proxies: list[Proxy] = []
-        unresponsive: list[int] = []
-        if self._proxies is not None:
-            proxies, unresponsive = await self._proxies.collect()
+        proxies, unresponsive = await self._proxies.collect() if self._proxies else ([], [])
         permissions = self._authenticator.permissions()
         return respond(
             {

@@ -153,13 +153,9 @@ def free_port(ports: range, name: str, taken: Container[int] = ()) -> int:
     )
 
 
-def _name(service: ServiceName) -> ResourceName:
-    return ResourceName(service.namespace, resource_name(service.service))
-
-
 def resources(service: ServiceName, target: int, port: int) -> Iterable[tuple[bytes, bytes]]:
     """Yields the keys and values of the resources that route `port` to a service."""
-    name = _name(service)
+    name = ResourceName(service.namespace, resource_name(service.service))
     server = {"port": {"number": port, "name": "tcp", "protocol": "TCP"}, "hosts": ["*"]}
     destination = {"destination": {"host": service.service, "port": {"number": target}}}
     yield _resource("Gateway", name, {"selector": _SELECTED, "servers": [server]})
