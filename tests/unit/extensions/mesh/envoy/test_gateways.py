@@ -920,9 +920,7 @@ def test_max_body_annotation() -> None:
     ]
     limit = action["typed_config"]["filter_chain"]["typed_config"][0]["typed_config"]["value"]
     assert limit == {"max_request_bytes": "10000"}
-    assert [each["name"] for each in counted["match"]["headers"]] == [
-        "content-length", "upgrade", "content-type"
-    ]  # fmt: skip
+    assert [each["name"] for each in counted["match"]["headers"]] == ["content-length", "upgrade"]
     assert "headers" not in rest["match"]
 
 
