@@ -155,7 +155,7 @@ def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
                     f"kvstore.gateway.listen has conflicting TLS settings for port {each.at.port}"
                 )
     without = fields.get("without_cluster", "refuse")
-    if without not in _WITHOUT_CLUSTER:
+    if not isinstance(without, str) or without not in _WITHOUT_CLUSTER:
         raise ValidationError(
             f"invalid kvstore.gateway.without_cluster {without!r:.100}; expected refuse or allow"
         )

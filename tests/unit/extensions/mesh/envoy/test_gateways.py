@@ -114,6 +114,10 @@ TO = "route: [{destination: {host: payment}}]"
             "expected refuse or allow",
         ),
         (
+            {"listen": [{"at": "0.0.0.0:1"}], "zone": "a", "without_cluster": ["allow"]},
+            "expected refuse or allow",
+        ),
+        (
             {"listen": [{"at": "::1", "certificate": "c", "key": "k"}], "zone": "a"},
             "not an IP address with a port",
         ),
