@@ -313,13 +313,47 @@ def test_a_dry_run_and_failed_starts_leave_the_host_to_consul(site):
         agent = site.start("--wait-for-port", wait=False)
         until(lambda: "ready to take over" in agent.log(), "the agent waits", 30)
         save_as_consul(consul, web, new="web")
+        site.write("c", service={"id": "deployed", "name": "web", "token": web})
+        agent.send(signal.SIGHUP)
     local.wait()
-    assert list(Api(local.port, web).get("agent/services")) == ["new"]
+    assert list(Api(local.port, web).get("agent/services")) == ["deployed", "new"]
     until(lambda: member.get("catalog/service/web"), "the service is registered")
     assert local.get("kv/web")
     site.write("b", acl={"tokens": {"default": web}})
     agent.send(signal.SIGHUP)
     until(lambda: local.send("GET", "kv/web")[0] == 403, "a new token in a file applies")
+
+
+def test_files_that_become_invalid_do_not_prevent_the_takeover(site):
+    site.write("a", service={"name": "web"})
+    with socket.create_server(("127.0.0.1", site.local.port)):
+        agent = site.start("--wait-for-port", wait=False)
+        until(lambda: "ready to take over" in agent.log(), "the agent waits", 30)
+        site.write("a", service={"port": 80})
+    site.local.wait()
+    assert list(site.local.get("agent/services")) == ["web"]
+    assert "using the earlier ones" in agent.log()
+
+
+def test_removals_use_the_clients_token(site):
+    site.secure()
+    member = site.member
+    node = site.token("node", 'node "host" { policy = "write" } service "app" { policy = "read" }')
+    app = site.token("app", 'service "app" { policy = "write" }')
+    admin = Api(site.local.port, member.token)
+    site.start(f"--token={node}")
+    Api(site.local.port, app).put(REGISTER, APP)
+    admin.put("agent/check/register", {"Name": "deploy", "TTL": "1h"})
+    admin.put("agent/maintenance?enable=true")
+    until(lambda: len(member.checks()) == 4, "the checks are registered")
+    for token in (node, app):
+        accessor = Api(member.port, token).get("acl/token/self")["AccessorID"]
+        member.get(f"acl/token/{accessor}", "DELETE")
+    for path in ("check/deregister/deploy", "maintenance?enable=false", "service/deregister/app"):
+        admin.put(f"agent/{path}")
+    until(lambda: member.checks() == {"serfHealth": "passing"}, "they are removed")
+    admin.put("agent/maintenance?enable=true")
+    until(lambda: "_node_maintenance" in member.checks(), "maintenance mode is registered")
 
 
 def test_events_are_filtered_and_responses_are_relayed(site):

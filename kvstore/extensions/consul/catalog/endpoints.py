@@ -198,7 +198,7 @@ class CatalogEndpoints:
         body = read(CATALOG_REGISTRATION, await req.object())
         name, address = body.get("Node", ""), body.get("Address", "")
         if secret := req.request.headers.get(SECRET_HEADER):  # the client is not authenticated
-            return await self._heartbeat(name, address, secret)
+            return await self._heartbeat(name, address, secret, revives=not req.has("if-alive"))
         self._check_datacenter(body)
         if not name:
             raise server_error("Must provide node")
@@ -228,14 +228,19 @@ class CatalogEndpoints:
                 note_kind(None)  # the heartbeat of an agent of 1.0.0
         return _TRUE
 
-    async def _heartbeat(self, name: str, address: str, secret: str) -> ConsulResult:
+    async def _heartbeat(
+        self, name: str, address: str, secret: str, *, revives: bool
+    ) -> ConsulResult:
         note_kind(None)
-        if not await self._registrar.heartbeat(name, agent_id(name, secret), address):
+        is_alive = await self._registrar.heartbeat(
+            name, agent_id(name, secret), address, revives=revives
+        )
+        if is_alive is None:
             raise ApiError(
                 HTTPStatus.FORBIDDEN,
                 f"Permission denied: no node {name!r:.100} has this secret and address",
             )
-        return _TRUE
+        return ConsulResult(is_alive)
 
     async def _store(
         self,

@@ -469,21 +469,28 @@ class Registrar:
                 ),
             )
 
-    async def heartbeat(self, name: str, id_: str, address: str) -> bool:
+    async def heartbeat(self, name: str, id_: str, address: str, *, revives: bool) -> bool | None:
         """Restarts a node's `serfHealth` without the client's permissions, because the client has
-        proved its right to the ID. Returns False unless the node has this ID, address and check."""
+        proved its right to the ID. Returns whether the node is alive, or None unless it has this
+        ID, address and check."""
 
         def matches() -> bool:
             node = self._keys.nodes.get(name)
             return bool(node and node.check(ALIVE) and (node.id, node.address) == (id_, address))
 
+        def applies() -> bool:
+            return matches() and (revives or self._keys.nodes[name].has_live_agent)
+
         previous = PRINCIPAL.set(MEMBER)
         try:
-            with self.keeping_alive(name, (), (ALIVE,) if matches() else ()):
+            with self.keeping_alive(name, (), (ALIVE,) if applies() else ()):
                 await self.catch_up()
-                return matches() and await self.update_check(
+                if not applies():
+                    return False if matches() else None
+                is_updated = await self.update_check(
                     name, ALIVE, ALIVE_AGENT.status, ALIVE_AGENT.output, store_output=True
                 )
+                return is_updated or None
         finally:
             PRINCIPAL.reset(previous)
 

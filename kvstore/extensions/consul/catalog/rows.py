@@ -160,6 +160,11 @@ def worst(statuses: Iterable[str]) -> str:
     return max(statuses, key=_SEVERITY.index, default="passing")
 
 
+def best(statuses: Iterable[str]) -> str:
+    """Returns the least severe status."""
+    return min(statuses, key=_SEVERITY.index, default="passing")
+
+
 def worst_of(checks: Sequence[Row]) -> str:
     """Returns the aggregated status of several checks."""
     found = [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -124,6 +125,8 @@ class _DefinitionFiles(AgentAddon):
             with logging_to_stderr(session, options["log_level"]):
                 sys.exit(asyncio.run(agent.dry_run()))
         if options["wait_for_port"]:
+            # The files are read again after the wait. Commands would inherit SIG_IGN.
+            signal.signal(signal.SIGHUP, lambda *_: None)
             click.echo("ready to take over; waiting for the ports to be free", err=True)
             agent.wait_for_ports()
         return agent

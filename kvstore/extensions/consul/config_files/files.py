@@ -89,8 +89,11 @@ def _read_setting(name: str, value: Any, found: Definitions) -> Iterator[str]:
     """Stores a setting or a block of them, and yields the names of those that are unknown."""
     kind = found.setting_types.get(name)
     if kind is dict:
-        pairs = {key: str(each) for key, each in merged_blocks(value, name).items()}
-        found.settings.setdefault(name, {}).update(pairs)
+        for key, each in merged_blocks(value, name).items():
+            if isinstance(each, list | dict):
+                raise ValueError(f"{name} {key!r:.80} must be text")
+            text = json.dumps(each) if isinstance(each, bool) else "" if each is None else str(each)
+            found.settings.setdefault(name, {})[key] = text
     elif kind is not None and value is not None:
         if type(value) is not kind or not str(value).isprintable():
             raise ValueError(

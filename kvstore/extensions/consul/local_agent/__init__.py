@@ -269,6 +269,7 @@ class LocalAgent:
         server = HttpServer(application_of(self._api, hosts), "consul")
         await server.prepare()
         stack.push_async_callback(server.stop)
+        stack.callback(state.note_consul_files, self._consul_directory)
         await server.start(sockets)
         self._start(self._dns.serve(dns_sockets))
         _LOG.info("serving Consul's API on %s", options["listen_consul"])
@@ -283,16 +284,29 @@ class LocalAgent:
             state.apply_files(self._files)
         except ValueError as error:
             raise StartError(AgentExit.USAGE, f"--consul-config: {error}") from None
+        if locks and self._options["wait_for_port"]:
+            self._apply_files_after_wait()
         try:
             if locks:
                 self._lock()
-            state.load(self._consul_directory, settings)
+            state.load(self._consul_directory, self._found.settings)
         except (OSError, ValueError) as error:
             reason = "another agent is using it" if isinstance(error, BlockingIOError) else error
             raise StartError(
                 AgentExit.FAILED,
                 f"cannot load {path}: {reason}; correct that, or set another --data-dir",
             ) from None
+
+    def _apply_files_after_wait(self) -> None:
+        """Consul's agent may have reloaded the files. Its saved state refers to the new ones."""
+        try:
+            found = self._apply_files()
+        except (ConfigError, OSError) as error:
+            _LOG.error("cannot reload the definition files: %s; using the earlier ones", error)
+            return
+        found.warnings = [each for each in found.warnings if each not in self._found.warnings]
+        _warn(found)
+        self._found = found
 
     def _lock(self) -> None:
         """Locks the state file. If there is none at exit, what this has created is removed."""
@@ -333,18 +347,23 @@ class LocalAgent:
         await asyncio.gather(*self._tasks)
 
     def reload(self) -> None:
+        found = self._apply_files()
+        self._sync.tokens, self._sync.node = self._tokens(found), self._node
+        _warn(found)
+        _LOG.info("reloaded the definition files")
+
+    def _apply_files(self) -> Definitions:
+        """Reads the files again. Changes nothing if it raises ConfigError or OSError."""
         found = read_definitions(self._options["consul_config"], SETTINGS)
         try:
             self._state.apply_files(host_definitions(found, self._node.address))
         except ValueError as error:
             raise ConfigError(str(error)) from None
-        self._sync.tokens = self._tokens(found)
-        self._sync.node = self._node._replace(meta=found.settings.get("node_meta"))
+        self._node = self._node._replace(meta=found.settings.get("node_meta"))
         for name in _STARTUP_SETTINGS:
             if found.settings.get(name) != self._found.settings.get(name):
                 found.warnings.append(f"{name} has changed, which takes effect at the next start")
-        _warn(found)
-        _LOG.info("reloaded the definition files")
+        return found
 
     async def deregister(self) -> None:
         if self._leaves and self._sync.has_joined:

@@ -379,6 +379,9 @@ class LocalApi(HttpApi):
         apply()
         after = state.definitions()
         for key in [each for each in before | after if before.get(each) is not after.get(each)]:
+            if removal := state.removed.get(key):
+                tokens = self._stored_token(req), *removal.tokens
+                state.removed[key] = removal._replace(tokens=tokens)
             if is_deferred:
                 state.deferred.append(Deferred(key, before.get(key), req.token, needs))
             else:
@@ -444,7 +447,7 @@ class LocalApi(HttpApi):
                 self._state.update(without_checks=[id_])
             elif id_ not in self._state.checks:  # Consul keeps the first reason
                 fields = {"CheckID": id_, "ServiceID": req.name, "Maintenance": reason}
-                self._state.update(checks=[LocalCheck(fields)])
+                self._state.update(checks=[LocalCheck(fields | {"Token": self._stored_token(req)})])
 
         return await self._change(req, lambda: [self._owner(req.name)], apply)
 

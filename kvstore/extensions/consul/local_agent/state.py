@@ -129,6 +129,20 @@ class Deferred(NamedTuple):
     """The resources that the token must be allowed to write."""
 
 
+class Removal(NamedTuple):
+    """What the agent needs to remove a service or check from the catalog."""
+
+    owner: str = ""
+    """The ID of a check's service."""
+    tokens: Sequence[str] = ()
+    """The tokens to try besides those in the settings."""
+
+
+def removal_of(definition: LocalService | LocalCheck) -> Removal:
+    owner = definition.service_id if isinstance(definition, LocalCheck) else ""
+    return Removal(owner, [definition.fields.get("Token", "")])
+
+
 def maintenance_id(service_id: str) -> str:
     """Returns the ID of the maintenance check of a service, or of the node for ""."""
     return SERVICE_MAINTENANCE + service_id if service_id else MAINTENANCE
@@ -152,6 +166,10 @@ def parse_state(content: bytes) -> dict[str, Any]:
                 for id_, (status, output, expires) in saved["results"].items()
             },
             "tokens": {name: (str(new), old) for name, (new, old) in saved["tokens"].items()},
+            "removals": {
+                (kind, id_): Removal(owner, [*map(str, tokens)])
+                for (kind, id_), (owner, tokens) in saved.get("removals", ())
+            },
             "grants": [*map(str, saved["grants"])],
             "deferred": [
                 Deferred((kind, id_), old and kinds[kind](*old), token, [*map(tuple, needs)])
@@ -168,14 +186,11 @@ def _files_in(folder: Path) -> list[Path]:
 
 
 def _digests(directory: Path) -> list[str]:
-    """Returns a digest of each folder of definitions in Consul's data directory, and of each TTL
-    result. Raises OSError.
-
-    A new digest shows that Consul's agent has served an application. None appears if the folders
-    are copied or removed, or if that agent only starts and discards its expired results.
-    """
+    """Returns digests of Consul's data directory: first of the gossip snapshot, which each run of
+    its agent changes, then of each folder of definitions and each TTL result. Raises OSError."""
     folders = filter(Path.exists, (directory / "services", directory / "checks"))
-    groups = {each.name: _files_in(each) for each in folders}
+    groups = {"serf": [*filter(Path.exists, [directory / "serf/local.snapshot"])]}
+    groups |= {each.name: _files_in(each) for each in folders}
     groups |= {each.name: [each] for each in _files_in(directory / "checks/state")}
     return [
         sha256(ascii([name, *map(Path.read_bytes, paths)]).encode()).hexdigest()[:16]
@@ -183,14 +198,29 @@ def _digests(directory: Path) -> list[str]:
     ]
 
 
-def state_of_consul(directory: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
+def _has_consul_served(directory: Path, known: Collection[str]) -> bool:
+    """Returns whether Consul's agent has run, and has other definitions or results than `known`.
+    Neither suffices: an operator may delete the files, or that agent may only start and discard
+    its expired results."""
+    try:
+        run, *contents = (each not in known for each in _digests(directory))
+    except OSError:  # Consul's files are no longer required
+        return False
+    return run and any(contents) and (directory / "serf/local.snapshot").exists()
+
+
+def state_of_consul(
+    directory: Path, settings: Mapping[str, Any], file_ids: Iterable[str]
+) -> dict[str, Any]:
     """Converts what a Consul agent has saved in its data directory to the fields of a state file.
-    `settings` are those in its configuration files. Raises OSError or ValueError."""
+    `settings` and the service IDs are those in its configuration files. Raises OSError or
+    ValueError."""
+    owners = {"", *file_ids}
     state: dict[str, Any] = {"services": [], "checks": [], "results": {}, "tokens": {}}
     try:
         for folder in ("services", "checks", "checks/state"):
             for path in _files_in(directory / folder):
-                _adopt(json.loads(path.read_bytes()), state)
+                _adopt(json.loads(path.read_bytes()), state, owners)
         path = directory / "acl-tokens.json"
         if settings.get("acl.enable_token_persistence") and path.exists():
             for kind, token in json.loads(path.read_bytes()).items():
@@ -198,10 +228,10 @@ def state_of_consul(directory: Path, settings: Mapping[str, Any]) -> dict[str, A
                     state["tokens"][kind] = token, settings.get(f"acl.tokens.{kind}")
     except (ValueError, *_CORRUPTION) as error:
         raise ValueError(f"cannot adopt Consul's {path} ({error})") from None
-    return {**state, "format": _FORMAT, "adopted": _digests(directory)}
+    return {**state, "format": _FORMAT}
 
 
-def _adopt(saved: Mapping[str, Any], state: Mapping[str, Any]) -> None:
+def _adopt(saved: Mapping[str, Any], state: Mapping[str, Any], owners: set[str]) -> None:
     fields = {"Token": saved.get("Token", "")}
     if service := saved.get("Service"):
         if service.get("Kind"):
@@ -209,8 +239,9 @@ def _adopt(saved: Mapping[str, Any], state: Mapping[str, Any]) -> None:
             return
         fields |= AGENT_SERVICE.read_known(service) | {"Service": service["Service"]}
         state["services"].append(LocalService(fields).fields)
+        owners.add(service["ID"])
     elif check := saved.get("Check"):
-        if check["ServiceID"].endswith("-sidecar-proxy"):
+        if check["ServiceID"] not in owners:
             return  # goes with its service, and may be an alias check
         kind = saved["ChkType"]
         fields = AGENT_CHECK.read_known(kind) | fields if kind else {"Maintenance": check["Notes"]}
@@ -237,6 +268,8 @@ class LocalState:
         """Whether the members had ACLs enabled when they last responded."""
         self.tokens: dict[str, tuple[str, str | None]] = {}
         """By kind, a token that Consul had persisted, and the one in the files at that time."""
+        self.removed: dict[tuple[str, str], Removal] = {}
+        """By `Deferred.key`, what is no longer defined, but may still be in the catalog."""
         self.deferred: list[Deferred] = []
         self.replaying: dict[tuple[str, str], Deferred] = {}
         """By key, the deferred changes that are authorized, but not yet in the catalog."""
@@ -247,7 +280,7 @@ class LocalState:
         self.lock_path = path.with_suffix(".lock")
         """The lock file. Its modification time is 0 while the state file lacks a failure."""
         self._adopted: list[str] | None = None
-        """The `_digests` of what was adopted from Consul."""
+        """The `_digests` of Consul's files when this agent last had the ports."""
         self._path = path
         self._scheduler = scheduler
         self._saving = asyncio.Lock()
@@ -274,6 +307,7 @@ class LocalState:
     ) -> None:
         """Removes and then adds definitions. Checks go with their service, and a redefined check
         keeps its result. Changes nothing if it raises ValueError."""
+        before = self.definitions()
         new_services = {
             id_: each for id_, each in self.services.items() if id_ not in without_services
         }
@@ -297,6 +331,9 @@ class LocalState:
         for check in new_checks.values():
             if check is not self.checks.get(check.id):
                 self._start(check)
+        after = self.definitions()
+        self.removed |= {key: removal_of(before[key]) for key in before.keys() - after.keys()}
+        self.removed = {key: each for key, each in self.removed.items() if key not in after}
         self._is_saved = False
         self.notify()
 
@@ -429,19 +466,21 @@ class LocalState:
         """Restores the state file, or adopts the state of Consul's agent if that has served the
         host last. Writes nothing. Raises OSError or ValueError."""
         self.is_provisional = not self._path.exists()
-        identity = {}
-        if not self.is_provisional:
-            saved = parse_state(content := self._path.read_bytes())
-            with suppress(OSError):  # Consul's files are no longer required
-                self._adopted = _digests(consul_directory)
-            if saved["adopted"] is None or all(
-                each in saved["adopted"] for each in self._adopted or ()
-            ):
-                self.restore(content)
-                return
+        saved = {} if self.is_provisional else parse_state(content := self._path.read_bytes())
+        known = saved.get("adopted")
+        if has_served := known is not None and _has_consul_served(consul_directory, known):
             _LOG.warning("Consul's agent has run since the last start; adopting its state again")
+        if self.is_provisional or has_served:
             identity = {name: saved.get(name, "") for name in ("node_id", "node_secret")}
-        self.restore(json.dumps(state_of_consul(consul_directory, settings) | identity).encode())
+            adopted = state_of_consul(consul_directory, settings, self.services)
+            content = json.dumps(adopted | identity).encode()
+        self.restore(content)
+        self.note_consul_files(consul_directory)
+
+    def note_consul_files(self, directory: Path) -> None:
+        """Records Consul's files as outdated. The caller has the ports, so that agent has not."""
+        with suppress(OSError):
+            self._adopted, self._is_saved = _digests(directory), False
 
     def restore(self, content: bytes) -> None:
         """Adds a saved state to that from the files, which takes precedence. Raises ValueError."""
@@ -452,8 +491,8 @@ class LocalState:
         self.has_acls = saved.get("has_acls") is not False
         for key in saved["grants"]:
             self.decisions.put(key, True)
-        if saved["adopted"] is not None:
-            self._adopted = saved["adopted"]
+        self._adopted = saved["adopted"]
+        self.removed |= saved["removals"]  # `update` discards those that are still defined
         is_outdated = self.lock_path.exists() and not self.lock_path.stat().st_mtime
         for check in (*checks, *(each.previous for each in self.deferred)):
             if isinstance(check, LocalCheck):
@@ -482,7 +521,7 @@ class LocalState:
 
     async def _save(self) -> str:
         async with self._saving:
-            unwritten = len(self.replaying) + len(self.deferred)
+            unwritten = len(self.replaying) + len(self.deferred) + len(self.removed)
             attributes = self.node_id, self.node_secret, self.has_acls, unwritten, self._grants()
             try:
                 if not self._is_saved or attributes != self._saved_attributes:
@@ -512,6 +551,15 @@ class LocalState:
             "tokens": self.tokens,
             "grants": self._grants(),
             "adopted": self._adopted,
+            # A definition may have left the files by the next start.
+            "removals": [
+                *self.removed.items(),
+                *(
+                    (key, removal_of(each))
+                    for key, each in self.definitions().items()
+                    if each.from_file
+                ),
+            ],
             "deferred": [
                 (key, old and (old.fields, old.from_file), token, needs)
                 for key, old, token, needs in (*self.replaying.values(), *self.deferred)

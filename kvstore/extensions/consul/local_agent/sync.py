@@ -26,13 +26,15 @@ from kvstore.extensions.consul.catalog.nodes import (
     NameReservedError,
     is_agent_id,
 )
-from kvstore.extensions.consul.catalog.rows import Row, node_row, worst
+from kvstore.extensions.consul.catalog.rows import Row, best, node_row, worst
 from kvstore.extensions.consul.local_agent.members import Members, NoMemberError
 from kvstore.extensions.consul.local_agent.state import (
     Deferred,
     LocalCheck,
     LocalService,
     LocalState,
+    Removal,
+    removal_of,
 )
 from kvstore.frontends.http.api_base import ApiError
 
@@ -85,9 +87,8 @@ class CatalogSync:
         self._services: dict[str, Row] = {}
         self._checks: dict[str, Row] = {}
         """What the catalog has, as far as the agent knows."""
-        self._service_tokens: dict[str, str] = {}
-        self._check_owners: dict[str, str] = {}
-        """What this process has written, which the agent token may be unable to read."""
+        self._withdrawn: set[str] = set()
+        """The local services that are known not to be in the catalog."""
         self._failed_keys: set[tuple[str, str]] = set()
         """The `Deferred.key` of everything that the current pass has failed to write."""
         self._is_outdated = True
@@ -175,7 +176,7 @@ class CatalogSync:
     async def leave(self) -> None:
         """Deregisters the node, which invalidates its sessions. The tasks must have ended."""
         try:
-            await asyncio.wait_for(self._deregister({}, self.tokens.agent), limits.SYNC_WAIT_S)
+            await asyncio.wait_for(self._deregister({}), limits.SYNC_WAIT_S)
         except (ApiError, TimeoutError) as error:
             _LOG.warning(
                 "cannot deregister the node (%s); it will fail after %d s",
@@ -188,7 +189,8 @@ class CatalogSync:
     async def _reconcile(self) -> None:
         if self._is_outdated or self._has_lapsed():
             self._is_outdated = False
-            await self._or_heartbeat(self._read_catalog())
+            # A failed node stays failed until the catalog has the current results.
+            await self._or_heartbeat(self._read_catalog(), revives=False)
         await self._authorize_deferred()
         self._has_tried = True
         if with_output := self._clock() > self._outputs_due:
@@ -214,12 +216,12 @@ class CatalogSync:
         }
         is_current = _includes(self._stored_node, self._node_row())
         if not (self.has_joined and self._is_alive() and (is_current or self._is_catalog_unknown)):
-            await self._or_heartbeat(self._put_node())
+            await self._or_heartbeat(self._put_node(), revives=True)
 
     def _has_lapsed(self) -> bool:
         return self._clock() > self._held_until
 
-    async def _or_heartbeat(self, step: Awaitable[None]) -> None:
+    async def _or_heartbeat(self, step: Awaitable[None], *, revives: bool) -> None:
         """Runs a step that needs the agent's token. If that is denied, the pass continues as long
         as the node's secret is valid, because services have tokens of their own."""
         try:
@@ -228,7 +230,7 @@ class CatalogSync:
             if error.status != HTTPStatus.FORBIDDEN:
                 raise
             try:
-                await self._put_node(self._state.node_secret)
+                await self._put_node(self._state.node_secret, revives=revives)
             except ApiError as second:
                 raise (error if second.status == HTTPStatus.FORBIDDEN else second) from None
             self._problems.add(f"cannot update the node with the agent's token: {error.text}")
@@ -293,17 +295,19 @@ class CatalogSync:
 
     def _resume_checks(self, has_agent: bool) -> None:
         """Gives the checks that still lack results their status in the catalog. An imported copy
-        has no such checks, so they get its status."""
+        has no such checks, so they get its status. That includes the node's checks, which are
+        therefore at least as healthy as the best copy."""
+        rows = self._checks.values()
+        statuses = {
+            id_: worst(each["Status"] for each in rows if each["ServiceID"] == id_)
+            for id_ in ("", *self._services)
+        }
+        statuses[""] = worst((statuses[""], best(statuses[id_] for id_ in self._services)))
         for check in [each for each in self._state.checks.values() if not each.is_decided]:
             if row := self._checks.get(check.id):
                 self._state.resume(check, row["Status"], row["Output"])
-            elif not has_agent and check.service_id in ("", *self._services):
-                status = worst(
-                    each["Status"]
-                    for each in self._checks.values()
-                    if check.service_id in ("", each["ServiceID"])
-                )
-                self._state.resume(check, status, "")
+            elif not has_agent and check.service_id in statuses:
+                self._state.resume(check, statuses[check.service_id], "")
 
     def _differs(self, check: LocalCheck, with_output: bool) -> bool:
         stored, row = self._checks.get(check.id, {}), _catalog_check(check)
@@ -323,7 +327,7 @@ class CatalogSync:
 
     async def _write_service(self, id_: str, service: LocalService, has_new_results: bool) -> None:
         token = self.tokens.of(service)
-        self._service_tokens[id_] = token
+        self._withdrawn.discard(id_)
         # Results alone are sent without the service, whose tags may just have been overridden.
         is_current = not service.is_pending and _includes(self._services.get(id_, {}), service.row)
         if has_new_results or not is_current:
@@ -335,14 +339,13 @@ class CatalogSync:
                 self._services[id_], service.is_pending = dict(service.row), False
             elif any(map(self._is_unreported_failure, self._state.checks_of(id_))):
                 # Its token may have expired. The agent's can remove a service, but not update it.
-                await self._deregister({"ServiceID": id_}, token)
+                await self._deregister({"ServiceID": id_}, removal_of(service).tokens)
 
     async def _write_checks(
         self, what: str, body: Row, checks: Sequence[LocalCheck], tokens: Sequence[str]
     ) -> bool:
         # Members store the results one by one, so failures go first.
         rows = sorted(map(_catalog_check, checks), key=lambda row: row["Status"] != "critical")
-        self._check_owners.update((each.id, each.service_id) for each in checks)
         body = {**body, "Address": self.node.address, "SkipNodeUpdate": True, "Checks": rows}
         written = await self._write("register", what, body, tokens)
         if not written and " is too large: " in self._last_error:  # the status matters most
@@ -355,26 +358,41 @@ class CatalogSync:
 
     async def _remove_others(self, withdraws: bool) -> None:
         """Deregisters what the local state does not have, and all services if it `withdraws`."""
-        state, tokens = self._state, self._service_tokens
-        replayed = {id_ for kind, id_ in state.replaying if kind == "ServiceID"}
-        for id_ in self._services.keys() | tokens.keys() | replayed:
-            is_gone = withdraws or id_ not in state.services
-            if is_gone and await self._deregister({"ServiceID": id_}, tokens.get(id_)):
+        state = self._state
+        ids = {id_ for kind, id_ in (*state.removed, *state.replaying) if kind == "ServiceID"}
+        for id_ in ids | self._services.keys() | (state.services.keys() - self._withdrawn):
+            service, key = state.services.get(id_), ("ServiceID", id_)
+            if service and not withdraws:
+                continue
+            removal = removal_of(service) if service else state.removed.get(key, Removal())
+            if await self._deregister({"ServiceID": id_}, removal.tokens):
                 self._services.pop(id_, None)
-                tokens.pop(id_, None)
-        owners = {id_: row["ServiceID"] for id_, row in self._checks.items()} | self._check_owners
-        for id_, owner in owners.items():
+                state.removed.pop(key, None)
+                self._withdrawn.add(id_)
+        self._withdrawn.intersection_update(state.services)
+        await self._remove_checks()
+
+    async def _remove_checks(self) -> None:
+        state = self._state
+        removals = {id_: Removal(row["ServiceID"]) for id_, row in self._checks.items()}
+        removals |= {id_: each for (kind, id_), each in state.removed.items() if kind == "CheckID"}
+        for id_, (owner, tokens) in removals.items():
             if id_ == ALIVE or id_ in state.checks:
                 continue
-            if any(each.id not in self._checks for each in state.checks_of(owner)):
-                continue  # its replacement is not registered yet
-            went_with_service = owner and owner not in state.services
-            if went_with_service or await self._deregister({"CheckID": id_}, tokens.get(owner)):
+            # Its replacement goes first. The agent may be unable to write a check of the node.
+            unwritten = [each for each in state.checks_of(owner) if each.id not in self._checks]
+            if any(owner or each.status == "critical" for each in unwritten):
+                continue
+            if service := state.services.get(owner):
+                tokens = *tokens, *removal_of(service).tokens
+            if (owner and not service) or await self._deregister({"CheckID": id_}, tokens):
                 self._checks.pop(id_, None)
-                self._check_owners.pop(id_, None)
+                state.removed.pop(("CheckID", id_), None)
 
-    async def _deregister(self, ids: Row, token: str | None) -> bool:
-        tokens = (self.tokens.agent,) if token is None else (token, self.tokens.agent)
+    async def _deregister(self, ids: Row, tokens: Sequence[str] = ()) -> bool:
+        """Removes a service or check with any token that may. Only the agent's removes the node."""
+        fallbacks = (self.tokens.files, self.tokens.default) if ids else ()
+        tokens = *filter(None, tokens), self.tokens.agent, *fallbacks
         what = repr(next(iter(ids.values()), self.node.name))
         return await self._write("deregister", what, {**ids, "AntiEntropy": True}, tokens)
 
@@ -397,6 +415,8 @@ class CatalogSync:
             except NoMemberError:
                 raise
             except ApiError as error:
+                if error.text.startswith("Unknown check ID"):  # it is already removed
+                    return True
                 self._last_error = error.text
         self._failed_keys.update(keys)
         self._problems.add(f"cannot {verb} {what}: {self._last_error}")
@@ -406,17 +426,25 @@ class CatalogSync:
         row = {**node_row(self.node, ""), "ID": self.node.id}
         return {name: row[name] for name in ("ID", "Node", "Address", "TaggedAddresses", "Meta")}
 
-    async def _send_node(self, secret: str) -> None:
-        """Registers the node. With its secret, this is only a heartbeat."""
+    async def _send_node(self, secret: str, *, revives: bool = True) -> bool:
+        """Registers the node, and returns whether it is alive. With its secret, this is only a
+        heartbeat."""
         body, started = {**self._node_row(), "AgentTTL": f"{self._ttl_s}s"}, self._clock()
         body["NodeMeta"] = body.pop("Meta")
-        await self._members.call("PUT", "catalog/register", self.tokens.agent, body, secret=secret)
+        path = "catalog/register" if revives else "catalog/register?if-alive"
+        is_alive, _ = await self._members.call("PUT", path, self.tokens.agent, body, secret=secret)
+        if not is_alive:
+            return False
         self._held_until = started + self._ttl_s
+        return True
 
-    async def _put_node(self, secret: str = "") -> None:
-        """Like `_send_node`, and records that the node is this agent's."""
+    async def _put_node(self, secret: str = "", *, revives: bool = True) -> None:
+        """Like `_send_node`, and records that the node is this agent's, or that it has failed."""
         node, row = self.node, self._node_row()
-        await self._send_node(secret)
+        if not await self._send_node(secret, revives=revives):
+            self._checks[ALIVE] = {"Status": "critical", "ServiceID": ""}
+            self._is_catalog_unknown = False  # no earlier result is worth keeping
+            return
         self._checks[ALIVE] = {"Status": "passing", "ServiceID": ""}
         if not secret:
             self._stored_node, self._is_catalog_unknown = row, False

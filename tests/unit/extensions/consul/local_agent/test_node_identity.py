@@ -33,7 +33,7 @@ class Host:
     def __init__(self, api, directory, secret="secret", service="web", tokens=("", "")):
         self.api, self.path, self.secret = api, directory / secret, secret
         self.service, self.tokens = service, tokens
-        self.verdict = ProbeVerdict.PASSING
+        self.verdict, self.restores = ProbeVerdict.PASSING, False
 
     async def probe(self, _check, _target):
         await asyncio.sleep(2)
@@ -47,15 +47,17 @@ class Host:
         return json_of(response), response.headers.get("X-Consul-Index", "")
 
     @asynccontextmanager
-    async def running(self, address="10.0.0.1", previous_id=""):
-        """Runs an agent, which stops without leaving."""
+    async def running(self, address="10.0.0.1", previous_id="", services=(), checks=()):
+        """Runs an agent, which stops without leaving. The definitions are added to its own."""
         scheduler = Scheduler(self)
         self.state = state = LocalState(self.path, scheduler, allows_scripts=False)
         state.node_secret, state.node_id = self.secret, previous_id
         service = {"Service": self.service, "Token": self.tokens[1]}
         check = {"CheckID": "up", "Name": "up", "ServiceID": self.service, "TCP": "localhost:1"}
         check |= {"Interval": 3.0, "SuccessBeforePassing": 2, "FailuresBeforeCritical": 2}
-        state.update([LocalService(service)], [LocalCheck(check)])
+        state.update([LocalService(service), *services], [LocalCheck(check), *checks])
+        if self.restores and self.path.exists():
+            state.restore(self.path.read_bytes())
         node = ConsulNode("host", address, agent_id("host", self.secret))
         members = Mock(call=self.call, are_down=False)
         sync = CatalogSync(state, members, node, Tokens("", self.tokens[0], ""), TTL_S)
@@ -137,6 +139,24 @@ async def test_an_imported_node_is_taken_over_at_once_with_its_status(tmp_path, 
             for _ in range(6):
                 assert await host.is_passing() == (status == "passing")
                 await asyncio.sleep(0.5)
+
+
+def node_check(**fields):
+    check = {"CheckID": "disk", "Name": "disk", "ServiceID": "", "TCP": "localhost:1"}
+    return LocalCheck(check | {"Interval": 3.0, "SuccessBeforePassing": 2} | fields, True)
+
+
+@pytest.mark.parametrize("status", ["passing", "warning", "critical"])
+@on_loop
+async def test_a_node_check_continues_from_the_best_imported_copy(tmp_path, status):
+    async with serving(tmp_path) as api:
+        for name, each in (("web", status), ("batch", "critical")):
+            check = {"CheckID": name, "ServiceID": name, "Status": each}
+            await api.put("catalog/register", NODE | {"Service": {"Service": name}, "Check": check})
+        async with Host(api, tmp_path).running(checks=[node_check()]) as sync:
+            await sync.flush()
+            found = {each["CheckID"]: each["Status"] for each in await api.get("health/node/host")}
+            assert found == {"serfHealth": "passing", "disk": status, "up": status}
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
@@ -230,6 +250,36 @@ async def test_a_host_outlasts_its_token_and_still_reports_failures(tmp_path, me
             await asyncio.sleep(TTL_S + 32)
             assert await root.get("catalog/nodes") == []
             assert "node:write" in sync.rejection
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("method", ["DELETE", "PUT"], ids=["deleted", "without permissions"])
+@pytest.mark.parametrize("has_failed", [False, True])
+@on_loop
+async def test_a_restart_without_the_agents_token_revives_nothing(tmp_path, method, has_failed):
+    async with secured(tmp_path) as root:
+        own = await identity_token(root, NodeIdentities=[{"NodeName": "host", "Datacenter": "dc1"}])
+        names = [{"ServiceName": "web"}, {"ServiceName": "old"}]
+        token = (await identity_token(root, ServiceIdentities=names))["SecretID"]
+        host = Host(root, tmp_path, tokens=(own["SecretID"], token))
+        host.restores = True
+        old_check = node_check(ServiceID="web")
+        old_service = LocalService({"Service": "old", "Token": token}, True)
+        async with host.running(services=[old_service], checks=[old_check]):
+            await until_async(host.is_passing)
+        assert (await root.request(method, f"acl/token/{own['AccessorID']}", {})).status == 200
+        if has_failed:
+            host.verdict = ProbeVerdict.CRITICAL
+            await asyncio.sleep(2 * TTL_S)
+        async with host.running() as sync:
+            for _ in range(4 * TTL_S):
+                assert await host.is_passing() != has_failed
+                await asyncio.sleep(0.5)
+            found = {each["CheckID"]: each["Status"] for each in await root.get("health/node/host")}
+            assert found == {"serfHealth": "passing", "up": "critical" if has_failed else "passing"}
+            assert await root.get("catalog/services") == {"web": []}
+            assert sync.has_joined
+            assert not host.state.removed
 
 
 @on_loop

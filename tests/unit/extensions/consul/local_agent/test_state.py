@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvstore.agent.interface import ConfigError
 from kvstore.base.tasks import running
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
+from kvstore.extensions.consul.config_files.files import Definitions, parse_definitions
 from kvstore.extensions.consul.local_agent.state import (
     Deferred,
     LocalCheck,
@@ -81,27 +84,81 @@ def save_service(directory, id_):
     (directory / "services" / id_).write_text(json.dumps({"Service": {"ID": id_, "Service": "a"}}))
 
 
+def run_consul(directory):
+    (directory / "serf").mkdir(exist_ok=True)
+    with (directory / "serf/local.snapshot").open("a") as file:
+        file.write("alive: host 10.0.0.1:8301\n")
+
+
+def delete_service(directory):
+    (directory / "services/old").unlink()
+
+
 @pytest.mark.parametrize(
-    ("change", "expected"),
+    ("has_run", "change", "expected"),
     [
-        (lambda directory: save_service(directory, "old"), {"old", "own"}),
-        (lambda directory: shutil.rmtree(directory / "services"), {"old", "own"}),
-        (lambda directory: save_service(directory, "new"), {"old", "new"}),
-        (lambda directory: (directory / "services/old").unlink(), set()),
+        (True, lambda directory: save_service(directory, "old"), {"old", "own"}),
+        (True, lambda directory: shutil.rmtree(directory / "services"), {"old", "own"}),
+        (True, lambda directory: save_service(directory, "new"), {"old", "new"}),
+        (True, delete_service, set()),
+        (False, delete_service, {"old", "own"}),
+        (False, lambda directory: save_service(directory, "copy"), {"old", "own"}),
+        (False, lambda d: (delete_service(d), shutil.rmtree(d / "serf")), {"old", "own"}),
     ],
-    ids=["rewritten", "cleaned up", "registered", "deregistered"],
+    ids=["rewritten", "cleaned up", "registered", "deregistered", "deleted", "edited", "emptied"],
 )
 @on_loop
-async def test_consul_is_adopted_again_only_if_it_has_served_the_host(tmp_path, change, expected):
+async def test_consul_is_adopted_again_only_if_it_has_served_the_host(
+    tmp_path, has_run, change, expected
+):
+    run_consul(tmp_path)
     save_service(tmp_path, "old")
     first = loaded(tmp_path)
     first.update([LocalService({"Service": "own", "Token": ""})])
     await first.try_save()
     first.node_id, first.node_secret = "id", "secret"
     await first.try_save()
+    if has_run:
+        run_consul(tmp_path)
     change(tmp_path)
     second = loaded(tmp_path)
     assert (set(second.services), second.node_id, second.node_secret) == (expected, "id", "secret")
+
+
+@on_loop
+async def test_an_earlier_cleanup_is_not_taken_for_consuls_work(tmp_path):
+    run_consul(tmp_path)
+    save_service(tmp_path, "old")
+    await loaded(tmp_path).try_save()
+    delete_service(tmp_path)
+    await loaded(tmp_path).try_save()
+    run_consul(tmp_path)
+    assert list(loaded(tmp_path).services) == ["old"]
+
+
+@on_loop
+async def test_checks_are_adopted_unless_their_service_is_left_out(tmp_path):
+    (tmp_path / "checks").mkdir()
+    save_service(tmp_path, "auth-sidecar-proxy")
+    proxy = {"Service": {"ID": "envoy", "Service": "a", "Kind": "connect-proxy"}}
+    (tmp_path / "services/envoy").write_text(json.dumps(proxy))
+    for id_ in ("auth-sidecar-proxy", "envoy", "web", ""):
+        check = {"CheckID": f"of {id_}", "ServiceID": id_, "Name": "c", "Notes": ""}
+        kind = {"AliasService": "a"} if id_ == "envoy" else {"TTL": 10**10}
+        (tmp_path / f"checks/of {id_}").write_text(json.dumps({"Check": check, "ChkType": kind}))
+    state = state_with(tmp_path / "state", "a")
+    state.load(tmp_path, {})
+    assert set(state.checks) == {"c", "of auth-sidecar-proxy", "of web", "of "}
+
+
+@pytest.mark.parametrize(
+    ("value", "text"), [("[]", None), ("true", "true"), ("null", ""), ("1", "1")]
+)
+def test_node_meta_is_text(value, text):
+    found, content = Definitions(setting_types={"node_meta": dict}), f"node_meta {{ a = {value} }}"
+    with pytest.raises(ConfigError, match="must be text") if text is None else nullcontext():
+        parse_definitions(content.encode(), "a.hcl", found)
+        assert found.settings == {"node_meta": {"a": text}}
 
 
 @on_loop
@@ -160,7 +217,7 @@ async def test_a_deferred_change_is_replayed_with_its_token(tmp_path, tokens, po
             raise ApiError(403, "ACL not found")
         return set(resources)
 
-    members = Mock(call=AsyncMock(), authorize=authorize)
+    members = Mock(call=AsyncMock(return_value=(True, "")), authorize=authorize)
     sync = CatalogSync(state, members, ConsulNode("n", "10.0.0.1"), Tokens("", "agent", ""), 10)
     sync._read_catalog = AsyncMock()  # as for an agent token that cannot see the service
     await sync._reconcile()
@@ -187,6 +244,7 @@ async def test_a_failed_replay_never_falls_back_to_the_agents_token(tmp_path, is
             tokens.append(token)
             if len(tokens) == 1:
                 raise ApiError(403, "ACL not found")
+        return True, ""
 
     async def authorize(_token, _access, resources):
         return set() if tokens and is_revoked else set(resources)
