@@ -110,10 +110,10 @@ class AgentWrites:
             ("PUT", "agent/maintenance"): self._set_node_maintenance,
             ("PUT", "agent/check/register"): self._add_check,
             ("PUT", "agent/check/deregister/"): self._remove_check,
-            ("PUT", "agent/check/pass/"): partial(self._set_check_status, "passing"),
-            ("PUT", "agent/check/warn/"): partial(self._set_check_status, "warning"),
-            ("PUT", "agent/check/fail/"): partial(self._set_check_status, "critical"),
-            ("PUT", "agent/check/update/"): self._update,
+            ("PUT", "agent/check/pass/"): partial(self._update_check, "passing"),
+            ("PUT", "agent/check/warn/"): partial(self._update_check, "warning"),
+            ("PUT", "agent/check/fail/"): partial(self._update_check, "critical"),
+            ("PUT", "agent/check/update/"): partial(self._update_check, ""),
         }
 
     def _node(self, req: ConsulRequest) -> str:
@@ -123,18 +123,11 @@ class AgentWrites:
 
     async def _register(self, req: ConsulRequest) -> ConsulResult:
         node, replace_checks = self._node(req), req.flag("replace-existing-checks")
-        body = read(AGENT_SERVICE, await req.object())
-        name = body.get("Name", "")
-        if not name:
-            raise ApiError(HTTPStatus.BAD_REQUEST, "Missing service name")
-        if is_wildcard(body.get("Address") or ""):
-            raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid service address")
-        check_meta(body.get("Meta", {}), "Service")
-        check_weights(body)
-        service_id = body.get("ID") or name
+        body = read_service(await req.object())
+        service_id, name = body["ID"], body["Name"]
         sidecar = body.get("Connect", {}).pop("SidecarService", None)
         check_requests = parse_service_checks(body, service_id, name)
-        requested = instance_of({**body, "ID": service_id, "Service": name}, node)
+        requested = instance_of(body, node)
         register = partial(
             self._registrar.register, requested, check_requests, replace_checks=replace_checks
         )
@@ -189,20 +182,33 @@ class AgentWrites:
             raise unknown_check(req.name)
         return EMPTY
 
-    async def _update_check(self, req: ConsulRequest, status: str, output: str) -> ConsulResult:
+    async def _update_check(self, status: str, req: ConsulRequest) -> ConsulResult:
+        status, output = await read_result(status, req)
         if not await self._registrar.update_check(self._node(req), req.name, status, output):
             raise unknown_check(req.name)
         return EMPTY
 
-    async def _set_check_status(self, status: str, req: ConsulRequest) -> ConsulResult:
-        return await self._update_check(req, status, req.text("note"))
 
-    async def _update(self, req: ConsulRequest) -> ConsulResult:
-        body = read(CHECK_UPDATE, await req.object())
-        status = body.get("Status", "")
-        if status not in STATUSES:
-            raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid check status: '{status}'")
-        return await self._update_check(req, status, body.get("Output", ""))
+def read_service(raw: Mapping[str, Any]) -> dict[str, Any]:
+    """Parses the body of a registration, and adds the `ID` and `Service`. Raises `ApiError`."""
+    body = read(AGENT_SERVICE, raw)
+    if not body.get("Name"):
+        raise ApiError(HTTPStatus.BAD_REQUEST, "Missing service name")
+    if is_wildcard(body.get("Address") or ""):
+        raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid service address")
+    check_meta(body.get("Meta", {}), "Service")
+    check_weights(body)
+    return {**body, "ID": body.get("ID") or body["Name"], "Service": body["Name"]}
+
+
+async def read_result(status: str, req: ConsulRequest) -> tuple[str, str]:
+    """Returns the status and output of a check update. Without a `status`, the body has them."""
+    if status:
+        return status, req.text("note")
+    body = read(CHECK_UPDATE, await req.object())
+    if (status := body.get("Status", "")) not in STATUSES:
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid check status: '{status}'")
+    return status, body.get("Output", "")
 
 
 def check_weights(body: dict[str, Any]) -> None:

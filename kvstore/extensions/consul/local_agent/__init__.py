@@ -19,7 +19,7 @@ import secrets
 import socket
 import ssl
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import lru_cache, partial
 from pathlib import Path
@@ -93,10 +93,8 @@ class LocalAgent:
         ]
         timeout_s = min(max(options["ttl_s"] / HEARTBEATS_PER_TTL, CALL_MIN_S), CALL_MAX_S)
         self._members = Members(list(dict.fromkeys(urls)), self._tls_context, timeout_s)
-        self._listen, self._listen_dns = (
-            _listen_urls(options, "listen_consul"),
-            _listen_urls(options, "listen_dns"),
-        )
+        self._listen = [*map(parse_listen, _urls(options, "listen_consul"))]
+        self._listen_dns = [*map(parse_listen, _urls(options, "listen_dns"))]
         dns_urls = _urls(options, "dns_endpoints") or [
             _with_port(each, 8600, 8600) for each in urls
         ]
@@ -271,7 +269,7 @@ class LocalAgent:
         stack.push_async_callback(server.stop)
         stack.callback(state.note_consul_files, self._consul_directory)
         await server.start(sockets)
-        self._start(self._dns.serve(dns_sockets))
+        self._tasks.append(asyncio.create_task(self._dns.serve(dns_sockets)))
         _LOG.info("serving Consul's API on %s", options["listen_consul"])
 
     def _load_state(self, scheduler: Scheduler, *, locks: bool = False) -> None:
@@ -330,12 +328,9 @@ class LocalAgent:
         if self._state.is_provisional and not self._sync.has_joined:
             self._path.unlink(missing_ok=True)
 
-    def _start(self, *work: Coroutine[Any, Any, None]) -> None:
-        self._tasks += map(asyncio.create_task, work)
-
     async def run(self) -> None:
         sync = self._sync
-        self._start(
+        work = (
             sync.run(),
             sync.watch(),
             sync.send_heartbeats(),
@@ -344,6 +339,7 @@ class LocalAgent:
             self._api.refresh_decisions(),
             self._api.watch_events(),
         )
+        self._tasks += map(asyncio.create_task, work)
         await asyncio.gather(*self._tasks)
 
     def reload(self) -> None:
@@ -409,10 +405,6 @@ def _urls(options: Mapping[str, Any], name: str, scheme: str = "http") -> list[s
         except ValueError as error:
             raise ConfigError(f"--{name.replace('_', '-')}: {error}") from None
     return urls
-
-
-def _listen_urls(options: Mapping[str, Any], name: str) -> list[ListenUrl]:
-    return [parse_listen(each) for each in _urls(options, name)]
 
 
 def _with_port(url: str, port: int, tls_port: int) -> str:

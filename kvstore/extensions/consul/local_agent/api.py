@@ -27,15 +27,12 @@ from kvstore.errors import EtcdError
 from kvstore.extensions.consul import agent as member_api
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.rows import Row, check_row, worst, worst_of
-from kvstore.extensions.consul.checks.definitions import STATUSES
 from kvstore.extensions.consul.checks.states import CheckState
 from kvstore.extensions.consul.cluster import CONSUL_VERSION, DEBUG_CONFIG
 from kvstore.extensions.consul.config_files.services import embedded_checks
 from kvstore.extensions.consul.events import index_of
 from kvstore.extensions.consul.http.body_fields import (
     AGENT_CHECK,
-    AGENT_SERVICE,
-    CHECK_UPDATE,
     read,
 )
 from kvstore.extensions.consul.http.filtering import AGENT_SERVICES, CHECKS, Pattern, PatternError
@@ -72,7 +69,6 @@ from kvstore.frontends.http.interface import (
     OriginPolicy,
 )
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.interface import is_wildcard
 
 _IDEMPOTENT: Final = ("/v1/session/renew/", "/v1/session/destroy/")
 _FORWARDED_AGENT_PATHS: Final = ("/v1/agent/members", "/v1/agent/version")
@@ -399,16 +395,9 @@ class LocalApi(HttpApi):
         return EMPTY
 
     async def _register(self, req: ConsulRequest) -> ConsulResult:
-        body = read(AGENT_SERVICE, await req.object())
-        if not body.get("Name"):
-            raise ValueError("Missing service name")
-        if is_wildcard(body.get("Address", "")):
-            raise ValueError("Invalid service address")
-        member_api.check_meta(body.get("Meta", {}), "Service")
-        member_api.check_weights(body)
+        body = member_api.read_service(await req.object()) | {"Token": self._stored_token(req)}
         sidecar = body.get("Connect", {}).pop("SidecarService", None)
-        id_, state = body.get("ID") or body["Name"], self._state
-        body.update(ID=id_, Service=body["Name"], Token=self._stored_token(req))
+        id_, state = body["ID"], self._state
         embedded = [
             each for each in (body.pop("Check", {}), *body.pop("Checks", ())) if any(each.values())
         ]
@@ -471,12 +460,7 @@ class LocalApi(HttpApi):
         )
 
     async def _update_check(self, status: str, req: ConsulRequest) -> ConsulResult:
-        output = req.text("note")
-        if not status:
-            body = read(CHECK_UPDATE, await req.object())
-            status, output = body.get("Status", ""), body.get("Output", "")
-        if status not in STATUSES:
-            raise ValueError(f"Invalid check status: '{status}'")
+        status, output = await member_api.read_result(status, req)
         await self._require(req, "write", lambda: [self._owner(self._check(req.name).service_id)])
         check = self._check(req.name)
         if check.definition.kind != "ttl":

@@ -147,7 +147,7 @@ class Members:
                     return url, await self._send_to(url, attempt)
                 except OSError as error:
                     errors[url] = f"{url}: {describe_os_error(error)}"
-                self._demote(url)
+                self._urls.sort(key=url.__eq__)  # moves it to the end
                 now = time.monotonic()
                 if not deadline or started + limits.CONNECT_TIMEOUT_S * 2 < now < wait_until:
                     deadline = now + limits.HOLD_S  # a blocking query can outlive several members
@@ -207,9 +207,6 @@ class Members:
             self._idle[url].append(connection)
         else:
             connection.close()
-
-    def _demote(self, url: str) -> None:
-        self._urls.sort(key=url.__eq__)
 
     async def monitor(self, on_healthy: Callable[[str], None]) -> None:
         """Moves requests from a member that is silent or has no leader to one that is healthy.
