@@ -134,8 +134,7 @@ class Router(AuthenticatedApi):
         if raw in ("/", "*"):  # load balancers check these by default
             return web.Response(text="Consul Agent")
         if "//" in raw:
-            clean = re.sub("/{2,}", "/", raw)
-            location = f"{clean}?{query}" if query else clean
+            location = re.sub("/{2,}", "/", raw) + (f"?{query}" if query else "")
             return web.Response(
                 status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
             )
@@ -218,10 +217,10 @@ class Router(AuthenticatedApi):
         if methods is not None:
             return methods, ""
         for start in self._prefixes.get(path.partition("/")[0], []):
-            methods = self._prefixed[start] if path.startswith(start) else None
-            if methods is not None:
+            if path.startswith(start):
                 name = path[len(start) :]
-                return methods, unquote(name, errors="surrogateescape") if "%" in name else name
+                name = unquote(name, errors="surrogateescape") if "%" in name else name
+                return self._prefixed[start], name
         return {}, ""
 
     def _check(self, req: ConsulRequest) -> None:
@@ -237,19 +236,13 @@ class Router(AuthenticatedApi):
                 HTTPStatus.BAD_REQUEST,
                 "Cannot specify ?stale with ?consistent, conflicting semantics.",
             )
-        stale = req.text("max_stale")
-        if stale and not _is_duration(stale):
-            raise ApiError(HTTPStatus.BAD_REQUEST, f'Invalid max_stale value "{stale}"')
+        try:
+            if stale := req.text("max_stale"):
+                parse_duration(stale)
+        except BadValueError:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f'Invalid max_stale value "{stale}"') from None
         if req.text("dc") and not self._forwarder.knows(req.text("dc")):
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
-
-
-def _is_duration(text: str) -> bool:
-    try:
-        parse_duration(text)
-    except BadValueError:
-        return False
-    return True
 
 
 # ---- route groups --------------------------------------------------------------------------------

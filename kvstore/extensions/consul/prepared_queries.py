@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
@@ -66,9 +66,7 @@ class QueryEndpoints:
     def __init__(self, context: ServerContext, reader: ServiceReader) -> None:
         self._context = context
         self._node = context.node
-        self._authenticator = context.authenticator
         self._authorizer = Authorizer(context)
-        self._datacenter = context.datacenter
         self._reader = reader
         self._parsed: tuple[int, dict[tuple[bytes, int], Query | None]] = 0, {}
         """A revision, and its queries by key and modify revision."""
@@ -159,7 +157,7 @@ class QueryEndpoints:
                 async for kv in time_sliced(result.kvs)
             }
             self._parsed = revision, parsed
-        user = self._authenticator.permissions() if only_readable else None
+        user = self._context.authenticator.permissions() if only_readable else None
         keys = None if user is None or user.rules else user.readable
         return revision, [
             each
@@ -167,14 +165,14 @@ class QueryEndpoints:
             if each and (not keys or keys.covers(key, b""))
         ]
 
-    async def _require(self, id_: str) -> tuple[int, Query]:
+    async def _get(self, id_: str) -> ConsulResult:
         _check_id(id_)
         revision, queries = await self._read(only_readable=True)
         for query in queries:
             if query["ID"] == id_:
                 if _is_named(query) and not self._is_listed(query):
                     self._authorizer.check("query", query["Name"])
-                return revision, query
+                return ConsulResult([_rendered(query)], revision)
         raise _not_found()
 
     # ---- reading and executing -----------------------------------------------------------
@@ -191,19 +189,9 @@ class QueryEndpoints:
         name_or_id, _, what = req.name.rpartition("/")
         build = {"execute": self._execute, "explain": self._explain}.get(what)
         if build is None or not name_or_id:
-            revision, query = await self._require(req.name)
-            return ConsulResult([_rendered(query)], revision)
-        return await self._run(req, name_or_id, build)
-
-    async def _run(
-        self,
-        req: ConsulRequest,
-        name_or_id: str,
-        build: Callable[[ConsulRequest, Query], Awaitable[dict[str, Any]]],
-    ) -> ConsulResult:
-        """Executes or explains a query. Executing needs read access only to the service; explaining
-        needs read access to the query."""
-        revision, queries = await self._read(only_readable=build == self._explain)
+            return await self._get(req.name)
+        # Executing needs read access only to the service, and explaining to the query.
+        revision, queries = await self._read(only_readable=what == "explain")
         req.permissions = self._reader.permissions()  # the read has caught up
         if any(each["ID"] == name_or_id and each["Template"]["Type"] for each in queries):
             raise server_error("prepared query templates can only be resolved by name, not by ID")
@@ -226,12 +214,12 @@ class QueryEndpoints:
     async def _execute(self, req: ConsulRequest, query: Query) -> dict[str, Any]:
         definition = query["Service"]
         if not definition["Service"]:  # a template's capture group was empty
-            return self._result(query, [], self._datacenter, 0)
+            return self._result(query, [], self._reader.datacenter, 0)
         selector = QuerySelector(definition)
         service = ServiceName(DEFAULT_NAMESPACE, label_of(definition["Service"]))
         matches, text = partial(_matches, selector=selector), json_body(definition, pretty=False)
         rows = await self._reader.routable(req, service, matches, text)
-        datacenter, failovers = self._datacenter, 0
+        datacenter, failovers = self._reader.datacenter, 0
         if not rows:
             datacenters = self._context.parts.get(Datacenters)
             for remote in (
@@ -321,8 +309,9 @@ def _validated_query(body: Mapping[str, Any]) -> Query:
     QUERY_SERVICE.read(query["Service"])
     ttl = query["DNS"]["TTL"]
     if ttl and ttl_s_of(query) is None:
-        text = f"Invalid prepared query: Bad DNS TTL '{ttl:.100}': expected a duration such as 10s"
-        raise server_error(text)
+        raise server_error(
+            f"Invalid prepared query: Bad DNS TTL '{ttl:.100}': expected a duration such as 10s"
+        )
     failover = query["Service"]["Failover"]
     if failover["NearestN"] < 0:
         raise server_error(

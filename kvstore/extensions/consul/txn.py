@@ -317,8 +317,7 @@ class CatalogOperations:
         """`operations` pairs each operation with its index in the transaction."""
         self._member = context.node
         self._authorizer = Authorizer(context)
-        self._catalog = context.registry.catalog
-        self._datacenter = context.datacenter
+        self._context = context
         self._view = view
         self._operations = operations
         self._nodes = list({each.node: None for _, each in operations})
@@ -347,14 +346,16 @@ class CatalogOperations:
     async def evaluate(self, *, linearizable: bool) -> TxnRequest:
         """Evaluates the operations and returns their conditions and writes."""
         if linearizable:
-            await self._catalog.catch_up()
+            await self._context.registry.catalog.catch_up()
         await self._view.settle()
         entries = [
             entry for node in self._nodes async for entry in time_sliced(self._view.on_node(node))
         ]
         stored_nodes = {name: self._view.keys.nodes.get(name) for name in self._nodes}
         now_ms = self._member.wall_ms()
-        pending = PendingCatalog(stored_nodes, entries, self._datacenter, now_ms, self._permit)
+        pending = PendingCatalog(
+            stored_nodes, entries, self._context.datacenter, now_ms, self._permit
+        )
         self.errors, self.results = [], []
         async for position, operation in time_sliced(self._operations):
             try:

@@ -59,7 +59,8 @@ class NodeCheck(NamedTuple):
     """When the check entered its current status."""
 
 
-def _as_dict(raw: Any) -> dict[str, Any]:
+def as_object(raw: Any) -> dict[str, Any]:
+    """Returns a JSON object, or an empty one for any other value."""
     return raw if isinstance(raw, dict) else {}
 
 
@@ -132,10 +133,8 @@ class ConsulNode(NamedTuple):
 
     def worst(self) -> tuple[str, str]:
         """Returns the status and output of the worst check."""
-        if not self.checks:
-            return "passing", ""
         found = [(each.status, f"{each.definition.id}: {each.output}") for each in self.checks]
-        return max(found, key=lambda each: STATUSES.index(each[0]))
+        return max(found, key=lambda each: STATUSES.index(each[0]), default=("passing", ""))
 
     def check(self, check_id: str) -> NodeCheck | None:
         """Returns the check with the given ID, or None."""
@@ -153,13 +152,11 @@ class ConsulNode(NamedTuple):
             )
         if new == existing:
             return self
-        return self._replace(checks=(*self._without(new.definition.id), new))
+        return self._replace(checks=(*self.without_check(new.definition.id).checks, new))
 
     def without_check(self, check_id: str) -> ConsulNode:
-        return self._replace(checks=self._without(check_id))
-
-    def _without(self, check_id: str) -> tuple[NodeCheck, ...]:
-        return tuple(each for each in self.checks if each.definition.id != check_id)
+        checks = tuple(each for each in self.checks if each.definition.id != check_id)
+        return self._replace(checks=checks)
 
     def after_check_update(
         self, check_id: str, status: str, output: str, now_ms: int
@@ -220,13 +217,13 @@ class ConsulNode(NamedTuple):
 
 
 def _string_map(raw: Any) -> Mapping[str, str] | None:
-    return {key: str(value) for key, value in _as_dict(raw).items()} or None
+    return {key: str(value) for key, value in as_object(raw).items()} or None
 
 
 def _checks(raw: Any) -> Sequence[NodeCheck]:
     found = []
     for each in raw if isinstance(raw, list) else ():
-        definition = CheckDefinition.from_json(_as_dict(each).get("definition"))
+        definition = CheckDefinition.from_json(as_object(each).get("definition"))
         if definition is not None:
             status, since_ms = str(each.get("status")), each.get("since_ms")
             found.append(

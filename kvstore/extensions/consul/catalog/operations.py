@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.catalog.rows import (
@@ -51,6 +51,7 @@ from kvstore.model.interface import (
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.interface import CatalogEntry, address_and_ports, after_register
 
+T = TypeVar("T")
 READING: Final = "get"
 _WEIGHT_MAX: Final = 65_535
 ResultBuilder = Callable[[int], dict[str, Any]]
@@ -197,9 +198,8 @@ class PendingCatalog:
     def _index(self, operation: ObjectOperation) -> int:
         """Returns the object's modify index, or 0 if it does not exist. The index of an object
         written by this transaction is not known yet."""
-        build_result = _HANDLERS[operation.kind, READING]
         try:
-            found = build_result(self, operation)
+            found = _HANDLERS[operation.kind, READING](self, operation)
         except PreconditionError:
             return 0
         return int(found(0)[operation.kind]["ModifyIndex"]) if found is not None else 0
@@ -255,10 +255,7 @@ class PendingCatalog:
     # ---- nodes ---------------------------------------------------------------------------------
 
     def get_node(self, op: ObjectOperation) -> ResultBuilder:
-        node = self._node(op.node)
-        if node is None:
-            raise PreconditionError(f"{op.description} doesn't exist")
-        return self._node_result(node)
+        return self._node_result(_existing(self._node(op.node), op))
 
     def set_node(self, op: ObjectOperation) -> ResultBuilder:
         """Sets a node's attributes without changing its checks."""
@@ -294,10 +291,7 @@ class PendingCatalog:
     # ---- services ------------------------------------------------------------------------------
 
     def get_service(self, op: ObjectOperation) -> ResultBuilder:
-        found = self._service(op.node, op.id)
-        if found is None:
-            raise PreconditionError(f"{op.description} doesn't exist")
-        return self._service_result(found)
+        return self._service_result(_existing(self._service(op.node, op.id), op))
 
     def set_service(self, op: ObjectOperation) -> ResultBuilder:
         """Sets a service without changing its checks."""
@@ -329,10 +323,7 @@ class PendingCatalog:
     # ---- checks --------------------------------------------------------------------------------
 
     def get_check(self, op: ObjectOperation) -> ResultBuilder:
-        build_result = self._check_result(op)
-        if build_result is None:
-            raise PreconditionError(f"{op.description} doesn't exist")
-        return build_result
+        return _existing(self._check_result(op), op)
 
     def set_check(self, op: ObjectOperation) -> ResultBuilder | None:
         """Sets a check whose status is reported externally."""
@@ -448,6 +439,12 @@ class PendingCatalog:
         stored = (each.valid_instance for each in self.found.values())
         before = _ttl_checks(self._stored_nodes.values(), stored)
         return sorted(before - _ttl_checks(self.nodes.values(), self.instances.values()))
+
+
+def _existing(found: T | None, op: ObjectOperation) -> T:
+    if found is None:
+        raise PreconditionError(f"{op.description} doesn't exist")
+    return found
 
 
 def _ttl_checks(

@@ -277,7 +277,7 @@ class Registrar:
                 await self._set_maintenance(stored, str(consul_data(before)["maintenance"]))
             await self._registry.deregister(before.name, f"replaced by {stored.name}")
         if had_node or node in self._keys.nodes:
-            await self._apply_node_state(stored, node)
+            await self.apply_node_state(stored, node)
         if replace_checks and before is not None and in_service_maintenance(before):
             await self._set_maintenance(stored, None)  # in Consul, maintenance mode is a check
         await self._complete_moves(node, service_id, checks)
@@ -434,13 +434,13 @@ class Registrar:
         note(node=node.name)
 
         before = self._keys.nodes.get(node.name)
-        moved: list[CatalogEntry] = []
-        if before is not None and before.address != node.address:
-            # Services without their own address inherit the node's.
-            on_node = self._view.on_node(node.name)
-            moved = [
-                entry for entry in on_node if consul_data(entry.valid_instance).get("own") is False
-            ]
+        is_moving = before is not None and before.address != node.address
+        # Services without their own address inherit the node's.
+        moved = [
+            entry
+            for entry in (self._view.on_node(node.name) if is_moving else ())
+            if consul_data(entry.valid_instance).get("own") is False
+        ]
         for entry in moved:
             check(entry.valid_instance._replace(address=node.address))
         replaced: Sequence[str] = ()
@@ -539,10 +539,10 @@ class Registrar:
         before = await self._keys.change(name, change, self._registry)
         await self._view.settle()
         for entry in self._view.on_node(name):
-            await self._apply_node_state(entry.valid_instance, name)
+            await self.apply_node_state(entry.valid_instance, name)
         return before
 
-    async def _apply_node_state(self, instance: Instance, name: str) -> None:
+    async def apply_node_state(self, instance: Instance, name: str) -> None:
         """Applies a node's checks and maintenance mode to a service. Starts over if the node
         changes in the meantime, because that writer may have found the service up to date."""
 
@@ -584,10 +584,6 @@ class Registrar:
             detach(error)
             return None
         return entry.instance
-
-    async def sync_with_node(self, instance: Instance) -> None:
-        """Applies the current state of its node to a service that an agent registered."""
-        await self._apply_node_state(instance, node_of(instance))
 
     # ---- checks ----------------------------------------------------------------------------
 
@@ -805,9 +801,9 @@ class Registrar:
     async def _restart_ttl(self, node: str, check: CheckDefinition) -> bool:
         """Renews a check's own lease, and returns whether it had expired. The update must then be
         written even if the status looks unchanged, to void a pending write of the expiry."""
-        if not check.ttl_s:
-            return False
-        return await self._keys.report(node, check.id, check.ttl_s, registered=True)
+        return check.ttl_s != 0 and await self._keys.report(
+            node, check.id, check.ttl_s, registered=True
+        )
 
     async def update_node_check(
         self, node: str, check_id: str, status: str, output: str, *, expired: bool = False

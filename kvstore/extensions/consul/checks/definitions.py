@@ -110,10 +110,9 @@ def parse_service_checks(
     raw = [each for each in (body.get("Check"), *body.get("Checks", ())) if each]
     if len(raw) > CHECKS_MAX:
         raise _invalid(f"too many checks: {len(raw)} (limit {CHECKS_MAX})")
-    several = len(raw) > 1
     found = []
     for number, each in enumerate(raw, 1):
-        default_id = f"service:{service_id}:{number}" if several else f"service:{service_id}"
+        default_id = f"service:{service_id}:{number}" if len(raw) > 1 else f"service:{service_id}"
         name = each.get("Name") or f"Service '{service}' check"
         found.append(_parse_check(each, each.get("CheckID") or default_id, name))
     ids = [each.definition.id for each in found]
@@ -158,8 +157,8 @@ def registry_check_name(check_id: str) -> str:
 
 
 def _parse_check(raw: Mapping[str, Any], id_: str, name: str) -> CheckRequest:
-    status = raw.get("Status", "")
-    if status and status not in STATUSES:
+    status = raw.get("Status") or "critical"
+    if status not in STATUSES:
         raise ApiError(
             HTTPStatus.BAD_REQUEST, "Status for checks must 'passing', 'warning', 'critical'"
         )
@@ -182,7 +181,7 @@ def _parse_check(raw: Mapping[str, Any], id_: str, name: str) -> CheckRequest:
         ttl_s = math.ceil(ttl_s)
         return CheckRequest(
             definition._replace(kind="ttl", ttl_s=ttl_s if ttl_s <= DURATION_MAX_S else 0),
-            status=status or "critical",
+            status=status,
         )
     try:
         probe = check_from_consul(raw, registry_check_name(id_))
@@ -193,7 +192,7 @@ def _parse_check(raw: Mapping[str, Any], id_: str, name: str) -> CheckRequest:
         interval=format_duration(probe.interval_s),
         timeout=format_duration(probe.timeout_s),
     )
-    return CheckRequest(definition, probe, status or "critical")
+    return CheckRequest(definition, probe, status)
 
 
 def _invalid(text: str) -> ApiError:

@@ -139,7 +139,7 @@ class CheckReaper:
             entry = self._registry.catalog.entry(name)
             instance = entry.instance if entry is not None else None
             if instance is not None and self._view.differs_from_node(instance):
-                await self._registrar.sync_with_node(instance)
+                await self._registrar.apply_node_state(instance, node_of(instance))
 
     def _expired_checks(self, instance: Instance) -> list[CheckDefinition]:
         """Returns the service's expired TTL checks, excluding its heartbeat check."""

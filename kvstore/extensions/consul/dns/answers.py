@@ -148,10 +148,11 @@ class ConsulAnswerBuilder(AnswerBuilder):
         """Adds the addresses of a node, identified by its name or by the address of its
         instances."""
         packed = packed_address(parsed.detail)
-        addresses: dict[str, None] = {}
-        for instance in self.candidates(packed or parsed.detail):
-            if node_of(instance).lower() == parsed.detail:
-                addresses[node_address_of(instance)] = None
+        addresses = dict.fromkeys(
+            node_address_of(each)
+            for each in self.candidates(packed or parsed.detail)
+            if node_of(each).lower() == parsed.detail
+        )
         fields = self._node(parsed.detail)
         if stored := node_address(fields, kind):
             addresses = {stored: None}

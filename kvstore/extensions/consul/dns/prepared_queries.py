@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.base.parsing.go_values import json_object
-from kvstore.extensions.consul.catalog.nodes import ConsulNode
+from kvstore.extensions.consul.catalog.nodes import ConsulNode, as_object
 from kvstore.extensions.consul.checks.states import checks_of
 from kvstore.extensions.consul.dns.node_dependencies import NodesDependency
 from kvstore.extensions.consul.federation.datacenters import Datacenters
@@ -61,12 +61,9 @@ class PreparedQueries:
         await sync_keys(self._node, QUERIES, QUERIES_END, self._loaded, self._changed)
 
     async def _loaded(self, kvs: Sequence[Any], _revision: int) -> None:
-        found: dict[bytes, Query] = {}
-        async for kv in time_sliced(kvs):
-            query = stored_query(kv.value)
-            if query is not None:
-                found[kv.key] = query
-        self._queries = found
+        self._queries = {
+            kv.key: query async for kv in time_sliced(kvs) if (query := stored_query(kv.value))
+        }
         self.version += 1
 
     def _changed(self, event: Event) -> None:
@@ -87,16 +84,13 @@ class PreparedQueries:
         if not self.version:
             return None
         query = find_query(self._queries.values(), parsed.detail)
-        if query is None:
+        if query is None or not query["Service"]["Service"]:  # a capture group can be empty
             return parsed
-        definition = query["Service"]
-        near = definition["Near"]
+        service_name = query["Service"]["Service"]
+        near = query["Service"]["Near"]
         if near in CLIENT_NODE_ALIASES:
             address = address_of(client)
             near = self._host if address is None or address.is_loopback else str(address)
-        service_name = definition["Service"]
-        if not service_name:  # a template's capture group was empty
-            return parsed
         return parsed._replace(
             service=ServiceName(DEFAULT_NAMESPACE, label_of(service_name)),
             original_name=service_name,
@@ -169,21 +163,14 @@ class QueryExecution:
         if isinstance(stored, dict):
             return stored
         name = node_of(instance)
-        meta = self._metas.get(name)
-        if meta is None:
-            node = self._nodes.get(name.lower())
-            meta = self._metas[name] = {} if node is None else _meta_in(node[1])
-        return meta
+        if name not in self._metas:
+            self._metas[name] = as_object(json_object(self._node(instance)).get("meta"))
+        return self._metas[name]
 
 
 def _tags(instance: Instance) -> Iterable[str]:
     """Returns all tags, including Consul tags that exceed the instance's limits."""
     return service_of(instance)["Tags"] if "tags" in consul_data(instance) else instance.tags
-
-
-def _meta_in(node: bytes) -> Mapping[str, str]:
-    meta = json_object(node).get("meta")
-    return meta if isinstance(meta, dict) else {}
 
 
 def consul_checks(instance: Instance, node: bytes) -> list[tuple[str, str]]:

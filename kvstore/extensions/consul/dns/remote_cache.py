@@ -38,9 +38,9 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.metrics import by_label
 from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.nodes import as_object
 from kvstore.extensions.consul.dns.prepared_queries import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
-from kvstore.extensions.consul.limits import REMOTE_INSTANCES_MAX
 from kvstore.extensions.consul.model.prepared_queries import ttl_s_of
 from kvstore.frontends.dns.interface import ANSWER_INSTANCES_MAX, Run
 from kvstore.model.instances import Instance, Status
@@ -214,7 +214,7 @@ class RemoteCache(Collector):
                     index, instances, query_result = await self._fetch(entry, index)
                 except (OSError, ValueError) as error:
                     if not entry.remote.is_unreachable:
-                        self._log_error(entry, str(error))
+                        self._log_error(entry.remote, str(error))
                     index = 0
                     if entry.instances is None or (
                         loop.time() - fetched_at > limits.REMOTE_MAX_STALE_S
@@ -325,9 +325,8 @@ class RemoteCache(Collector):
         self._run(steps())
         return await done
 
-    def _log_error(self, entry: RemoteService, text: str) -> None:
+    def _log_error(self, remote: RemoteDatacenter, text: str) -> None:
         """Logs an error unless it repeats the previous one for this datacenter."""
-        remote = entry.remote
         if self._last_errors.get(remote.name) != text:
             self._last_errors[remote.name] = text
             _LOG.warning("DNS lookup in datacenter %s failed: %s", remote.name, text)
@@ -389,7 +388,7 @@ def read_query_result(
             value, at = _value(text, at)
             fields[_text(name)] = value
         at = _next(text, at, "}")
-    ttl = _text(_object(fields.get("DNS")).get("TTL"))
+    ttl = _text(as_object(fields.get("DNS")).get("TTL"))
     yield (
         RemoteQueryResult(_text(fields.get("Service")), ttl_s_of({"DNS": {"TTL": ttl}})),
         instances,
@@ -405,7 +404,7 @@ def _read_list(
     while not text.startswith("]", at):
         element, at = _value(text, at)
         instance = read(element)
-        if instance is not None and len(found) < REMOTE_INSTANCES_MAX:
+        if instance is not None and len(found) < limits.REMOTE_INSTANCES_MAX:
             found.append(instance)
         at = _next(text, at, "]")
         yield at
@@ -449,13 +448,13 @@ def _instance(element: Any, service: ServiceName, always_routable: bool = False)
 
     With `always_routable`, the instance is routable regardless of its checks.
     """
-    fields = _object(_object(element).get("Service"))
-    node = _object(_object(element).get("Node"))
-    status = _status(_object(element).get("Checks")) or (Status.UP if always_routable else None)
+    fields = as_object(as_object(element).get("Service"))
+    node = as_object(as_object(element).get("Node"))
+    status = _status(as_object(element).get("Checks")) or (Status.UP if always_routable else None)
     address = _text(fields.get("Address")) or _text(node.get("Address"))
     if status is None or not address:
         return None
-    weights = _object(fields.get("Weights"))
+    weights = as_object(fields.get("Weights"))
     weight = weights.get("Passing" if status is Status.UP else "Warning", 1)
     port = fields.get("Port")
     tags = fields.get("Tags")
@@ -474,12 +473,8 @@ def _instance(element: Any, service: ServiceName, always_routable: bool = False)
     )
 
 
-def _object(value: Any) -> Mapping[str, Any]:
-    return value if isinstance(value, dict) else {}
-
-
 def _string_map(value: Any) -> dict[str, str]:
-    return {name: _text(each) for name, each in _object(value).items()}
+    return {name: _text(each) for name, each in as_object(value).items()}
 
 
 def _text(value: Any) -> str:
@@ -490,7 +485,7 @@ def _text(value: Any) -> str:
 def _status(checks: Any) -> Status | None:
     """Returns the worst status of the checks, or None if any is critical."""
     words = (
-        {_object(check).get("Status") for check in checks} if isinstance(checks, list) else set()
+        {as_object(check).get("Status") for check in checks} if isinstance(checks, list) else set()
     )
     if not words <= {"passing", "warning"}:
         return None

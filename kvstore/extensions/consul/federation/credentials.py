@@ -40,12 +40,10 @@ class TlsContextLoader:
         return self._context
 
     def _stat(self) -> tuple[int, ...]:
-        if not self._file:
-            return ()
         try:
             found = os.stat(self._file)
-        except OSError:
-            return (0,)
+        except OSError:  # includes an empty name, which stands for the host's CAs
+            return ()
         return found.st_ino, found.st_size, found.st_mtime_ns
 
     def load(self) -> ssl.SSLContext:

@@ -21,8 +21,9 @@ class Datacenters(Collector):
     are sent only on demand."""
 
     def __init__(self, settings: DatacentersSettings) -> None:
-        self.own = settings.own
         self._failover = settings.failover
+        self.fails_over = bool(settings.failover)
+        """Whether failover to instances in other datacenters is enabled."""
         self._settings = settings
         self._tls_contexts = TlsContextLoader(settings.ca_file)
         self._uses_tls = any(
@@ -64,11 +65,6 @@ class Datacenters(Collector):
 
     # ---- by distance -----------------------------------------------------------------------
 
-    @property
-    def fails_over(self) -> bool:
-        """Whether failover to instances in other datacenters is enabled."""
-        return bool(self._failover)
-
     def failover(self) -> list[RemoteDatacenter]:
         """Returns the failover datacenters in order of preference."""
         if self._failover == (NEAREST,):
@@ -89,7 +85,7 @@ class Datacenters(Collector):
         self._measure()
         if self._measuring is not None and self._measured_at == -math.inf:
             await asyncio.shield(self._measuring)
-        return [self.own, *(each.name for each in self.nearest())]
+        return [self._settings.own, *(each.name for each in self.nearest())]
 
     def _measure(self) -> None:
         loop = asyncio.get_running_loop()

@@ -48,20 +48,17 @@ class DatacenterUnreachableError(ConnectionError):
 class _Server:
     """A remote server and its idle connections."""
 
-    __slots__ = ("host", "idle", "port", "secure", "url")
+    __slots__ = ("host", "idle", "name", "port", "secure", "url")
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
         self.url = url
+        self.name = url.partition("://")[2]
+        """The value of the Host header."""
         self.host = parts.hostname or ""
         self.port = parts.port or 0
         self.secure = parts.scheme == "https"
         self.idle: deque[Connection] = deque()
-
-    @property
-    def name(self) -> str:
-        """The value of the Host header."""
-        return self.url.partition("://")[2]
 
 
 class RemoteDatacenter:
@@ -167,7 +164,6 @@ class RemoteDatacenter:
             )
         errors = []
         servers = list(self._servers)
-        last = servers[-1]
         for server in servers:
             request = encode_request(method, target, {"Host": server.name, **headers}, body)
             try:
@@ -186,7 +182,7 @@ class RemoteDatacenter:
                     ) from None
                 continue
             status = (await connection.head()).status
-            if status in _FAILOVER_STATUSES and method in _SAFE and server is not last:
+            if status in _FAILOVER_STATUSES and method in _SAFE and server is not servers[-1]:
                 errors.append(f"{server.url}: {status}")
                 self._drop(connection)
                 continue
@@ -202,9 +198,7 @@ class RemoteDatacenter:
 
     def _succeeded(self, server: _Server) -> None:
         self.succeeded += 1
-        if self._servers[0] is not server:
-            self._servers.remove(server)
-            self._servers.insert(0, server)
+        self._servers.sort(key=lambda each: each is not server)
         if self.is_unreachable:
             self.is_unreachable = False
             _LOG.info("datacenter %s is reachable again", self.name)

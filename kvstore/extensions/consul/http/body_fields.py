@@ -26,27 +26,23 @@ FieldParser = Callable[[Any, str], Any]
 """Converts a JSON value, given the name of its field. Raises `ApiError`."""
 _DEPTH_MAX: Final = 64
 """Maximum nesting of a free-form value, such as `Proxy.Config`."""
+_JSON_TYPES: Final[dict[type, str]] = {bool: "bool", str: "string", list: "array", dict: "object"}
+"""Consul's names for the types of JSON values, other than numbers."""
 
 
 def _decode_error(text: str) -> ApiError:
     return ApiError(HTTPStatus.BAD_REQUEST, f"Request decode failed: {text}")
 
 
-def _json_type(value: Any) -> str:
-    """Returns Consul's name for the type of a JSON value."""
-    if isinstance(value, bool):
-        return "bool"
-    if isinstance(value, str):
-        return "string"
-    return "array" if isinstance(value, list) else "object" if isinstance(value, dict) else "number"
+def _wrong_type(value: Any, field: str, type_name: str) -> ApiError:
+    found = _JSON_TYPES.get(type(value), "number")
+    return _decode_error(f"json: cannot unmarshal {found} into {field} of type {type_name}")
 
 
 def _typed(kind: type, type_name: str) -> FieldParser:
     def reader(value: Any, field: str) -> Any:
         if type(value) is not kind:
-            raise _decode_error(
-                f"json: cannot unmarshal {_json_type(value)} into {field} of type {type_name}"
-            )
+            raise _wrong_type(value, field, type_name)
         return value
 
     return reader
@@ -54,9 +50,7 @@ def _typed(kind: type, type_name: str) -> FieldParser:
 
 def _string(value: Any, field: str) -> str:
     if type(value) is not str:
-        raise _decode_error(
-            f"json: cannot unmarshal {_json_type(value)} into {field} of type string"
-        )
+        raise _wrong_type(value, field, "string")
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -150,7 +144,7 @@ def _unused(parser: FieldParser) -> FieldParser:
 
 
 _WORDS: Final = re.compile("(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
-"""Matches the word boundaries in a CamelCase name."""
+"""Matches the word boundaries in a CamelCase name, such as TLSSkipVerify or H2PingUseTLS."""
 
 
 class ObjectSchema:
@@ -160,7 +154,7 @@ class ObjectSchema:
         """Fields listed in `snake` are also accepted in snake_case."""
         self._fields = {name.lower(): (name, reader) for name, reader in fields.items()}
         for name in snake:
-            self._fields[_with_underscores(name)] = self._fields[name.lower()]
+            self._fields[_WORDS.sub("_", name).lower()] = self._fields[name.lower()]
 
     def read_known(self, raw: Any, field: str = "") -> dict[str, Any]:
         """Like `read`, but skips unknown fields."""
@@ -192,11 +186,6 @@ class _StoredSchema(ObjectSchema):
             with suppress(ApiError):
                 found.update(super().read({name: value}))
         return found
-
-
-def _with_underscores(name: str) -> str:
-    """Converts TLSSkipVerify to tls_skip_verify and H2PingUseTLS to h2ping_use_tls."""
-    return _WORDS.sub("_", name).lower()
 
 
 def read(schema: ObjectSchema, raw: Any) -> dict[str, Any]:

@@ -72,7 +72,7 @@ _PROXY: Final[Fields] = {
     "MeshGateway": {"Mode": TEXT},
     "Upstreams": _Rows(_UPSTREAM),
 }
-_NODE: Final[Fields] = {
+NODES: Final[Fields] = {
     "ID": TEXT,
     "Node": TEXT,
     "Address": TEXT,
@@ -82,7 +82,7 @@ _NODE: Final[Fields] = {
     "TaggedAddresses": TEXT_MAP,
     "Meta": TEXT_MAP,
 }
-_SERVICE: Final[Fields] = {
+SERVICES: Final[Fields] = {
     "Kind": TEXT,
     "ID": TEXT,
     "Service": TEXT,
@@ -99,7 +99,7 @@ _SERVICE: Final[Fields] = {
     "Connect": _CONNECT,
     "PeerName": TEXT,
 }
-_CHECK: Final[Fields] = {
+CHECKS: Final[Fields] = {
     "Node": TEXT,
     "CheckID": TEXT,
     "Name": TEXT,
@@ -116,13 +116,10 @@ _CHECK: Final[Fields] = {
     "PeerName": TEXT,
 }
 
-HEALTH_SERVICE: Final[Fields] = {"Node": _NODE, "Service": _SERVICE, "Checks": _Rows(_CHECK)}
-SERVICES: Final[Fields] = _SERVICE
-AGENT_SERVICES: Final[Fields] = {**_SERVICE, "Datacenter": TEXT}
-CHECKS: Final[Fields] = _CHECK
-NODES: Final[Fields] = _NODE
+HEALTH_SERVICE: Final[Fields] = {"Node": NODES, "Service": SERVICES, "Checks": _Rows(CHECKS)}
+AGENT_SERVICES: Final[Fields] = {**SERVICES, "Datacenter": TEXT}
 CATALOG_SERVICE: Final[Fields] = {
-    **{name: kind for name, kind in _NODE.items() if name != "Meta"},
+    **{name: kind for name, kind in NODES.items() if name != "Meta"},
     "NodeMeta": TEXT_MAP,
     "ServiceKind": TEXT,
     "ServiceID": TEXT,

@@ -20,7 +20,6 @@ from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import DatacenterUnreachableError, RemoteDatacenter
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
-from kvstore.extensions.consul.limits import RESPONSE_TIMEOUT_S
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext, start_stream
 
@@ -107,7 +106,7 @@ class DatacenterForwarder:
                 request.raw_path,
                 headers,
                 body,
-                timeout_s=waits_s + RESPONSE_TIMEOUT_S,
+                timeout_s=waits_s + limits.RESPONSE_TIMEOUT_S,
             ) as connection:
                 if 300 <= (status := (await connection.head()).status) < 400:
                     raise ApiError(

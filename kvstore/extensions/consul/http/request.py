@@ -133,11 +133,9 @@ class ConsulRequest:
         if not self.has(name):
             return False
         value = self.text(name).lower()
-        if value in _FALSE:
-            return False
-        if value in _TRUE:
-            return True
-        raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
+        if value not in _TRUE and value not in _FALSE:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
+        return value in _TRUE
 
     def requested_wait_s(self) -> float:
         text = self.text("wait")
@@ -175,19 +173,16 @@ class ConsulRequest:
 
     async def object(self, error_prefix: str = _DECODE_FAILED) -> Mapping[str, Any]:
         """Parses the body, which must be a JSON object."""
-        return note_body(_as_object(await self.json(error_prefix), error_prefix))
+        value = await self.json(error_prefix)
+        if not isinstance(value, dict):
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
+        return note_body(value)
 
 
 @lru_cache(maxsize=4096)
 def _remote_address(host: str) -> str:
     address = address_of(host)
     return "" if address is None or address.is_loopback else str(address)
-
-
-def _as_object(value: Any, error_prefix: str) -> Mapping[str, Any]:
-    if not isinstance(value, dict):
-        raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: the body is not a JSON object")
-    return value
 
 
 def _check_sizes(body: Any) -> Job[None]:

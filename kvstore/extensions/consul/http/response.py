@@ -101,9 +101,9 @@ class ConsulResult:
 
     def with_headers(self, headers: Mapping[str, str]) -> ConsulResult:
         """Like `with_index`, but replaces the headers."""
-        result = self.with_index(self.index)
-        result.headers = headers
-        return result
+        return ConsulResult(
+            self.value, self.index, self.status, self.body, self.content_type, headers
+        )
 
 
 EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")

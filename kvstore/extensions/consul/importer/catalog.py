@@ -19,7 +19,7 @@ from kvstore.agent.importer.importer import DEFAULT_PREFIX, read_local
 from kvstore.agent.importer.interface import SourceError, SourceSnapshot, limits
 from kvstore.base.async_interface import running
 from kvstore.client.aio import AsyncClient
-from kvstore.extensions.consul.catalog.nodes import ALIVE, ConsulNode
+from kvstore.extensions.consul.catalog.nodes import ALIVE, ConsulNode, as_object
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import SESSIONS, ConsulEntry, Session
@@ -77,7 +77,7 @@ class ConsulSource:
                 f"{self._http.base_url} did not send an {INDEX} header; check that it is a Consul "
                 "server"
             )
-        names = [name for name in _object(catalog.data) if name != _ITSELF]
+        names = [name for name in as_object(catalog.data) if name != _ITSELF]
         slots = asyncio.Semaphore(limits.MAX_CONCURRENCY)
 
         async def service(name: str) -> SourceResponse:
@@ -90,13 +90,13 @@ class ConsulSource:
         hosts_at = Counter(node.address for node in nodes.values() if not node.external)
         instances, skipped = [], {}
         for entry in entries:
-            data = _object(entry.get("Service"))
+            data = as_object(entry.get("Service"))
             try:
                 instances.append(_instance(entry, hosts_at))
             except ValidationError as error:
                 skipped[f"{data.get('Service')}/{data.get('ID')}"] = str(error)
         # Older versions do not mark filtered results, but their servers vanish from them too.
-        sees_servers = _ITSELF in _object(catalog.data) and lists[_NODES].data != []
+        sees_servers = _ITSELF in as_object(catalog.data) and lists[_NODES].data != []
         self._saw_servers |= sees_servers
         complete = sees_servers == self._saw_servers and not any(
             each.headers.get(_FILTERED) == "true" for each in (catalog, *responses)
@@ -189,10 +189,6 @@ class NodeImporter:
             await self._copies.sync({each.key: each for each in originals}, is_unused)
 
 
-def _object(data: Any) -> Mapping[str, Any]:
-    return data if isinstance(data, dict) else {}
-
-
 def _objects(data: Any) -> list[Mapping[str, Any]]:
     return [each for each in data if isinstance(each, dict)] if isinstance(data, list) else []
 
@@ -204,13 +200,13 @@ def _checks(entry: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _node(entry: Mapping[str, Any]) -> ConsulNode:
-    node = _object(entry.get("Node"))
+    node = as_object(entry.get("Node"))
     return ConsulNode(
         str(node.get("Node", "")),
         str(node.get("Address", "")),
         str(node.get("ID", "")),
-        meta=_object(node.get("Meta")),
-        tagged=_object(node.get("TaggedAddresses")),
+        meta=as_object(node.get("Meta")),
+        tagged=as_object(node.get("TaggedAddresses")),
         external=ALIVE not in _checks(entry),
     )
 
@@ -219,7 +215,7 @@ def _instance(entry: Mapping[str, Any], hosts_at: Mapping[str, int]) -> Instance
     """Converts a `health/service` entry, deriving the status from its checks. `hosts_at` counts the
     agents by address. Raises ValidationError."""
     node = _node(entry)
-    instance = instance_of(_object(entry.get("Service")), node.name, node.address)
+    instance = instance_of(as_object(entry.get("Service")), node.name, node.address)
     if not node.external and hosts_at[node.address] == 1:
         # The local agent replaces a copy by its node and service ID. An application that registers
         # without an agent has a node that is named after its address, and replaces this ID.

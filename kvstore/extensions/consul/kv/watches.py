@@ -66,6 +66,11 @@ class _Scope:
             create = WatchCreateRequest(key=key, range_end=end)
             self.stream.request(WatchRequest(create_request=create))
 
+    def cancel_idle_timer(self) -> None:
+        if self.idle is not None:
+            self.idle.cancel()
+            self.idle = None
+
 
 class KeyWatches:
     """Runs one member's blocking queries on keys."""
@@ -181,9 +186,7 @@ class KeyWatches:
         if scope.changed > revision:
             self._release(key)
             return completed_wait(True)
-        if scope.idle is not None:
-            scope.idle.cancel()
-            scope.idle = None
+        scope.cancel_idle_timer()
         check_history = (
             partial(self._changed, scope, revision, ranges) if revision < scope.since else None
         )
@@ -239,9 +242,7 @@ class KeyWatches:
         scope = self._scopes.get(ranges)
         if scope is None or len(scope.waiters):
             return
-        if scope.idle is not None:
-            scope.idle.cancel()
-            scope.idle = None
+        scope.cancel_idle_timer()
         if len(self._scopes) > limits.SCOPES_IDLE_MAX:
             self._close_scope(ranges)
         else:
@@ -250,6 +251,5 @@ class KeyWatches:
 
     def _close_scope(self, ranges: tuple[tuple[bytes, bytes], ...]) -> None:
         scope = self._scopes.pop(ranges)
-        if scope.idle is not None:
-            scope.idle.cancel()
+        scope.cancel_idle_timer()
         scope.stream.close()

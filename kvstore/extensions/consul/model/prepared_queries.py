@@ -105,7 +105,7 @@ def _read(fields: Mapping[str, Any], raw: Any, where: str) -> dict[str, Any]:
         elif value is None:
             found[name] = default or (None if isinstance(default, (list, dict)) else default)
         elif type(value) is not type(default) or (
-            name in _STRING_LISTS and not _are_strings(value)
+            name in _STRING_LISTS and any(type(each) is not str for each in value)
         ):
             raise MalformedQueryError(f"invalid {name}: {value!r:.100}")
         else:
@@ -114,10 +114,6 @@ def _read(fields: Mapping[str, Any], raw: Any, where: str) -> dict[str, Any]:
     if unknown:
         raise MalformedQueryError(f'json: unknown field "{min(unknown):.100}"')
     return found
-
-
-def _are_strings(values: Iterable[Any]) -> bool:
-    return all(type(each) is str for each in values)
 
 
 def find_query(queries: Iterable[Query], name_or_id: str) -> Query | None:
@@ -247,7 +243,7 @@ def render_template(query: dict[str, Any], name: str) -> dict[str, Any]:
         return query
     prefix = query["Name"]
     groups = _groups(template["Regexp"], prefix, name)
-    values = {
+    values: dict[str, str] = {
         "name.full": name,
         "name.prefix": prefix,
         "name.suffix": name[len(prefix) :],
@@ -259,12 +255,11 @@ def render_template(query: dict[str, Any], name: str) -> dict[str, Any]:
         if call := _MATCH.fullmatch(expression):
             number = int(call[1])
             return groups[number] if 0 <= number < len(groups) else ""
-        value: str | None = values.get(expression)
-        if value is None:
+        if expression not in values:
             raise ValidationError(
                 f"unknown variable {variable[0]:.100}; expected {', '.join(values)} or match(N)"
             )
-        return value
+        return values[expression]
 
     inserted = 0
 

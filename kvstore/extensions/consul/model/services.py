@@ -260,8 +260,7 @@ def _meta_of(instance: Instance, *, own: bool) -> dict[str, str]:
     meta = dict(instance.metadata)
     if not own:
         for field in _META_FIELDS:
-            text = getattr(instance, field)
-            if text:
+            if text := getattr(instance, field):
                 meta.setdefault(field, text)
     return meta
 

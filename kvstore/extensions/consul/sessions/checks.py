@@ -68,8 +68,7 @@ class SessionChecks:
         """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass
         in this member's applied state."""
         await self._refresh()
-        if (created := self._node_created(session.node)) != session.node_created:
-            session = session._replace(node_created=created)
+        session = session._replace(node_created=self._node_created(session.node))
         if failure := self._failure(session):
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, failure)
         return session
@@ -101,8 +100,7 @@ class SessionChecks:
             self._monitors[kv.key] = asyncio.create_task(self._monitor(session, kv.lease))
 
     def _stop(self, key: bytes) -> None:
-        task = self._monitors.pop(key, None)
-        if task is not None:
+        if task := self._monitors.pop(key, None):
             task.cancel()
 
     async def _monitor(self, session: Session, lease: int) -> None:

@@ -30,7 +30,7 @@ from kvstore.extensions.consul.model.keys import (
     new_id,
     prefix_end,
 )
-from kvstore.extensions.consul.sessions.checks import SessionChecks, failed_check
+from kvstore.extensions.consul.sessions.checks import SessionChecks
 from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values
 from kvstore.frontends.grpc.interface import put_op
 from kvstore.frontends.http.api_base import ApiError
@@ -73,10 +73,9 @@ class SessionEndpoints:
         context: ServerContext,
         watches: KeyWatches,
         leases: Leases,
-        checks: SessionChecks | None = None,
-        index: KeyIndex | None = None,
+        checks: SessionChecks,
+        index: KeyIndex,
     ) -> None:
-        """Without `checks`, a session that depends on a health check is rejected."""
         self._checks = checks
         self._index = index
         self._renewed: BoundedCache[bytes, _Renewed] = BoundedCache(
@@ -116,7 +115,7 @@ class SessionEndpoints:
                 await self._context.registry.catch_up()
             permit_key(self._node, _key(id_))  # before revealing the status of any check
             try:
-                session = await self._admit(session._replace(id=id_))
+                session = await self._checks.admit(session._replace(id=id_))
             except ApiError:
                 if attempt:
                     raise
@@ -129,14 +128,7 @@ class SessionEndpoints:
         raise CONTENDED
 
     async def _is_admitted(self, session: Session) -> bool:
-        return await self._admit(session) == session
-
-    async def _admit(self, session: Session) -> Session:
-        if self._checks is not None:
-            return await self._checks.admit(session)
-        if failure := failed_check(session, {}):
-            raise server_error(failure)
-        return session
+        return await self._checks.admit(session) == session
 
     async def destroy(self, req: ConsulRequest) -> ConsulResult:
         """Destroys a session and releases its locks. Idempotent."""
@@ -152,7 +144,7 @@ class SessionEndpoints:
         """Restarts a session's TTL."""
         note_kind(None)
         id_ = req.require_name("session")
-        pair = self._index.pair(_key(id_)) if self._index and not req.has("pretty") else None
+        pair = None if req.has("pretty") else self._index.pair(_key(id_))
         if pair is None or (known := self._renewed.get(pair)) is None:
             return await self._find_and_renew(id_, pair)
         client = PRINCIPAL.get()
@@ -163,9 +155,9 @@ class SessionEndpoints:
             return await self._find_and_renew(id_, pair)
         if not await self._node.renewals.renew(known.lease, PRINCIPAL.get()):
             raise _not_found(id_)
-        if (index := self._index) and len(known.body) < limits.GZIP_BYTES_MIN and not req.index:
+        if len(known.body) < limits.GZIP_BYTES_MIN and not req.index:
             key, again = _key(id_), partial(self._renew_again, known, PRINCIPAL.get())
-            offer_callback(req.request, again, lambda: index.pair(key) == pair)
+            offer_callback(req.request, again, lambda: self._index.pair(key) == pair)
         return ConsulResult(body=known.body, index=known.created)
 
     def _renew_again(

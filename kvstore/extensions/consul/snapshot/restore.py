@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
@@ -46,11 +46,8 @@ from kvstore.registry.interface import (
     ConflictError,
     deregistered,
 )
+from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
-
-if TYPE_CHECKING:
-    from kvstore.store.node.interface import Node
-
 
 Records = dict[tuple[bytes, bytes], Record]
 """Records by kind and name."""

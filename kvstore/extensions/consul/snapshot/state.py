@@ -75,10 +75,9 @@ class StateReader:
         for kind, prefix in PREFIXES.items():
             async for name, value in self._values(prefix):
                 record = Record(kind, name, value.value)
-                if kind == QUERY and value.lease:
-                    yield StoredRecord(record, ephemeral=True)
-                elif _is_valid(record):
-                    yield StoredRecord(record)
+                ephemeral = kind == QUERY and bool(value.lease)
+                if ephemeral or _is_valid(record):
+                    yield StoredRecord(record, ephemeral)
 
     async def _values(self, prefix: bytes) -> AsyncIterator[tuple[bytes, StoredValue]]:
         async for _, kvs in read_pages(self._node, prefix, revision=self._revision):
