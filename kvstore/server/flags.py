@@ -34,8 +34,9 @@ _MEMBER = (
         "snapshot-count",
         INT,
         "10000",
-        "Minimum number of applied entries between snapshots. The WAL must also have grown by 64 "
-        "MiB or half the database size, whichever is larger.",
+        "Minimum number of applied entries between snapshots, unless they take 1 GiB or an eighth "
+        "of the free disk space. The WAL must also have grown by 64 MiB or half the database "
+        "size, whichever is larger.",
     ),
     implemented(
         "snapshot-catchup-entries",

@@ -184,6 +184,8 @@ entries."""
 
 SNAPSHOT_MIN_WAL_BYTES = 64 * 1024**2
 """The minimum WAL growth between periodic snapshots."""
+SNAPSHOT_MAX_WAL_BYTES = 1024**3
+"""The WAL growth at which --snapshot-count no longer delays a snapshot."""
 SNAPSHOT_FILES_RETAINED = 2
 
 LOG_BEHIND_SNAPSHOT_BYTES = 8 * 1024**2

@@ -2,7 +2,8 @@
 
 *Periodic* snapshots allow the WAL to be truncated. One is taken when the WAL has grown by max(64
 MiB, half the database) and by at least --snapshot-count entries, which keeps the cost of copying
-small relative to writing.
+small relative to writing. Large entries need not reach that count: 1 GiB or an eighth of the free
+disk space is enough. If the disk is nearly full, one snapshot replaces the whole WAL.
 
 A *follower* that has fallen behind the WAL receives the newest snapshot and then the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
@@ -25,11 +26,15 @@ from typing import Protocol
 from kvstore.base import faults
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.store.node.data.directory import SnapshotFile
+from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
+    ENOUGH_FREE_DISK_BYTES,
     LOG_BEHIND_SNAPSHOT_BYTES,
     SNAPSHOT_CHECK_S,
     SNAPSHOT_FILES_RETAINED,
+    SNAPSHOT_MAX_WAL_BYTES,
+    SNAPSHOT_MIN_WAL_BYTES,
     SNAPSHOT_RETRY_S,
     SNAPSHOT_SEND_RETRY_S,
 )
@@ -52,6 +57,7 @@ class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that snapshots use."""
 
     peers: PeerTransport
+    disk_monitor: DiskMonitor
 
     @property
     def swaps(self) -> _StoreReplacer: ...
@@ -109,7 +115,7 @@ class Snapshots:
             try:
                 self._files.check_written()
                 if self.due():
-                    await self.make()
+                    await self.make(alone=self._wal_fills_disk())
             except CopyCanceledError:
                 continue
             except StoreCorruptError as error:
@@ -133,12 +139,26 @@ class Snapshots:
             self._needs_second_snapshot(applied) or faults.maybe("snapshot.now")
         ):
             return True
+        if self._wal_fills_disk():
+            return True
         config = runtime.config
-        if applied - since < config.snapshot_count:
-            return False
         grown = runtime.opened.wal.size_bytes_since(since)
+        limit = min(runtime.disk_monitor.free_bytes // 8, SNAPSHOT_MAX_WAL_BYTES)
+        is_large = applied > since and grown >= max(limit, SNAPSHOT_MIN_WAL_BYTES)
+        if applied - since < config.snapshot_count and not is_large:
+            return False
         in_use_bytes = self._files.store_sizes().in_use_bytes
         return grown >= max(config.snapshot_min_wal_bytes, in_use_bytes // 2)
+
+    def _wal_fills_disk(self) -> bool:
+        """Returns whether the disk is nearly full, and snapshots are much smaller than the WAL."""
+        runtime = self._runtime
+        if runtime.disk_monitor.free_bytes >= ENOUGH_FREE_DISK_BYTES:
+            return False
+        raft, wal = runtime.core.raft, runtime.opened.wal
+        released = wal.size_bytes_since(raft.floor_index) - wal.size_bytes_since(raft.applied_index)
+        added = SNAPSHOT_FILES_RETAINED * self._files.store_sizes().in_use_bytes
+        return released - added >= SNAPSHOT_MIN_WAL_BYTES
 
     def _needs_second_snapshot(self, applied: int) -> bool:
         """Returns whether recovery depends on a single snapshot, as after a bootstrap or install.

@@ -125,6 +125,8 @@ class Wal:
         self._hard_state = hard_state
         self._marks = marks
         # Writer thread state: everything written so far.
+        self._released = 0
+        """The index of the last `release`."""
         self._writer = writer
         self._written_crc = chain
         self._written_last = last
@@ -376,6 +378,7 @@ class Wal:
         with self._fail_permanently():
             free_space = self._writer.remove_older(index)
         self._index.discard_before(self._writer.oldest)
+        self._released = index
         return free_space
 
     def reset(self, index: int, term: int, hard_state: HardState) -> None:
@@ -402,6 +405,7 @@ class Wal:
 
     def size_bytes_since(self, index: int) -> int:
         """Returns the size of the records after entry `index`, accurate to 256 KiB."""
+        self._marks.discard_through(self._released)
         return self._marks.since(index)
 
     def close(self) -> None:
@@ -517,11 +521,17 @@ class SizeMarks:
     def since(self, index: int) -> int:
         """Returns the size of the records after entry `index`.
 
-        The result may be too high by SIZE_MARK_BYTES or 0.1%. Later calls must not pass a lower
-        index.
+        The result may be too high by SIZE_MARK_BYTES or 0.1% of the marked records.
         """
         if not self._indexes:
             return 0
-        before = max(bisect_right(self._indexes, index + 1) - 1, 0)
-        del self._indexes[:before], self._offsets[:before]
-        return self._total_bytes - self._offsets[0]
+        return self._total_bytes - self._offsets[self._mark_after(index)]
+
+    def discard_through(self, index: int) -> None:
+        """Drops the marks that only entries up to `index` need."""
+        first = self._mark_after(index)
+        del self._indexes[:first], self._offsets[:first]
+
+    def _mark_after(self, index: int) -> int:
+        """Returns the position of the mark that covers the entry after `index`."""
+        return max(bisect_right(self._indexes, index + 1) - 1, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 from pathlib import Path
@@ -9,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.base import faults
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.node.data.snapshots import Snapshots
+from kvstore.store.statemachine import CommandKind
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import StorageError
@@ -209,3 +212,44 @@ async def test_snapshot_is_not_started_without_enough_free_space(
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 400 << 20)
         applied = runtime_of(node).core.raft.applied_index
         assert (await snapshots.make()).index >= applied
+
+
+@pytest.mark.parametrize(("free_gib", "is_due"), [(4, True), (100, False)])
+@on_loop
+async def test_a_log_that_is_large_for_its_disk_needs_no_entry_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, is_due: bool
+) -> None:
+    async with running(tmp_path, "a") as nodes:
+        runtime = runtime_of(node := nodes.by_name["a"])
+        runtime.free_disk_bytes = lambda: free_gib << 30
+        await asyncio.sleep(3)
+        await put(node, b"k")
+        assert not runtime.snapshots.due()
+        monkeypatch.setattr(runtime.opened.wal, "size_bytes_since", lambda _: 600 << 20)
+        assert runtime.snapshots.due() == is_due
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@on_loop
+async def test_a_nearly_full_disk_releases_the_log_without_further_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
+) -> None:
+    def segments() -> int:
+        return len(list(tmp_path.rglob("*.wal")))
+
+    async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
+        node = nodes.by_name["a"]
+        for _ in range(60):  # The entries are large, but store nothing.
+            request = DeleteRangeRequest(key=bytes(100_000))
+            await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
+        await runtime_of(node).snapshots.make()
+        if restarts:
+            await node.stop()
+            node = await nodes.start("a", nodes.urls("a"))
+        runtime = runtime_of(node)
+        await asyncio.sleep(1)
+        assert segments() > 2
+        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 2 << 20)
+        runtime.free_disk_bytes = lambda: 100 << 20
+        await until_async(lambda: segments() == 1)
+        await until_async(lambda: not runtime.snapshots.due())
