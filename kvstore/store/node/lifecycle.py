@@ -594,6 +594,9 @@ class _History:
     def view(self) -> StateView:
         return self._machine().view()
 
+    def unswept_view(self) -> StateView:
+        return self._machine().unswept_view()
+
     def peek(self) -> StateView:
         return self._machine().peek()
 

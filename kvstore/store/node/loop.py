@@ -275,7 +275,11 @@ class MemberLoop:
         if not core.jobs.paused:
             # Watches that replay history read the store, so they pause while it is being replaced.
             busy |= core.hub.pump()
-            if core.applier.idle and (self.background_awaited or not core.machine.swept):
+            if (
+                core.applier.idle
+                and (self.background_awaited or not core.machine.swept)
+                and not core.hub.needs_history(core.machine.compact_revision)
+            ):
                 busy |= self._delegate.background()
         if core.hub.has_notified:
             self._announce_watchers()

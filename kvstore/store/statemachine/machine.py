@@ -114,6 +114,8 @@ class StateMachine:
         """`occupied_bytes` when the last sweep ended."""
         self.sparse_bytes: int | None = None
         """The space in partly filled pages, if it has been measured."""
+        self.slack_bytes = 0
+        """The part of it that page splits would soon bring back after a repacking."""
         self._overwritten = Overwritten(self._state.revision)
         self._hashing: HistoryHash | None = None
         """The hash being computed before the next sweep (see `hashing`)."""
@@ -213,17 +215,26 @@ class StateMachine:
         unused = EMPTY_STORE_BYTES + (self.sparse_bytes or 0)
         return max(self._store.size_in_use_bytes() - unused, 0)
 
-    def measure_revisions(self, size_bytes: int, position: bytes) -> tuple[int, bytes | None]:
-        """Adds the packed size of the next revisions to `size_bytes`. Returns the sum, and where to
-        continue. At the end, it sets `sparse_bytes`, which a concurrent sweep can only lower."""
+    @property
+    def repacking_gain_bytes(self) -> int:
+        """The space that filling the pages is known to free for good."""
+        return max((self.sparse_bytes or 0) - self.slack_bytes, 0)
+
+    def measure(self, table: str, size_bytes: int, position: bytes) -> tuple[int, bytes | None]:
+        """Adds the packed size of a table's next records to `size_bytes`. Returns the sum, and
+        where to continue."""
         with closing(self._store.read()) as txn:
             limit, page_bytes = size_bytes + SLICE_BYTES, self._store.engine.page_bytes
-            for count, (key, kv) in enumerate(txn.scan(REVISIONS, position)):
+            for count, (key, value) in enumerate(txn.scan(table, position)):
                 if count == SLICE_RECORDS or size_bytes > limit:
                     return size_bytes, key
-                size_bytes = packed_bytes(size_bytes, len(key) + len(kv), page_bytes)
-            self.sparse_bytes = max(txn.size_bytes(REVISIONS) - size_bytes, 0)
+                size_bytes = packed_bytes(size_bytes, len(key) + len(value), page_bytes)
         return size_bytes, None
+
+    def table_bytes(self, table: str) -> int:
+        """Returns the space that a table uses, without held batches."""
+        with closing(self._store.read()) as txn:
+            return txn.size_bytes(table)
 
     @property
     def versions(self) -> int:
@@ -234,8 +245,7 @@ class StateMachine:
     @property
     def journal_bytes(self) -> int:
         """The space that the journal uses, without held batches."""
-        with closing(self._store.read()) as txn:
-            return txn.size_bytes(JOURNAL)
+        return self.table_bytes(JOURNAL)
 
     def is_sweep_behind(self, eighths: int) -> bool:
         """Returns whether an unfinished sweep leaves less than `eighths` of the quota unused.
@@ -258,6 +268,12 @@ class StateMachine:
         return StateView(
             txn, state.revision, state.compact_revision, self._counts, self._cache, state.auth
         )
+
+    def unswept_view(self) -> StateView:
+        """Like `view`, but its `changes` and `previous` reach back to the last sweep that began."""
+        view = self.view()
+        view.compact_revision = self._sweep.target
+        return view
 
     def peek(self) -> StateView:
         """Like `view`, but does not commit the held batches.

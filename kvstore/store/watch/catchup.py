@@ -8,6 +8,11 @@ revision boundary, so the events of a revision stay together. If a revision has 
 chunks of a few hundred. A watcher that reaches the last published revision becomes live again, and
 the others wait for another round.
 
+A watcher is *deferred* if it was live, and is here only because the member had too much to deliver
+in one slice. Its client is not slow, so a compaction must not cancel it. The sweep waits for it
+(`needs_history`), and its rounds read the compacted history. It loses that status when its stream
+fills, or after DEFERRED_ROUNDS_MAX rounds.
+
 A watcher is modified only when its response is queued. A round can therefore be abandoned at any
 point, as happens when a snapshot replaces the store, without leaving inconsistent state.
 """
@@ -136,17 +141,29 @@ class CatchUp:
         self._random = random
         self._caught_up = caught_up
         self._compacted = compacted
-        self._waiting: dict[Watcher, None] = {}
+        self._waiting: dict[Watcher, int] = {}
+        """The queue, with the number of rounds for which each watcher remains deferred."""
         self._round: _Steps | None = None
         self._rounds = 0
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def admit(self, watcher: Watcher) -> None:
+    def admit(self, watcher: Watcher, is_deferred: bool) -> None:
         """Enqueues a watcher. Its `next_revision` must be exact."""
         watcher.state = WatcherState.BEHIND
-        self._waiting[watcher] = None
+        self._waiting[watcher] = limits.DEFERRED_ROUNDS_MAX if is_deferred else 0
+
+    def end_deferrals(self) -> None:
+        """Makes all watchers in the queue subject to compactions."""
+        self._waiting = dict.fromkeys(self._waiting, 0)
+
+    def needs_history(self, revision: int) -> bool:
+        """Returns whether a deferred watcher has yet to receive `revision`."""
+        return any(
+            rounds and watcher.next_revision <= revision
+            for watcher, rounds in self._waiting.items()
+        )
 
     def discard(self, watcher: Watcher) -> None:
         """Removes a watcher, even in the middle of its round."""
@@ -175,11 +192,12 @@ class CatchUp:
         return self._round is not None or bool(self._waiting)
 
     def _replay(self) -> _Steps:
-        """Runs one round."""
-        previous = PreviousValues(self._history)
+        """Runs one round, either for deferred watchers or for the others."""
+        is_deferred = next(iter(self._waiting.values())) > 0
+        previous = PreviousValues(self._history.unswept_view if is_deferred else self._history.view)
         try:
             view = previous.view()
-            batch = self._next_batch(view)
+            batch = self._next_batch(view, is_deferred)
             if not batch:
                 return
             lead = self._lead(batch)
@@ -195,10 +213,12 @@ class CatchUp:
         finally:
             previous.close()
 
-    def _next_batch(self, view: HistoryView) -> list[Watcher]:
+    def _next_batch(self, view: HistoryView, is_deferred: bool) -> list[Watcher]:
         """Returns the longest-waiting watchers, excluding those that are caught up or compacted."""
         batch = []
-        for watcher in list(islice(self._waiting, limits.ROUND_WATCHERS_MAX)):
+        for watcher, rounds in list(islice(self._waiting.items(), limits.ROUND_WATCHERS_MAX)):
+            if (rounds > 0) != is_deferred:
+                continue
             if watcher.next_revision < view.compact_revision:
                 self._compacted(watcher, view.compact_revision)
             elif watcher.next_revision > view.revision:
@@ -320,9 +340,9 @@ class CatchUp:
 
     def _settle(self, watcher: Watcher) -> None:
         """Makes a served watcher live, or moves it to the back of the queue."""
-        del self._waiting[watcher]
+        rounds = self._waiting.pop(watcher)
         if not self._caught_up(watcher):
-            self._waiting[watcher] = None
+            self._waiting[watcher] = max(rounds - 1, 0)
 
 
 def _revision(event: SharedEvent) -> int:

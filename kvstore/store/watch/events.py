@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from kvstore.store.watch.encoding import event_field
-from kvstore.store.watch.history import DELETE, History, HistoryView, KeyChange
+from kvstore.store.watch.history import DELETE, HistoryView, KeyChange
 
 
 class PreviousValues:
     """Looks up previous values, opening a view of the store on first use."""
 
-    __slots__ = ("_history", "_pinned", "_view", "size_bytes")
+    __slots__ = ("_open_view", "_view", "size_bytes")
 
-    def __init__(self, history: History, pinned: bool = True) -> None:
-        """Unless the view is `pinned`, it must be closed before anything else uses the store."""
-        self._history = history
-        self._pinned = pinned
+    def __init__(self, open_view: Callable[[], HistoryView]) -> None:
+        self._open_view = open_view
         self._view: HistoryView | None = None
         self.size_bytes = 0
         """The size of the values that have been encoded."""
@@ -24,7 +22,7 @@ class PreviousValues:
     def view(self) -> HistoryView:
         """Returns the view that serves all lookups."""
         if self._view is None:
-            self._view = self._history.view() if self._pinned else self._history.peek()
+            self._view = self._open_view()
         return self._view
 
     def previous(self, change: KeyChange) -> bytes | None:

@@ -65,5 +65,8 @@ class History(Protocol):
 
     def view(self) -> HistoryView: ...
 
+    def unswept_view(self) -> HistoryView:
+        """Returns a view that ignores the compactions whose sweep has not begun."""
+
     def peek(self) -> HistoryView:
         """Returns a cheaper view, which must be closed before anything else uses the store."""

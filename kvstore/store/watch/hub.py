@@ -9,6 +9,7 @@ Every watcher has these guarantees, the first three of which use etcd's names:
 - Bookmarkable: a progress notification for revision r comes after all events <= r.
 - It receives no events or progress notifications below its start revision.
 - If its next revision is compacted, it is canceled and the client receives the compact revision.
+  That does not apply to a live watcher whose events the hub defers (see `catchup`).
 
 A watcher is either live and served by `publish`, or behind and served from history by `pump`. A
 watcher can become live once its replay has reached `current`. Replay can see a commit just before
@@ -99,7 +100,7 @@ class WatchHub:
         if changes and not self._live.watched_ranges():
             self.revision = max(self.revision, changes[-1].revision)
             return
-        previous = PreviousValues(self._history, pinned=False)
+        previous = PreviousValues(self._history.peek)
         try:
             start = 0
             while start < len(changes):
@@ -134,6 +135,10 @@ class WatchHub:
         finally:
             self.ring()
 
+    def needs_history(self, compact_revision: int) -> bool:
+        """Returns whether the sweep of this compaction must wait for `pump`."""
+        return self._catchup.needs_history(compact_revision)
+
     def progress_tick(self) -> None:
         """Sends progress notifications to the idle, up-to-date watchers that requested them.
 
@@ -154,7 +159,10 @@ class WatchHub:
         in that history is canceled as compacted.
         """
         self._catchup.abandon()
+        has_skipped = self.current > self.revision  # False after a defragmentation.
         self._fall_behind(self.revision + 1, self.current)
+        if has_skipped:
+            self._catchup.end_deferrals()
 
     # Metrics.
 
@@ -209,11 +217,11 @@ class WatchHub:
         """Called after a transport has closed a stream."""
         del self._streams[stream]
 
-    def put_behind(self, watchers: Iterable[Watcher]) -> None:
+    def put_behind(self, watchers: Iterable[Watcher], is_deferred: bool = False) -> None:
         """Queues watchers for the catch-up, such as those whose stream has capacity again."""
         idle = not len(self._catchup)
         for watcher in watchers:
-            self._catchup.admit(watcher)
+            self._catchup.admit(watcher, is_deferred)
         if idle and len(self._catchup):
             self._on_behind()
 
@@ -270,7 +278,7 @@ class WatchHub:
                 if stream.full:
                     stream.block(watcher)
                 else:
-                    self.put_behind([watcher])
+                    self.put_behind([watcher], is_deferred=True)
             elif response is not None:
                 stream.push(response)
                 self.has_notified = True
@@ -302,7 +310,7 @@ class WatchHub:
             self._live.remove(watcher)
             watcher.next_revision = max(watcher.next_revision, revision)
         self.revision = max(self.revision, published)
-        self.put_behind(live)
+        self.put_behind(live, is_deferred=True)
 
     def _go_live(self, watcher: Watcher) -> bool:
         # The watcher must reach `current`, not just the published revision. A replayed response may

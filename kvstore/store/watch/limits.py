@@ -63,6 +63,9 @@ LIVE_BYTES_MAX: Final = SLICE_STEPS * STEP_BYTES
 """Limits on one revision's events for a range, and on the previous values of one `publish`. Beyond
 them, the watchers concerned replay the revision in slices."""
 
+DEFERRED_ROUNDS_MAX: Final = BUFFERED_RESPONSES_MAX
+"""The number of rounds for which a deferred watcher is exempt from compactions."""
+
 ASSEMBLED_RESPONSES_MAX: Final = 4
 """The number of a range's replayed responses whose huge messages are assembled in slices. The
 others stay lazy, because each is a copy of the same events."""

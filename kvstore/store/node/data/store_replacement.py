@@ -180,7 +180,7 @@ class StoreSwaps:
         """Copies the store while applies continue, then pauses them and updates the copy."""
         runtime = self._runtime
         files, applier = runtime.opened.files, runtime.core.applier
-        repack = (applier.machine.sparse_bytes or 0) > files.store_sizes().in_use_bytes // 8
+        repack = applier.machine.repacking_gain_bytes > files.store_sizes().in_use_bytes // 8
         applier.flush()
         entries: list[Entry] = []
         applier.recorded, applier.recorded_bytes = entries, 0

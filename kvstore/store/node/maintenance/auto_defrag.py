@@ -67,7 +67,7 @@ class AutoDefrag:
         runtime = self._runtime
         total, in_use = runtime.opened.files.store_sizes()
         quota = max(runtime.config.quota_bytes, 0) or DEFAULT_QUOTA_BYTES
-        packed = in_use - (runtime.core.machine.sparse_bytes or 0)
+        packed = in_use - runtime.core.machine.repacking_gain_bytes
         return (
             # A store far above the quota must gain more, or the copy would leave its gaps.
             total - packed >= max(quota, packed) // 4

@@ -63,7 +63,7 @@ class PeriodicCompaction:
         self.interval_s = min(period_s, 3600.0) / 10
         self._history: deque[tuple[float, int]] = deque()
         self._period_s = period_s
-        self._compacted_at: float | None = None
+        self.compacted_at: float | None = None
 
     def record(self, now: float, revision: int, *, may_compact: bool = True) -> int | None:
         """Records the current revision. Returns the revision to compact to, if a compaction is
@@ -75,10 +75,10 @@ class PeriodicCompaction:
         sampled_at, target = history[0]
         if sampled_at > period_ago or not may_compact:
             return None
-        since = None if self._compacted_at is None else now - self._compacted_at
+        since = None if self.compacted_at is None else now - self.compacted_at
         if since is not None and since < min(self._period_s, 3600.0):
             return None
-        self._compacted_at = now
+        self.compacted_at = now
         return target
 
 
@@ -283,6 +283,8 @@ class Maintenance:
             target = schedule.record(node.clock(), node.revision, may_compact=node.is_leader)
             if target is not None:
                 await self._compact(target)
+                if node.machine.compact_revision < target:
+                    schedule.compacted_at = None  # Retry at the next sample, as etcd does.
 
     async def _compact_by_revision(self) -> None:
         node = self._node

@@ -45,16 +45,20 @@ _WARNING_SHARE: Final = 0.7
 
 
 def _journal_cut(size_bytes: int, view: StateView) -> Job[bytes]:
-    """Returns the position of the oldest journal records that have about this size."""
-    cut = revision_key(0, 0)
+    """Returns the position of the oldest journal records that have about this size.
+
+    It is the end of a revision, unless that has hundreds of records.
+    """
+    revision = sub = 0
     for count, record in enumerate(view.journal(0), 1):
-        cut = revision_key(record.revision, record.sub)
-        size_bytes -= len(record.key) + len(record.value) + VERSION_OVERHEAD_BYTES
-        if size_bytes <= 0 or count == JOURNAL_TRIM_RECORDS:
+        is_enough = size_bytes <= 0 or count > JOURNAL_TRIM_RECORDS // 2
+        if (is_enough and record.revision != revision) or count > JOURNAL_TRIM_RECORDS:
             break
+        revision, sub = record.revision, record.sub
+        size_bytes -= len(record.key) + len(record.value) + VERSION_OVERHEAD_BYTES
         if count % HISTORY_SLICE_CHANGES == 0:
             yield
-    return cut
+    return revision_key(revision, sub)
 
 
 class SpaceManager:
@@ -78,8 +82,6 @@ class SpaceManager:
         self._by_size = config.auto_compaction_quota_percent > 0
         self._policy = SizeCompaction(self._quota_bytes, config.auto_compaction_quota_percent)
         self._journal_limit_bytes = records_limit_bytes(self._quota_bytes, self._by_size)
-        self._is_new_cluster = config.initial_cluster_state == "new" and node.kv.start_revision == 1
-        self._is_new_cluster &= not node.machine.cluster_version
         self._demand_at = self._warn_at = self._warn_journal_at = 0.0
         self._interval_s = SIZE_COMPACTION_CHECK_S if self._by_size else SPACE_CHECK_S
 
@@ -93,19 +95,30 @@ class SpaceManager:
                 await self._compact_by_size()
 
     async def watch_sparse_pages(self, measure: Callable[[], Awaitable[None]]) -> None:
-        """Measures a nearly full store whenever a sixteenth of its versions has changed."""
-        puts = versions = 0
+        """Measures a nearly full store whenever a sixteenth of its versions has changed.
+
+        Fewer writes can split many pages, so growth and a new alarm cause a measurement too.
+        """
+        puts = versions = measured_bytes = 0
+        alarms = self._node.machine.alarms
         while True:
             await asyncio.sleep(self._interval_s)
             machine = self._node.machine
             if not (self._is_usable() and machine.swept):
                 continue
-            if machine.occupied_bytes + (machine.sparse_bytes or 0) < self._quota_bytes * 3 // 4:
+            in_use_bytes = machine.occupied_bytes + (machine.sparse_bytes or 0)
+            if in_use_bytes < self._quota_bytes * 3 // 4:
                 machine.sparse_bytes = None
                 continue
             changes = abs(machine.puts - puts) + abs(machine.versions - versions)
-            if machine.sparse_bytes is None or changes > versions // 16:
+            if (
+                machine.sparse_bytes is None
+                or changes > versions // 16
+                or in_use_bytes > measured_bytes + self._quota_bytes // 32
+                or machine.alarms != alarms
+            ):
                 puts, versions = machine.puts, machine.versions
+                measured_bytes, alarms = in_use_bytes, machine.alarms
                 await measure()
 
     async def trim_journal(self) -> None:
@@ -115,7 +128,7 @@ class SpaceManager:
             await asyncio.sleep(self._interval_s)
             if not (node.is_leader and self._is_usable()):
                 continue
-            if node.machine.journal_bytes > limit // 4 or (self._by_size and self._is_new_cluster):
+            if self._by_size or node.machine.journal_bytes > limit // 4:
                 await self._enable_feature()
                 self._warn_if_journal_is_unlimited()
             while self._is_usable() and (excess := self._journal_excess_bytes()):

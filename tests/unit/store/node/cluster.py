@@ -123,6 +123,9 @@ class Peer:
             def view(self) -> StateView:
                 return holder[0].machine.view()
 
+            def unswept_view(self) -> StateView:
+                return holder[0].machine.unswept_view()
+
             def peek(self) -> StateView:
                 return holder[0].machine.peek()
 

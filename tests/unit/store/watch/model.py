@@ -61,12 +61,18 @@ class ModelHistory:
     def __init__(self) -> None:
         self.revision = 1
         self.compact_revision = -1
+        self.swept_revision = -1
         self.log: list[Change] = []
         self.open_views = 0
         self.changes_read = 0
 
     def view(self) -> ModelView:
         return ModelView(self)
+
+    def unswept_view(self) -> ModelView:
+        view = self.view()
+        view.compact_revision = self.swept_revision
+        return view
 
     def peek(self) -> ModelView:
         return self.view()
@@ -106,9 +112,11 @@ class ModelHistory:
                 return None if change.kind == DELETE else change.kv
         return None
 
-    def compact(self, revision: int) -> None:
+    def compact(self, revision: int, *, sweep: bool = True) -> None:
         assert self.compact_revision < revision <= self.revision
         self.compact_revision = revision
+        if sweep:
+            self.swept_revision = revision
 
 
 def header(revision: int) -> bytes:

@@ -407,3 +407,46 @@ def test_huge_revision_replay_matches_live_delivery(
             before = history.value_at(event.kv.key, 3) if form.get("prev_kv") else None
             assert event.HasField("prev_kv") == bool(before)
             assert not before or event.prev_kv.SerializeToString() == before
+
+
+@pytest.mark.parametrize("cause", ["snapshot", "full stream", "too many rounds"])
+def test_a_deferred_watcher_loses_its_exemption_from_compactions(
+    cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "ROUND_REVISIONS_MAX", 1)
+    limit = "BUFFERED_RESPONSES_MAX" if cause == "full stream" else "DEFERRED_ROUNDS_MAX"
+    monkeypatch.setattr(limits, limit, 3)
+    history = ModelHistory()
+    hub = hub_on(history)
+    stream = hub.open(lambda: None)
+    stream.request(create(b"k"))
+    for _ in range(6):
+        history.commit((b"k", b"v"))
+    hub.publish_from_history()
+    history.compact(history.revision, sweep=False)
+    assert hub.needs_history(history.compact_revision) and not hub.needs_history(1)
+    if cause == "snapshot":
+        history.commit((b"k", b"v"))
+        hub.restored()
+    pump_dry(hub)
+    assert not hub.needs_history(history.compact_revision)
+    responses = take(stream)
+    pump_dry(hub)
+    responses += take(stream)
+    events = {"snapshot": 0, "full stream": 2, "too many rounds": 3}[cause]
+    assert sum(len(each.events) for each in responses) == events
+    assert responses[-1].compact_revision == history.compact_revision
+
+
+def test_only_deferred_watchers_read_compacted_history() -> None:
+    history = ModelHistory()
+    hub = hub_on(history)
+    current, late = hub.open(lambda: None), hub.open(lambda: None)
+    current.request(create(b"k"))
+    hub.restored()  # A defragmentation.
+    hub.publish(history.commit((b"k", b"1")) + history.commit((b"k", b"2")))
+    history.compact(3, sweep=False)
+    late.request(create(b"k", start_revision=2))
+    pump_dry(hub)
+    assert [event.kv.value for event in take(current)[-1].events] == [b"1", b"2"]
+    assert take(late)[-1].compact_revision == 3

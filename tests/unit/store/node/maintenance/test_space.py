@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
+from kvstore.errors import TIMEOUT
 from kvstore.pb import rpc_pb2
+from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind, features
 from kvstore.store.statemachine.features import SPACE_MANAGEMENT
@@ -19,6 +21,7 @@ from tests.support.internals import runtime_of
 from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, get, put, running
+from tests.unit.store.watch.model import create, take
 
 QUOTA = 2 * 1024**2
 SIZE = 30_000
@@ -50,6 +53,11 @@ async def delete_all(node: Node) -> None:
 async def compact(node: Node) -> None:
     request = rpc_pb2.CompactionRequest(revision=node.revision)
     await node.write_async(CommandKind.COMPACT, request.SerializeToString())
+
+
+async def commit(node: Node, kind: str, keys: list[bytes], **fields: Any) -> None:
+    request = rpc_pb2.TxnRequest(success=[{kind: {"key": key, **fields}} for key in keys])
+    await node.write_async(CommandKind.TXN, request.SerializeToString())
 
 
 async def activate(node: Node, alarm: int) -> None:
@@ -300,7 +308,7 @@ async def test_the_service_history_while_a_member_is_down(
 
 
 @on_loop
-async def test_an_upgraded_cluster_can_be_rolled_back_until_space_is_short(
+async def test_an_upgraded_cluster_can_be_rolled_back_until_it_compacts_by_size(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path, "a", **MANUAL) as nodes:
@@ -311,11 +319,12 @@ async def test_an_upgraded_cluster_can_be_rolled_back_until_space_is_short(
         (warning,) = (each for each in caplog.records if "quota" in each.message)
         assert warning.levelno == logging.WARNING
         assert "--auto-compaction-quota-percent=50" in warning.message
+        assert not node.machine.features
         await node.stop()
         node = await nodes.start("a", nodes.urls("a"), **BY_SIZE)
         await until_async(lambda: node.machine.compact_revision > 0)
-        await asyncio.sleep(10)
-        assert not node.machine.features
+        await asyncio.sleep(1)
+        assert SPACE_MANAGEMENT in node.machine.features
 
 
 @on_loop
@@ -329,3 +338,79 @@ async def test_periodic_compaction_survives_frequent_leader_changes(tmp_path: Pa
             await asyncio.sleep(4)
         assert revisions[1] <= node.machine.compact_revision <= revisions[-3]
         assert (await get(node, b"k", revision=revisions[-3])).kvs
+
+
+@on_loop
+async def test_a_failed_periodic_compaction_is_retried_soon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        monkeypatch.undo()
+        raise TIMEOUT
+
+    async with running(tmp_path, "a", auto_compaction_retention=10.0) as nodes:
+        node = nodes.by_name["a"]
+        await asyncio.sleep(5)
+        monkeypatch.setattr(Node, "write_async", fail)
+        await asyncio.sleep(10)
+        assert Node.write_async is not fail and node.machine.compact_revision == 1
+
+
+@on_loop
+async def test_the_service_history_is_trimmed_by_whole_revisions(tmp_path: Path) -> None:
+    keys = [JOURNAL_PREFIX + b"%d" % number for number in range(30)]
+    async with running(tmp_path, "a", **BY_SIZE) as nodes:
+        node = nodes.by_name["a"]
+        for _ in range(12):
+            await commit(node, "request_put", keys, value=bytes(1000))
+            await asyncio.sleep(0.3)
+            assert node.machine.journal_records % len(keys) == 0
+        assert 0 < node.machine.journal_records < 12 * len(keys)
+
+
+@pytest.mark.integration
+@on_loop
+async def test_gaps_in_the_key_index_reject_no_write(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", **BY_SIZE) as nodes:
+        node = nodes.by_name["a"]
+        for group in range(9):
+            keys = [(b"%d/%03d" % (group, number)).ljust(200) for number in range(1_000)]
+            await commit(node, "request_put", keys)
+            await commit(node, "request_delete_range", keys[1::3] + keys[2::3])
+            await commit(node, "request_put", keys[::3])
+            await asyncio.sleep(1)
+        await asyncio.sleep(6)
+        assert not node.status.alarms()
+        await node.maintenance.defragment()
+        assert node.status.endpoint().db_in_use < QUOTA * 0.85
+
+
+@on_loop
+async def test_half_full_index_pages_are_not_worth_repacking(tmp_path: Path) -> None:
+    """The next updates would split the pages again."""
+    keys = [(b"%04d" % (number * 7919 % 2_500)).ljust(200) for number in range(2_500)]
+    async with running(tmp_path, "a", **BY_SIZE) as nodes:
+        node = nodes.by_name["a"]
+        await commit(node, "request_put", keys)
+        await measure_sparse_bytes(runtime_of(node).core)
+        assert (node.machine.sparse_bytes or 0) > QUOTA // 16
+        assert node.machine.repacking_gain_bytes < QUOTA // 32
+
+
+@on_loop
+async def test_compactions_spare_a_watcher_of_a_large_deletion(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
+        node = nodes.by_name["a"]
+        await commit(node, "request_put", [b"%d" % number for number in range(3_000)], value=b"v")
+        stream = node.kv.watches.open(lambda: None)
+        stream.request(create(b"0", b"z", prev_kv=True))
+        await delete_all(node)
+        for _ in range(3):
+            await put(node, b"k")
+            await compact(node)
+        assert node.kv.watches.slow_watchers
+        await until_async(lambda: node.machine.swept and not node.kv.watches.slow_watchers)
+        responses = take(stream)
+        assert not any(each.canceled for each in responses)
+        events = [event for each in responses for event in each.events]
+        assert len(events) == 3_003 and sum(each.HasField("prev_kv") for each in events) == 3_002
