@@ -43,16 +43,11 @@ class ResponseEncoder:
         self._header = header
         self._split_bytes = max_response_bytes
 
-    def response(
-        self, revision: int, watcher: Watcher, events: Sequence[bytes], count: int | None = None
-    ) -> EncodedResponse:
-        """Returns the response with these events, fragmented if the watcher allows it.
-
-        `count` is the number of events if an element of `events` can contain several.
-        """
+    def response(self, revision: int, watcher: Watcher, events: Sequence[bytes]) -> EncodedResponse:
+        """Returns the response with these events, fragmented if the watcher allows it."""
         split_bytes = self._split_bytes if watcher.fragment else None
         return encoding.event_responses(
-            self._header(revision), watcher.id_field, events, split_bytes, count
+            self._header(revision), watcher.id_field, events, split_bytes
         )
 
 
@@ -60,7 +55,6 @@ class _EventChunk(NamedTuple):
     """Consecutive encoded events of one type. An encoding that no watcher needs is empty."""
 
     kind: int
-    count: int  # type: ignore[assignment]  # shadows tuple.count
     plain: bytes
     full: bytes
 
@@ -100,21 +94,19 @@ class _RangeEvents:
 
     def flush(self) -> None:
         """Closes the current chunk of events."""
-        count = max(len(self._plain), len(self._full))
-        if count:
+        if self._plain or self._full:
             plain, full = b"".join(self._plain), b"".join(self._full)
-            self.chunks.append(_EventChunk(self._kind, count, plain, full))
+            self.chunks.append(_EventChunk(self._kind, plain, full))
         self._plain.clear()
         self._full.clear()
         self._size = 0
 
-    def chunks_for(self, watcher: Watcher) -> tuple[list[bytes], int]:
-        """Returns the chunks for a watcher and the number of events in them."""
+    def chunks_for(self, watcher: Watcher) -> list[bytes]:
+        """Returns the chunks for a watcher."""
         if watcher.next_revision > self.chunk_revision:
-            return [], 0
+            return []
         selected = [chunk for chunk in self.chunks if not watcher.filter_mask >> chunk.kind & 1]
-        fields = [chunk.full if watcher.prev_kv else chunk.plain for chunk in selected]
-        return fields, sum(chunk.count for chunk in selected)
+        return [chunk.full if watcher.prev_kv else chunk.plain for chunk in selected]
 
 
 class CatchUp:
@@ -308,11 +300,9 @@ class CatchUp:
                 if form not in responses:
                     selected = SharedEvent.filtered(events[first:], watcher.filter_mask)
                     fields = yield from _encode(selected, previous if watcher.prev_kv else None)
-                    chunks, count = found.chunks_for(watcher)
-                    count += len(fields)
-                    fields += chunks
+                    fields += found.chunks_for(watcher)
                     responses[form] = (
-                        self._encoder.response(revision, watcher, fields, count) if fields else None
+                        self._encoder.response(revision, watcher, fields) if fields else None
                     )
                     message = (response := responses[form]) and response.messages[0]
                     if (

@@ -71,13 +71,7 @@ class EncodedResponse(NamedTuple):
     """A message or all of its fragments, which are queued on a stream together."""
 
     messages: list[bytes | LazyMessage]
-    events: int
     size_bytes: int
-
-    @classmethod
-    def of(cls, messages: list[bytes | LazyMessage], events: int) -> EncodedResponse:
-        """Creates a response from its messages and computes its size."""
-        return cls(messages, events, sum(map(len, messages)))
 
 
 def watch_id_field(watch_id: int) -> bytes:
@@ -143,24 +137,17 @@ def progress(header: bytes, watch_id: int = _NO_WATCH) -> bytes:
 
 
 def event_responses(
-    header: bytes,
-    id_field: bytes,
-    events: Sequence[bytes],
-    split_bytes: int | None,
-    count: int | None = None,
+    header: bytes, id_field: bytes, events: Sequence[bytes], split_bytes: int | None
 ) -> EncodedResponse:
-    """Encodes a response with `events`.
-
-    If an element of `events` contains several event fields, `count` gives the total.
+    """Encodes a response with `events`, each of which has one or more event fields.
 
     A response that reaches `split_bytes` is split into smaller messages, and all but the last have
     `fragment` set. An event that alone exceeds the limit gets its own message.
     """
     assert events, "a response without events would be a progress notification"
     size = len(header) + len(id_field) + sum(map(len, events))
-    count = len(events) if count is None else count
     if split_bytes is None or size < split_bytes or len(events) < 2:
-        return EncodedResponse([_message((header, id_field, *events), size)], count, size)
+        return EncodedResponse([_message((header, id_field, *events), size)], size)
 
     # Fill the messages in order. The last one does not have `fragment` set.
     head_size = len(header) + len(id_field) + len(_FRAGMENT)
@@ -172,4 +159,4 @@ def event_responses(
             start, size = position, head_size
         size += len(event)
     messages.append(_message((header, id_field, *events[start:]), size - len(_FRAGMENT)))
-    return EncodedResponse.of(messages, count)
+    return EncodedResponse(messages, sum(map(len, messages)))

@@ -58,8 +58,6 @@ class WatchHub:
         self.to_wake: list[WatchStream] = []
         self.queued_bytes = 0
         """The total size of queued responses. A shared response is counted once per stream."""
-        self.events_total = 0
-        """The number of events queued since startup (etcd_debugging_mvcc_events_total)."""
         self.has_notified = False
         """Whether a watcher has received a change since the member last cleared this flag. Front
         ends that have their own watches set it too (see `MemberLoop._announce_watchers`)."""
@@ -195,10 +193,7 @@ class WatchHub:
         current = self.current
         watcher.floor = start_revision or current
         watcher.next_revision = start_revision or current + 1
-        if watcher.next_revision > current:
-            watcher.state = WatcherState.LIVE
-            self._live.add(watcher)
-        else:
+        if not self._go_live(watcher):
             self.put_behind((watcher,))
 
     def detach(self, watcher: Watcher) -> None:

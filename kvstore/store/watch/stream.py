@@ -37,7 +37,6 @@ class _Hub(Protocol):
 
     to_wake: list[WatchStream]
     queued_bytes: int
-    events_total: int
     revision: int
 
     @property
@@ -195,14 +194,13 @@ class WatchStream:
         self._queue.extend(response.messages)
         self._bytes += response.size_bytes
         self._hub.queued_bytes += response.size_bytes
-        self._hub.events_total += response.events
         if not self._notified:
             self._notified = True
             self._hub.to_wake.append(self)
 
     def push_control(self, message: bytes) -> None:
         """Queues a message without events, even if the queue is full."""
-        self.push(EncodedResponse([message], 0, len(message)))
+        self.push(EncodedResponse([message], len(message)))
 
     def wake(self) -> None:
         """Notifies the transport if the queue is still non-empty."""

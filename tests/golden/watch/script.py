@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.store.watch import WatchStream
+from kvstore.store.watch.stream import _assemble
 from tests.unit.store.watch.model import (
     Change,
     ModelHistory,
@@ -70,6 +71,7 @@ class _Interpreter:
         self.history = ModelHistory()
         self.hub = hub_on(self.history)
         self.streams: dict[str, WatchStream] = {}
+        self.dequeued_events = 0
         self.woken: list[str] = []
         self.unpublished: list[Change] = []
 
@@ -127,6 +129,7 @@ class _Interpreter:
         self.streams[name] = self.hub.open(lambda: self.woken.append(name))
 
     def do_close(self, name: str) -> None:
+        self.dequeued_events += _queued_events(self.streams[name])
         self.streams.pop(name).close()
 
     def do_create(self, name: str, *words: str) -> None:
@@ -167,14 +170,20 @@ class _Interpreter:
 
     def do_take(self, name: str, messages: str = "1000000") -> list[str]:
         taken = self.streams[name].take(int(messages), 1 << 40)
+        self.dequeued_events += sum(len(decode(message).events) for message in taken)
         lines = [_format_response(decode(message)) for message in taken] or ["nothing"]
         return _abbreviated(lines, "responses")
 
     def do_state(self) -> list[str]:
         hub = self.hub
         watchers = f"watchers {hub.watchers} (slow {hub.slow_watchers})"
-        waiting = f"pending {hub.pending}, events {hub.events_total}"
+        events = self.dequeued_events + sum(map(_queued_events, self.streams.values()))
+        waiting = f"pending {hub.pending}, events {events}"
         return [f"revision {hub.revision}, streams {hub.streams}, {watchers}, {waiting}"]
+
+
+def _queued_events(stream: WatchStream) -> int:
+    return sum(len(decode(_assemble(message)).events) for message in stream._queue)
 
 
 def _bytes(word: str) -> bytes:

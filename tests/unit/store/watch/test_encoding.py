@@ -72,7 +72,6 @@ def test_event_responses_match_generated_classes(watch_id: int, events: list[kv_
     )
     expected = rpc_pb2.WatchResponse(header=HEADER, watch_id=watch_id, events=events)
     assert response.messages == [expected.SerializeToString()]
-    assert response.events == len(events)
     assert response.size_bytes == expected.ByteSize()
 
 
