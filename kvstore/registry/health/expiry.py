@@ -183,9 +183,6 @@ class ExpiryManager:
         """
         return lease in self._liveness
 
-    def _now(self) -> float:
-        return self._node.clock()
-
     # ---- tracking ------------------------------------------------------------------------
 
     def _reset(self) -> None:
@@ -223,7 +220,7 @@ class ExpiryManager:
             self._tracked(entry.name.of).total += 1
         silent = instance.silent or instance.stale
         self._liveness.track(
-            TrackedLease(lease, instance.ttl_s, instance.grace_s, silent), self._now()
+            TrackedLease(lease, instance.ttl_s, instance.grace_s, silent), self._node.clock()
         )
         if silent or self._liveness.is_silent(lease):
             # Other instances need no write.
@@ -240,7 +237,7 @@ class ExpiryManager:
             return
         silent = [_is_silent(entry) for entry in states if entry.lease == lease]
         if not silent[-1] and any(silent):
-            self.renewed((lease,), self._now())
+            self.renewed((lease,), self._node.clock())
 
     def _untrack(self, lease: int, name: InstanceName) -> None:
         """Stops tracking an instance that was removed or moved to another lease."""
@@ -287,7 +284,7 @@ class ExpiryManager:
         # whereas log time tends to lag.
         now_ms = min(self._node.wall_ms(), self._node.machine.clock_ms)
         left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.SELF_PRESERVATION_HOLD_MAX_S)
-        tracked.self_preservation.resume(held, self._now() + left_s)
+        tracked.self_preservation.resume(held, self._node.clock() + left_s)
         self._liveness.hold(held)
         self._active[service] = None
         self._written[service] = b""
@@ -334,7 +331,7 @@ class ExpiryManager:
 
     def _tick(self) -> None:
         """Processes due deadlines and advances self-preservation."""
-        now = self._now()
+        now = self._node.clock()
         due = self._liveness.due(now, limits.DEADLINES_PER_ITERATION)
         missed: dict[ServiceName, list[int]] = {}
         for lease in due.silent:
@@ -395,7 +392,7 @@ class ExpiryManager:
             confirmed = kind is DecisionKind.CONFIRMED
             if confirmed:
                 self._confirmed.update(leases)
-            self._liveness.release(leases, self._now(), removed=confirmed)
+            self._liveness.release(leases, self._node.clock(), removed=confirmed)
         else:
             if kind is DecisionKind.ENGAGED:
                 _LOG.warning(
@@ -461,7 +458,7 @@ class ExpiryManager:
                 # Collect all due instances first, because self-preservation depends on their
                 # number.
                 self._tick()
-                while self._liveness.has_due(self._now()):
+                while self._liveness.has_due(self._node.clock()):
                     await asyncio.sleep(0)
                     self._tick()
                 started = self._node.clock()
@@ -532,8 +529,10 @@ class ExpiryManager:
             self._dirty_records[service_of_key(item.key, SELF_PRESERVATION_PREFIX)] = None
         elif item.action == BatchAction.PUT_KEEP and lease in self._names:
             self._todo[lease] = None
-            if lease in self._deferred and not self._defer(lease, self._now()):
-                self.renewed((lease,), self._now())  # it is not DOWN, so no write will revive it
+            if lease in self._deferred and not self._defer(lease, self._node.clock()):
+                self.renewed(
+                    (lease,), self._node.clock()
+                )  # it is not DOWN, so no write will revive it
 
     def _deletions(self) -> Iterator[tuple[int, BatchItem | None]]:
         """Yields the pending deletions, dequeuing each as it is consumed."""
@@ -634,7 +633,7 @@ class ExpiryManager:
         before = record.fields if record is not None else {}
         if service in self._written and (record is None or before.get("state") == CONFIRMED):
             return None  # An operator ended it; the next tick handles that.
-        left_ms = int((self_preservation.until - self._now()) * 1000)
+        left_ms = int((self_preservation.until - self._node.clock()) * 1000)
         record_fields = {
             "since": before.get("since") or rfc3339(now_ms),
             "until": before.get("until") or rfc3339(now_ms + left_ms),

@@ -7,12 +7,12 @@ have just been registered through another member, so this member catches up firs
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from kvstore.base.tasks import TaskSet
 from kvstore.errors import Code, EtcdError
 from kvstore.model.instances import MIRRORED, encode_stored
 from kvstore.model.names import InstanceName, ValidationError, instance_key
@@ -38,7 +38,7 @@ class Heartbeats:
     def __init__(self, node: Node, catalog: Catalog) -> None:
         self._node = node
         self._catalog = catalog
-        self._catching_up: dict[asyncio.Task[None], None] = {}
+        self._catching_up = TaskSet()
 
     def process(
         self,
@@ -89,9 +89,7 @@ class Heartbeats:
             else:
                 self._renew([*leases, *map(self._lease_of, names)], done, permitted)
 
-        task = asyncio.get_running_loop().create_task(catch_up())
-        self._catching_up[task] = None
-        task.add_done_callback(lambda done: self._catching_up.pop(done, None))
+        self._catching_up.spawn(catch_up())
 
     def pending(
         self,

@@ -190,9 +190,7 @@ class Subscriber:
         """Returns whether the subscriber has acknowledged all relevant changes up to `revision`."""
         if self.acked >= revision:
             return True
-        if self.needs_snapshot:
-            return False
-        return all(first > revision for first, _ in self._unacked)
+        return not self.needs_snapshot and all(first > revision for first, _ in self._unacked)
 
 
 _UNACKED_MAX: Final = 256
@@ -425,12 +423,11 @@ class Feed:
     def snapshot(self) -> Batch:
         """Returns a snapshot of the scope, with its entries not yet parsed or filtered."""
         catalog = self._catalog
-        entries: list[CatalogEntry] = []
         if isinstance(self.scope, ServiceName):
-            entries = catalog.entries(self.scope)
+            names = [self.scope]
         else:
-            for name in catalog.service_names("" if self.scope == ALL_NAMESPACES else self.scope):
-                entries += catalog.entries(name)
+            names = catalog.service_names("" if self.scope == ALL_NAMESPACES else self.scope)
+        entries = [entry for name in names for entry in catalog.entries(name)]
         return Batch(0, catalog.revision, self.self_preservation(), (), entries)
 
     async def filter_snapshot(self, snapshot: Batch) -> Batch:

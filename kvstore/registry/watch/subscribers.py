@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from kvstore.base.tasks import wait_event
 from kvstore.errors import Code, EtcdError
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from kvstore.registry.catalog import Catalog
@@ -166,12 +167,15 @@ class AckTracker:
         name = names[0]
         request = [*name.of, instance_key(name), revision, int(wait_s * 1000)]
         members = [self._node.member_id, *self._node.cluster.remote_members]
-        results = await asyncio.gather(
-            *(self._query_member(member, request, wait_s + ACK_SLICE_S) for member in members)
+        responses = await asyncio.gather(
+            *(
+                self._node.peer_rpc.try_call(member, _METHOD, request, wait_s + ACK_SLICE_S)
+                for member in members
+            )
         )
         by_member = {
             each: result
-            for each, result in zip(members, results, strict=True)
+            for each, result in zip(members, map(_parse_member_acks, responses), strict=True)
             if result is not None
         }
         non_acking: Counter[str] = Counter()
@@ -189,17 +193,6 @@ class AckTracker:
             dict(non_acking),
             int((loop.time() - started) * 1000),
         )
-
-    async def _query_member(
-        self, member: int, request: list[Any], timeout_s: float
-    ) -> _MemberAcks | None:
-        """Returns a member's result, or None if the request fails."""
-        try:
-            return _parse_member_acks(
-                await self._node.peer_rpc.call(member, _METHOD, request, timeout_s)
-            )
-        except EtcdError:
-            return None
 
     async def _wait_locally(self, request: Any) -> Any:
         """Waits for this member's subscribers."""
@@ -235,10 +228,7 @@ class AckTracker:
         if waiting.outstanding:
             self._waiting[waiting] = None
             try:
-                async with asyncio.timeout_at(deadline):
-                    await waiting.over.wait()
-            except TimeoutError:
-                pass
+                await wait_event(waiting.over, deadline - loop.time())
             finally:
                 del self._waiting[waiting]
         acked = sum(1 for each in counted if not each.closed and each not in waiting.outstanding)
@@ -257,12 +247,12 @@ class AckTracker:
         return {kind: count for kind, count in counts.items() if count}
 
 
-def _parse_member_acks(result: Any) -> _MemberAcks:
-    """Parses a member's response."""
+def _parse_member_acks(result: Any) -> _MemberAcks | None:
+    """Parses a member's response. Returns None if it is missing or malformed."""
     match result:
         case [int(acknowledged), [*laggards], dict(non_acking)] if all(
             isinstance(each, list) and [type(part) for part in each] == [str, int]
             for each in laggards
         ):
             return _MemberAcks(acknowledged, laggards, non_acking)
-    raise EtcdError(Code.INTERNAL, "malformed response from a member")
+    return None

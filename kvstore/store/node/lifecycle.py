@@ -52,7 +52,6 @@ from kvstore.store.node.transport import (
 from kvstore.store.node.writes.proposals import RequestIds
 from kvstore.store.statemachine import Member, StateMachine, StateView
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.store import Store
 from kvstore.store.watch.hub import WatchHub
 from raft.config import Config
 from raft.errors import RaftError
@@ -176,11 +175,6 @@ class MemberRuntime:
         self._peer_history = PeerHistoryCheck(self, marker, fail)
 
     @property
-    def store(self) -> Store:
-        """The open store. Installing a snapshot or defragmenting replaces this object."""
-        return self.opened.store
-
-    @property
     def repairing(self) -> bool:
         """Whether this member is getting lost entries from its peers, or has yet to apply them."""
         return self.core.machine.applied_term < self.opened.start.repair_term
@@ -238,9 +232,6 @@ class MemberRuntime:
         for method, handler in self.disk_monitor.rpc_handlers().items():
             self.register_rpc(method, handler)
 
-        def unreachable(peer_id: int) -> None:
-            self.core.raft.report_unreachable(peer_id)
-
         return LocalMember(
             cluster_id=opened.cluster_id,
             member_id=opened.member_id,
@@ -248,7 +239,7 @@ class MemberRuntime:
             metrics=self.metrics,
             snapshot_dir=opened.files.snapshot_dir,
             on_messages=lambda arrived: self.loop.receive(self.disk_monitor.admitted(arrived)),
-            on_unreachable=unreachable,
+            on_unreachable=lambda peer_id: self.core.raft.report_unreachable(peer_id),
             on_snapshot=lambda message, path: self.snapshots.received(message, path),
             prepare_snapshot=lambda meta, path: self.snapshots.prepare(meta, path),
             rpc_handlers=self._rpc_handlers,

@@ -79,7 +79,7 @@ class Snapshots:
         """The snapshots from which this member may have to recover."""
         self.latest: SnapshotFile | None = None
         """The newest snapshot that is not ahead of the applied state."""
-        self._rescan()
+        self.rescan()
         self._sent: dict[int, int] = {}
         """The index of the snapshot being sent to each follower, which will need the entries after
         it."""
@@ -364,11 +364,8 @@ class Snapshots:
         if all(path != file.path for file in self._retained):
             self._files.discard(path)
 
-    def installed(self) -> None:
-        """Records that a received snapshot has been installed."""
-        self._rescan()
-
-    def _rescan(self) -> None:
+    def rescan(self) -> None:
+        """Lists the snapshot files, at startup and after one has been installed."""
         self._retained = self._files.snapshots()
         # A snapshot that was received but never installed may belong to another history, because
         # --force-new-cluster can replace its entries.

@@ -133,7 +133,7 @@ class StoreSwaps:
             faults.point("install.store_replaced")
             batch = core.installed(persist, machine)
             core.hub.restored()
-            runtime.snapshots.installed()
+            runtime.snapshots.rescan()
             runtime.loop.installed(persist, batch)
             faults.point("install.after")
             _LOG.info("installed snapshot at index %d, term %d", meta.index, meta.term)

@@ -110,7 +110,8 @@ class Proposals:
         self._queue: list[tuple[int, bytes]] = []
         self._queued_bytes = 0
         self._proposed: deque[_Proposed] = deque()
-        self._proposed_bytes = 0
+        self.retained_bytes = 0
+        """The size of the proposed writes that are retained in case a leader change loses them."""
         self.window_bytes: Callable[[], int] = lambda: UNLIMITED_WINDOW_BYTES
         """Returns the limit on the cost of the proposed, unapplied writes (see `quota_tracker`)."""
 
@@ -126,11 +127,6 @@ class Proposals:
     def queued(self) -> int:
         """The number of entries waiting to be proposed."""
         return len(self._queue)
-
-    @property
-    def retained_bytes(self) -> int:
-        """The size of the proposed writes that are retained in case a leader change loses them."""
-        return self._proposed_bytes
 
     @property
     def full(self) -> bool:
@@ -214,11 +210,11 @@ class Proposals:
     def proposed(self, chunk: list[tuple[int, bytes]], term: int) -> None:
         """Records that Raft accepted a chunk in `term`. Retention has the same limit as the
         queue."""
-        while self._proposed_bytes > MAX_QUEUED_WRITE_BYTES:
-            self._proposed_bytes -= self._proposed.popleft().size_bytes
+        while self.retained_bytes > MAX_QUEUED_WRITE_BYTES:
+            self.retained_bytes -= self._proposed.popleft().size_bytes
         size_bytes = sum([len(data) for _, data in chunk])
         self._proposed.append(_Proposed(term, chunk, size_bytes))
-        self._proposed_bytes += size_bytes
+        self.retained_bytes += size_bytes
 
     def requeue_lost(self, term: int) -> None:
         """Requeues the writes of earlier terms that are still pending after `term` was applied.
@@ -229,7 +225,7 @@ class Proposals:
         lost: list[tuple[int, bytes]] = []
         while self._proposed and self._proposed[0].term < term:
             _, chunk, size_bytes = self._proposed.popleft()
-            self._proposed_bytes -= size_bytes
+            self.retained_bytes -= size_bytes
             lost += [write for write in chunk if write[0] in self._pending]
         if lost:
             self.put_back([write for write in lost if write[1]])
@@ -248,13 +244,13 @@ class Proposals:
             chunk = proposed[0].chunk
             if chunk[-1][0] in pending or any(request_id in pending for request_id, _ in chunk):
                 return
-            self._proposed_bytes -= proposed.popleft().size_bytes
+            self.retained_bytes -= proposed.popleft().size_bytes
 
     def discard_proposed(self) -> None:
         """Discards the proposed chunks after entries were skipped, because their fate is
         unknown."""
         self._proposed.clear()
-        self._proposed_bytes = 0
+        self.retained_bytes = 0
 
     def settle(self, request_id: int) -> Pending | None:
         """Removes and returns the pending write with this request ID, or None."""

@@ -53,7 +53,8 @@ class SegmentWriter:
         self._file: File | None = None
         self._seed = 0
         self._size = 0
-        self._position = 0
+        self.position = 0
+        """The offset of the next batch in the open segment."""
         self._synced = 0
         self._marked = 0
         """The synced offset recorded in the latest batch head."""
@@ -70,7 +71,7 @@ class SegmentWriter:
         self._file = self._disk.open(newest.path, writable=True)
         self._seed = newest.header_crc
         self._size = newest.header.size_bytes
-        self._position = self._synced = position
+        self.position = self._synced = position
         self._marked = HEADER_BYTES
         self.sequence = newest.header.sequence
 
@@ -96,37 +97,37 @@ class SegmentWriter:
         self._file = file
         self._seed = decode_header(path, sector)[1]
         self._size = header.size_bytes
-        self._position = self._synced = self._marked = HEADER_BYTES
+        self.position = self._synced = self._marked = HEADER_BYTES
         self._segments.append(_Segment(path, header.first_index))
         self.sequence = header.sequence
 
     def has_space(self, record_bytes: int) -> bool:
         """Returns whether the segment has space for a batch with `record_bytes` of records."""
-        return self._position + padded(HEAD.size + record_bytes) <= self._size
+        return self.position + padded(HEAD.size + record_bytes) <= self._size
 
     def append(self, records: bytes, crc: int) -> None:
         """Writes a batch, which is durable after the next `sync`."""
         assert self._file is not None
         data = build_batch(
-            records, crc=crc, seed=self._seed, position=self._position, synced=self._synced
+            records, crc=crc, seed=self._seed, position=self.position, synced=self._synced
         )
         disk_point("wal.before_write", self._file.path)
-        self._file.write_at(self._position, data)
+        self._file.write_at(self.position, data)
         self._marked = self._synced
-        self._position += len(data)
-        used = self._position % ZERO_AHEAD_BYTES
+        self.position += len(data)
+        used = self.position % ZERO_AHEAD_BYTES
         if used < len(data) < ZERO_AHEAD_BYTES // 4:
             # The first write to an allocated block also changes file system metadata, which doubles
             # the cost of its sync. Pay that once for the rest of the unit that this batch reached.
-            ahead = min(ZERO_AHEAD_BYTES - used, self._size - self._position)
+            ahead = min(ZERO_AHEAD_BYTES - used, self._size - self.position)
             if ahead > 0:
-                self._file.write_at(self._position, _ZERO_CHUNK[:ahead])
+                self._file.write_at(self.position, _ZERO_CHUNK[:ahead])
         disk_point("wal.after_write", self._file.path)
 
     def mark(self, first: int, at: int, records_bytes: int, chain: int) -> RecordMark:
         """Returns the mark for the record at offset `at` within the last batch's records."""
         assert self._file is not None
-        end = self._position - padded(HEAD.size + records_bytes) + HEAD.size + records_bytes
+        end = self.position - padded(HEAD.size + records_bytes) + HEAD.size + records_bytes
         return RecordMark(first, self._file.path, self._seed, end - records_bytes + at, end, chain)
 
     @property
@@ -138,11 +139,6 @@ class SegmentWriter:
     def paths(self) -> list[Path]:
         """The paths of all segments, in order."""
         return [segment.path for segment in self._segments]
-
-    @property
-    def position(self) -> int:
-        """The offset of the next batch in the open segment."""
-        return self._position
 
     def open_witness(self) -> None:
         """Opens the witness, or durably creates an empty one if it is missing or corrupt."""
@@ -172,10 +168,10 @@ class SegmentWriter:
 
     def sync(self) -> None:
         """Makes everything written so far durable."""
-        if self._synced < self._position and self._file is not None:
+        if self._synced < self.position and self._file is not None:
             disk_point("wal.before_sync", self._file.path)
             self._file.datasync()
-            self._synced = self._position
+            self._synced = self.position
             disk_point("wal.after_sync", self._file.path)
 
     def erase(self, offset: int, size_bytes: int) -> None:
@@ -185,7 +181,7 @@ class SegmentWriter:
         file would no longer be recognizable as truncated.
         """
         assert self._file is not None
-        assert offset >= self._position
+        assert offset >= self.position
         assert offset % SECTOR_BYTES == 0
         self._file.write_at(offset, bytes(min(padded(size_bytes), self._file.size() - offset)))
         self._file.datasync()
@@ -227,7 +223,7 @@ class SegmentWriter:
     def finish(self, crc: int) -> None:
         """Syncs, and records the synced offset in an empty batch with chained CRC `crc`."""
         self.sync()
-        if self._marked < self._position and self.has_space(0):
+        if self._marked < self.position and self.has_space(0):
             self.append(b"", crc)
             self.sync()
 

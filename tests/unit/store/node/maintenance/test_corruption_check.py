@@ -50,8 +50,8 @@ def counted(leader: Node) -> tuple[int, int]:
 def damage(node: Node, place: int) -> None:
     """Corrupts one revision in the store."""
     runtime_of(node).core.applier.flush()
-    txn = runtime_of(node).store.write()
-    key, value = list(runtime_of(node).store.read().scan("revisions"))[place]
+    txn = runtime_of(node).opened.store.write()
+    key, value = list(runtime_of(node).opened.store.read().scan("revisions"))[place]
     txn.put("revisions", key, value + b"\x28\x01")
     txn.commit()
 
