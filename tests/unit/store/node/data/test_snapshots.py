@@ -214,6 +214,7 @@ async def test_snapshot_is_not_started_without_enough_free_space(
         assert (await snapshots.make()).index >= applied
 
 
+@pytest.mark.patches
 @pytest.mark.parametrize(("free_gib", "is_due"), [(4, True), (100, False)])
 @on_loop
 async def test_a_log_that_is_large_for_its_disk_needs_no_entry_count(
