@@ -8,6 +8,11 @@ revision boundary, so the events of a revision stay together. If a revision has 
 chunks of a few hundred. A watcher that reaches the last published revision becomes live again, and
 the others wait for another round.
 
+A watcher is *deferred* if it was live, and is here only because the member had too much to deliver
+in one slice. Its client is not slow, so a compaction must not cancel it. The sweep waits for it
+(`needs_history`), and its rounds read the compacted history. It loses that status when its stream
+fills, or after DEFERRED_ROUNDS_MAX rounds.
+
 A watcher is modified only when its response is queued. A round can therefore be abandoned at any
 point, as happens when a snapshot replaces the store, without leaving inconsistent state.
 """
@@ -38,16 +43,11 @@ class ResponseEncoder:
         self._header = header
         self._split_bytes = max_response_bytes
 
-    def response(
-        self, revision: int, watcher: Watcher, events: Sequence[bytes], count: int | None = None
-    ) -> EncodedResponse:
-        """Returns the response with these events, fragmented if the watcher allows it.
-
-        `count` is the number of events if an element of `events` can contain several.
-        """
+    def response(self, revision: int, watcher: Watcher, events: Sequence[bytes]) -> EncodedResponse:
+        """Returns the response with these events, fragmented if the watcher allows it."""
         split_bytes = self._split_bytes if watcher.fragment else None
         return encoding.event_responses(
-            self._header(revision), watcher.id_field, events, split_bytes, count
+            self._header(revision), watcher.id_field, events, split_bytes
         )
 
 
@@ -55,7 +55,6 @@ class _EventChunk(NamedTuple):
     """Consecutive encoded events of one type. An encoding that no watcher needs is empty."""
 
     kind: int
-    count: int  # type: ignore[assignment]  # shadows tuple.count
     plain: bytes
     full: bytes
 
@@ -95,21 +94,19 @@ class _RangeEvents:
 
     def flush(self) -> None:
         """Closes the current chunk of events."""
-        count = max(len(self._plain), len(self._full))
-        if count:
+        if self._plain or self._full:
             plain, full = b"".join(self._plain), b"".join(self._full)
-            self.chunks.append(_EventChunk(self._kind, count, plain, full))
+            self.chunks.append(_EventChunk(self._kind, plain, full))
         self._plain.clear()
         self._full.clear()
         self._size = 0
 
-    def chunks_for(self, watcher: Watcher) -> tuple[list[bytes], int]:
-        """Returns the chunks for a watcher and the number of events in them."""
+    def chunks_for(self, watcher: Watcher) -> list[bytes]:
+        """Returns the chunks for a watcher."""
         if watcher.next_revision > self.chunk_revision:
-            return [], 0
+            return []
         selected = [chunk for chunk in self.chunks if not watcher.filter_mask >> chunk.kind & 1]
-        fields = [chunk.full if watcher.prev_kv else chunk.plain for chunk in selected]
-        return fields, sum(chunk.count for chunk in selected)
+        return [chunk.full if watcher.prev_kv else chunk.plain for chunk in selected]
 
 
 class CatchUp:
@@ -136,17 +133,29 @@ class CatchUp:
         self._random = random
         self._caught_up = caught_up
         self._compacted = compacted
-        self._waiting: dict[Watcher, None] = {}
+        self._waiting: dict[Watcher, int] = {}
+        """The queue, with the number of rounds for which each watcher remains deferred."""
         self._round: _Steps | None = None
         self._rounds = 0
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def admit(self, watcher: Watcher) -> None:
+    def admit(self, watcher: Watcher, is_deferred: bool) -> None:
         """Enqueues a watcher. Its `next_revision` must be exact."""
         watcher.state = WatcherState.BEHIND
-        self._waiting[watcher] = None
+        self._waiting[watcher] = limits.DEFERRED_ROUNDS_MAX if is_deferred else 0
+
+    def end_deferrals(self) -> None:
+        """Makes all watchers in the queue subject to compactions."""
+        self._waiting = dict.fromkeys(self._waiting, 0)
+
+    def needs_history(self, revision: int) -> bool:
+        """Returns whether a deferred watcher has yet to receive `revision`."""
+        return any(
+            rounds and watcher.next_revision <= revision
+            for watcher, rounds in self._waiting.items()
+        )
 
     def discard(self, watcher: Watcher) -> None:
         """Removes a watcher, even in the middle of its round."""
@@ -175,11 +184,12 @@ class CatchUp:
         return self._round is not None or bool(self._waiting)
 
     def _replay(self) -> _Steps:
-        """Runs one round."""
-        previous = PreviousValues(self._history)
+        """Runs one round, either for deferred watchers or for the others."""
+        is_deferred = next(iter(self._waiting.values())) > 0
+        previous = PreviousValues(self._history.unswept_view if is_deferred else self._history.view)
         try:
             view = previous.view()
-            batch = self._next_batch(view)
+            batch = self._next_batch(view, is_deferred)
             if not batch:
                 return
             lead = self._lead(batch)
@@ -195,10 +205,12 @@ class CatchUp:
         finally:
             previous.close()
 
-    def _next_batch(self, view: HistoryView) -> list[Watcher]:
+    def _next_batch(self, view: HistoryView, is_deferred: bool) -> list[Watcher]:
         """Returns the longest-waiting watchers, excluding those that are caught up or compacted."""
         batch = []
-        for watcher in list(islice(self._waiting, limits.ROUND_WATCHERS_MAX)):
+        for watcher, rounds in list(islice(self._waiting.items(), limits.ROUND_WATCHERS_MAX)):
+            if (rounds > 0) != is_deferred:
+                continue
             if watcher.next_revision < view.compact_revision:
                 self._compacted(watcher, view.compact_revision)
             elif watcher.next_revision > view.revision:
@@ -288,11 +300,9 @@ class CatchUp:
                 if form not in responses:
                     selected = SharedEvent.filtered(events[first:], watcher.filter_mask)
                     fields = yield from _encode(selected, previous if watcher.prev_kv else None)
-                    chunks, count = found.chunks_for(watcher)
-                    count += len(fields)
-                    fields += chunks
+                    fields += found.chunks_for(watcher)
                     responses[form] = (
-                        self._encoder.response(revision, watcher, fields, count) if fields else None
+                        self._encoder.response(revision, watcher, fields) if fields else None
                     )
                     message = (response := responses[form]) and response.messages[0]
                     if (
@@ -320,9 +330,9 @@ class CatchUp:
 
     def _settle(self, watcher: Watcher) -> None:
         """Makes a served watcher live, or moves it to the back of the queue."""
-        del self._waiting[watcher]
+        rounds = self._waiting.pop(watcher)
         if not self._caught_up(watcher):
-            self._waiting[watcher] = None
+            self._waiting[watcher] = max(rounds - 1, 0)
 
 
 def _revision(event: SharedEvent) -> int:

@@ -133,7 +133,7 @@ class StoreSwaps:
             faults.point("install.store_replaced")
             batch = core.installed(persist, machine)
             core.hub.restored()
-            runtime.snapshots.installed()
+            runtime.snapshots.rescan()
             runtime.loop.installed(persist, batch)
             faults.point("install.after")
             _LOG.info("installed snapshot at index %d, term %d", meta.index, meta.term)
@@ -180,7 +180,7 @@ class StoreSwaps:
         """Copies the store while applies continue, then pauses them and updates the copy."""
         runtime = self._runtime
         files, applier = runtime.opened.files, runtime.core.applier
-        repack = (applier.machine.sparse_bytes or 0) > files.store_sizes().in_use_bytes // 8
+        repack = applier.machine.repacking_gain_bytes > files.store_sizes().in_use_bytes // 8
         applier.flush()
         entries: list[Entry] = []
         applier.recorded, applier.recorded_bytes = entries, 0
