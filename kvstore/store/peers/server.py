@@ -174,7 +174,8 @@ class PeerServer:
         self.on_early_hello = note
         wait_s = FORMER_PEERS_LOCAL_WAIT_S if self._is_local else FORMER_PEERS_WAIT_S
         with suppress(TimeoutError):
-            await asyncio.wait_for(dialed.wait(), wait_s)
+            async with asyncio.timeout(wait_s):
+                await dialed.wait()
         return peers[0] if peers else None
 
     async def stop(self) -> None:

@@ -78,8 +78,8 @@ class MembershipPropagation:
         async def fetch(member: Member) -> Members | None:
             for url in member.peer_urls:
                 with contextlib.suppress(OSError, EOFError, TimeoutError):
-                    fetching = self._runtime.network.fetch_cluster(url)
-                    cluster = await asyncio.wait_for(fetching, self._runtime.timing.election_s)
+                    async with asyncio.timeout(self._runtime.timing.election_s):
+                        cluster = await self._runtime.network.fetch_cluster(url)
                     # A member that is repairing its log lists no members.
                     if cluster.cluster_id == self._node.cluster.id and cluster.members:
                         return {each.id: each for each in cluster.members}
@@ -101,7 +101,8 @@ class MembershipPropagation:
         leaderless_rounds = rounds = 0
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(runtime.removal_notified.wait(), runtime.timing.election_s)
+                async with asyncio.timeout(runtime.timing.election_s):
+                    await runtime.removal_notified.wait()
             leaderless_rounds = 0 if node.leader_id else leaderless_rounds + 1
             notified, removed = runtime.removal_notified.is_set(), self._removed
             runtime.removal_notified.clear()
