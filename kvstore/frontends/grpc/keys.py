@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from kvstore.errors import CANCELED, COMPACTED, LEASE_NOT_FOUND, Code, EtcdError, detach
+from kvstore.errors import CANCELED, COMPACTED, LEASE_NOT_FOUND, Code, EtcdError
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.validation import check_quota, put_cost
@@ -103,12 +103,16 @@ class AsyncKV:
                 raise EtcdError(Code.UNKNOWN, error.message) from None
             raise
 
-    async def store(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
-        """Runs a transaction after checking its puts against the storage quota. It must not contain
-        nested transactions."""
+    async def store(
+        self,
+        request: rpc_pb2.TxnRequest,
+        abandoned: Callable[[rpc_pb2.TxnResponse], None] | None = None,
+    ) -> rpc_pb2.TxnResponse:
+        """Like `txn`, after checking the puts against the storage quota. The request must not
+        contain nested transactions."""
         puts = (each.request_put for each in request.success if each.HasField("request_put"))
         check_quota(self._node, sum(map(put_cost, puts)))
-        return await self.txn(request)
+        return await self.txn(request, abandoned)
 
     async def _write(
         self,
@@ -152,44 +156,32 @@ class AsyncKV:
         request, response = rpc_pb2.DeleteRangeRequest(key=key), rpc_pb2.DeleteRangeResponse()
         return await self._write(CommandKind.DELETE_RANGE, request, response)
 
-    def submit_undo(self, request: rpc_pb2.TxnRequest, is_first: rpc_pb2.Compare) -> None:
-        """Submits a transaction that removes the call's key from a queue. Does not wait for the
-        result, so it also works in a canceled task. It runs as the member, because the calling user
-        may no longer exist.
+    def prepare_undo(self) -> None:
+        """Starts to track the members' versions, which `submit_undo` needs."""
+        self._node.maintenance.features.track_versions()
 
-        The transaction can be applied long after the caller has retried elsewhere, and a member of
-        1.0.0 grants a retry without rewriting the key. So if `is_first` holds by then, the key is
-        removed only if there is no such member.
-        """
-
-        def done(result: Response | None, _error: EtcdError | None) -> None:
-            if result is None or rpc_pb2.TxnResponse.FromString(result.body).succeeded:
-                self._undo = asyncio.create_task(self._undo_unless_old_member(request))
-
-        if self._node.cluster.is_isolated:
-            done(None, None)
-        else:
-            undo = rpc_pb2.RequestOp(request_txn=request)
-            unless_first = rpc_pb2.TxnRequest(compare=[is_first], failure=[undo])
-            self._node.write(CommandKind.TXN, serialize(unless_first), done, MEMBER)
-
-    async def _undo_unless_old_member(self, request: rpc_pb2.TxnRequest) -> None:
-        """Submits the undo unless a member may run 1.0.0. Retries while the cluster is
-        unavailable."""
+    def submit_undo(self, request: rpc_pb2.TxnRequest, fallback: rpc_pb2.TxnRequest) -> None:
+        """Submits an idempotent transaction until it is applied, or `fallback` if a member runs
+        1.0.0. Does not wait for the result, so it also works in a canceled task. It runs as the
+        member, because the calling user may no longer exist."""
         node = self._node
-        features = node.maintenance.features
-        while not node.stopped:
-            try:
-                if not node.cluster.is_isolated and not await features.may_have_member_before_1_1():
-                    await node.write_async(CommandKind.TXN, serialize(request), MEMBER)
-                    return
-                if not node.cluster.is_isolated:  # or else the members could not respond
-                    return
-            except EtcdError as error:
-                detach(error)
-                if error.code is not Code.UNAVAILABLE:
-                    return
-            await asyncio.sleep(UNDO_RETRY_S)
+        has_old_member = node.maintenance.features.has_member_before_1_1()
+        if has_old_member:
+            request = fallback  # also in retries, because what that member did outlasts its upgrade
+
+        def retry() -> None:
+            if not node.stopped:
+                loop = asyncio.get_running_loop()
+                loop.call_later(UNDO_RETRY_S, self.submit_undo, request, fallback)
+
+        def done(_result: Response | None, error: EtcdError | None) -> None:
+            if error is not None:
+                retry()
+
+        if has_old_member is None:
+            retry()
+        else:
+            node.write(CommandKind.TXN, serialize(request), done, MEMBER)
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""

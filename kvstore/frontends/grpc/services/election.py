@@ -11,6 +11,8 @@ from kvstore.errors import (
     ELECTION_LEADER_FIELD,
     ELECTION_NO_LEADER,
     ELECTION_NOT_LEADER,
+    EMPTY_KEY,
+    Code,
     EtcdError,
 )
 from kvstore.frontends.grpc.call import Call
@@ -33,23 +35,21 @@ class ElectionService(GrpcService):
         """Waits until the candidate is elected. Fails if its key was deleted meanwhile."""
         store = AsyncKV(self._node, call)
         lease = await store.session(request.lease)
-        key = queue.participant(request.name, lease)
-        put = rpc_pb2.PutRequest(key=key, value=request.value, lease=lease)
-        position = await queue.enqueue(store, put)
-        leader = pb.LeaderKey(name=request.name, key=key, rev=position.revision, lease=lease)
-        with position.dequeue_on_error():
-            await position.wait_until_owner(request.name + b"/", self._interceptors.monitor)
-        return pb.CampaignResponse(header=position.response.header, leader=leader)
+        position = await queue.enqueue(store, request.name, lease, request.value)
+        await position.wait_until_owner(self._interceptors.monitor)
+        leader = pb.LeaderKey(
+            name=request.name, key=position.key, rev=position.revision, lease=lease
+        )
+        return pb.CampaignResponse(header=position.header, leader=leader)
 
     @rpc("Proclaim")
     async def proclaim(self, request: pb.ProclaimRequest, call: Call) -> pb.ProclaimResponse:
         """Updates the leader's value. Fails if the caller is no longer the leader."""
-        if not request.HasField("leader"):
-            raise ELECTION_LEADER_FIELD
-        is_leader = queue.created_at(request.leader.key, request.leader.rev)
-        put = put_op(request.leader.key, request.value, lease=request.leader.lease)
+        leader = _leader_key(request)
+        is_leader = queue.created_at(leader.key, leader.rev)
+        put = put_op(leader.key, request.value, leader.lease, ignore_lease=not leader.lease)
         txn = rpc_pb2.TxnRequest(compare=[is_leader], success=[put])
-        response = await AsyncKV(self._node, call).txn(txn)
+        response = await AsyncKV(self._node, call).store(txn)
         if not response.succeeded:
             raise ELECTION_NOT_LEADER
         return pb.ProclaimResponse(header=response.header)
@@ -81,11 +81,17 @@ class ElectionService(GrpcService):
     @rpc("Resign")
     async def resign(self, request: pb.ResignRequest, call: Call) -> pb.ResignResponse:
         """Gives up leadership. Does nothing if the caller is no longer the leader."""
-        if not request.HasField("leader"):
-            raise ELECTION_LEADER_FIELD
-        resign_txn = queue.dequeue_txn(request.leader.key, request.leader.rev)
-        response = await AsyncKV(self._node, call).txn(resign_txn)
+        leader = _leader_key(request)
+        response = await AsyncKV(self._node, call).txn(queue.dequeue_txn(leader.key, leader.rev))
         return pb.ResignResponse(header=response.header)
+
+
+def _leader_key(request: pb.ProclaimRequest | pb.ResignRequest) -> pb.LeaderKey:
+    if not request.HasField("leader"):
+        raise ELECTION_LEADER_FIELD
+    if not request.leader.key:
+        raise EtcdError(Code.UNKNOWN, EMPTY_KEY.message)  # etcd's code for this service
+    return request.leader
 
 
 async def _leader_values(store: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:

@@ -30,16 +30,9 @@ class LockService(GrpcService):
         it."""
         store = AsyncKV(self._node, call)
         lease_id = await store.session(request.lease)
-        prefix = request.name + b"/"
-        key = queue.participant(request.name, lease_id)
-        oldest = rpc_pb2.RequestOp(request_range=queue.oldest(prefix))
-        position = await queue.enqueue(store, rpc_pb2.PutRequest(key=key, lease=lease_id), oldest)
-        owner = position.response.responses[1].response_range.kvs
-        if not owner or owner[0].create_revision == position.revision:
-            return pb.LockResponse(header=position.response.header, key=key)
-        with position.dequeue_on_error():
-            header = await position.wait_until_owner(prefix, self._interceptors.monitor)
-        return pb.LockResponse(header=header, key=key)
+        position = await queue.enqueue(store, request.name, lease_id)
+        header = await position.wait_until_owner(self._interceptors.monitor)
+        return pb.LockResponse(header=header, key=position.key)
 
     def unlock(self, call: Call) -> None:
         """Deletes the lock key without checking ownership. A missing key is not an error."""

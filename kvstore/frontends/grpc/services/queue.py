@@ -2,12 +2,15 @@
 
 A participant's key is `<name>/` followed by its lease ID in hexadecimal. etcd clients also join the
 queue by writing such keys directly, so the key format and ordering must not change.
+
+**A key belongs to the call that wrote it last.** A call that fails deletes its key, which would
+otherwise block the queue. That undo can be applied long after the client has retried on another
+member, so a call takes over a key that another has written before it relies on it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing
 
 from kvstore.errors import COMPACTED, MUTEX_SESSION_EXPIRED, EtcdError
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, prefix_end, unchanged
@@ -58,76 +61,125 @@ def dequeue_txn(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
     return rpc_pb2.TxnRequest(compare=[created_at(key, revision)], success=[delete_op(key)])
 
 
-def _undo(store: AsyncKV, key: bytes, created: int, written: int) -> None:
-    """Deletes the key that a call has written, unless a later call with the same lease has taken it
-    over. That call may hold the lock by now. `created` and `written` are the key's revisions."""
-    prefix = key[: key.rindex(b"/") + 1]
-    is_first = rpc_pb2.Compare(
-        key=prefix,
-        range_end=prefix_end(prefix),
-        target=rpc_pb2.Compare.CREATE,
-        result=rpc_pb2.Compare.GREATER,
-        create_revision=created - 1,
-    )
-    request = rpc_pb2.TxnRequest(compare=[unchanged(key, written)], success=[delete_op(key)])
-    store.submit_undo(request, is_first)
-
-
 class QueuePosition:
-    """A participant's position in the queue."""
+    """One call's position in a queue. `value` is a candidate's value, or None for a lock."""
 
-    def __init__(self, store: AsyncKV, key: bytes, response: rpc_pb2.TxnResponse) -> None:
+    def __init__(self, store: AsyncKV, name: bytes, lease_id: int, value: bytes | None) -> None:
         self._store = store
-        self._key = key
-        self.response = response
-        """The response of the transaction that enqueued the key."""
-        kvs = () if response.succeeded else response.responses[0].response_range.kvs
-        self.revision = kvs[0].create_revision if kvs else response.header.revision
+        self._prefix = name + b"/"
+        self._lease_id = lease_id
+        self._is_candidate = value is not None
+        self.key = participant(name, lease_id)
+        self.revision = 0
         """The revision at which the key was created."""
+        self.header = rpc_pb2.ResponseHeader()
+        """The header of this call's last write."""
+        self._value = value or b""
+        self._is_first = False
+        """Whether the key was at the front of the queue at that write."""
 
-    @contextmanager
-    def dequeue_on_error(self) -> Iterator[None]:
-        """Deletes the key if the wait is canceled or fails. Otherwise it would later reach the
-        front and block the queue."""
-        try:
-            yield
-        except BaseException:
-            _undo(self._store, self._key, self.revision, self.response.header.revision)
-            raise
+    async def create(self) -> bool:
+        """Creates the key. Returns False if it exists."""
+        put = rpc_pb2.PutRequest(key=self.key, value=self._value, lease=self._lease_id)
+        return await self._write(put, 0)
 
-    async def wait_until_owner(
-        self, prefix: bytes, monitor: LeaderMonitor
-    ) -> rpc_pb2.ResponseHeader:
-        """Waits until the key is the oldest, and returns the header of the confirming read.
+    async def take_over(self, *, keep_value: bool) -> bool:
+        """Rewrites the key in its place. Returns False if it has been deleted."""
+        value = b"" if keep_value else self._value
+        put = rpc_pb2.PutRequest(
+            key=self.key, value=value, ignore_value=keep_value, lease=self._lease_id
+        )
+        return await self._write(put, self.revision)
+
+    async def _write(self, put: rpc_pb2.PutRequest, created: int) -> bool:
+        """Puts the key if its create revision is `created`. Otherwise only reads it."""
+
+        def note(response: rpc_pb2.TxnResponse) -> bool:
+            kvs = response.responses[-1].response_range.kvs
+            if response.succeeded:
+                self.header, self.revision = response.header, created or response.header.revision
+                self._is_first = kvs[0].create_revision == self.revision
+            elif not created:
+                self.revision = kvs[0].create_revision
+                self._value = self._value if self._is_candidate else kvs[0].value
+            return response.succeeded
+
+        def abandoned(late: rpc_pb2.TxnResponse) -> None:
+            # If an existing key is first, an earlier call may have made the client the owner.
+            if note(late) and not (created and self._is_first):
+                self._undo()
+
+        read_oldest = rpc_pb2.RequestOp(request_range=oldest(self._prefix))
+        request = rpc_pb2.TxnRequest(
+            compare=[created_at(self.key, created)],
+            success=[rpc_pb2.RequestOp(request_put=put), read_oldest],
+            failure=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=self.key))],
+        )
+        return note(await self._store.store(request, abandoned))
+
+    async def wait_until_owner(self, monitor: LeaderMonitor) -> rpc_pb2.ResponseHeader:
+        """Waits until the key is the oldest, and returns the header of the confirming request.
 
         Raises MUTEX_SESSION_EXPIRED if it was deleted meanwhile. A key that was created again does
         not count, because it is at the back of the queue.
         """
-        await wait_until_first(self._store, prefix, self.revision, monitor)
-        own = await self._store.range(rpc_pb2.RangeRequest(key=self._key))
-        if not own.kvs or own.kvs[0].create_revision != self.revision:
-            raise MUTEX_SESSION_EXPIRED
-        return own.header
+        if self._is_first:
+            return self.header
+        try:
+            await wait_until_first(self._store, self._prefix, self.revision, monitor)
+            own = await self._store.range(rpc_pb2.RangeRequest(key=self.key))
+            if own.kvs and own.kvs[0].mod_revision == self.header.revision:
+                return own.header
+            if own.kvs and await self.take_over(keep_value=True):
+                return self.header
+        except BaseException:
+            self._undo()
+            raise
+        raise MUTEX_SESSION_EXPIRED
+
+    def _undo(self) -> None:
+        """Deletes the key unless another call has taken it over."""
+        key, compare = self.key, rpc_pb2.Compare
+        is_first = compare(
+            key=self._prefix,
+            range_end=prefix_end(self._prefix),
+            target=compare.CREATE,
+            result=compare.GREATER,
+            create_revision=self.revision - 1,
+        )
+        # A retry leaves the value as it is, so another value is the client's own put.
+        has_other_value = compare(
+            key=key, target=compare.VALUE, result=compare.NOT_EQUAL, value=self._value
+        )
+        if_unchanged = _delete_if(key, unchanged(key, self.header.revision))
+        if_put = _delete_if(key, created_at(key, self.revision), has_other_value)
+        unless_first = rpc_pb2.TxnRequest(compare=[is_first], failure=[if_unchanged, if_put])
+        anywhere = rpc_pb2.TxnRequest(
+            compare=[is_first], success=[if_unchanged], failure=[if_unchanged, if_put]
+        )
+        # 1.0.0 takes no key over. Its Lock checks the key after waiting, but not its Campaign.
+        fallback = rpc_pb2.TxnRequest() if self._is_candidate else unless_first
+        self._store.submit_undo(anywhere, fallback)
+
+
+def _delete_if(key: bytes, *compares: rpc_pb2.Compare) -> rpc_pb2.RequestOp:
+    request = rpc_pb2.TxnRequest(compare=compares, success=[delete_op(key)])
+    return rpc_pb2.RequestOp(request_txn=request)
 
 
 async def enqueue(
-    store: AsyncKV, put: rpc_pb2.PutRequest, *also: rpc_pb2.RequestOp
+    store: AsyncKV, name: bytes, lease_id: int, value: bytes | None = None
 ) -> QueuePosition:
-    """Writes a participant's key, which keeps its position if it is already queued. The `also`
-    operations run in the same transaction."""
+    """Creates a participant's key, or takes over the existing one.
 
-    def abandoned(late: rpc_pb2.TxnResponse) -> None:
-        if late.succeeded:
-            _undo(store, put.key, late.header.revision, late.header.revision)
-
-    write = rpc_pb2.RequestOp(request_put=put)
-    read_existing = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=put.key))
-    request = rpc_pb2.TxnRequest(
-        compare=[created_at(put.key, 0)],
-        success=[write, *also],
-        failure=[read_existing, *also, write],
-    )
-    return QueuePosition(store, put.key, await store.txn(request, abandoned))
+    The takeover is a second transaction, so that a call that is canceled during the first leaves
+    the key to the earlier call and its undo.
+    """
+    store.prepare_undo()
+    while True:
+        position = QueuePosition(store, name, lease_id, value)
+        if await position.create() or await position.take_over(keep_value=value is None):
+            return position
 
 
 async def wait_until_first(

@@ -158,7 +158,9 @@ class LocalNode:
         self.peer_rpc = SimpleNamespace(call=AsyncMock(return_value=None))
         self.users = LocalUsers(self)
         self.features = SimpleNamespace(
-            demand=self.users._allow, may_have_member_before_1_1=AsyncMock(return_value=False)
+            demand=self.users._allow,
+            track_versions=lambda: None,
+            has_member_before_1_1=lambda: False,
         )
         self.renewals = SimpleNamespace(
             keeping_alive=lambda _leases, _principal: nullcontext(),

@@ -1,13 +1,14 @@
-"""Tests the removal of a canceled waiter's key in a cluster that may have a member of 1.0.0.
+"""Tests that a failed Lock or Campaign leaves the queue, but never removes an owner's key.
 
-Such a member grants the lock to the waiter's retry without writing anything, so a key at the front
-of the queue may be a held lock.
+A member of 1.0.0 grants a retry without writing anything, so alongside one, a key may be in use
+although it is unchanged.
 """
 
 import asyncio
 
 import pytest
 
+from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2, v3lock_pb2
@@ -28,15 +29,45 @@ async def count(node):
     return (await get(node, b"l/", range_end=b"l0")).count
 
 
-async def start_waiter(node, path):
-    """Queues a call behind the key `l/holder`. Campaign has the same fields as Lock."""
-    await put(node, b"l/holder")
-    request = v3lock_pb2.LockRequest(name=b"l", lease=await grant(node, 600))
+def start_call(node, path, lease_id):
+    """Campaign has the same fields as Lock."""
+    request = v3lock_pb2.LockRequest(name=b"l", lease=lease_id)
     call = AwaitableCall(request.SerializeToString(), {}, "test", None)
-    waiter = asyncio.create_task(call.result(build_api(node).table.get(path).handler))
+    return asyncio.create_task(call.result(build_api(node).table.get(path).handler))
+
+
+async def start_waiter(node, path, lease_id=None):
+    """Queues a call behind the key `l/holder`."""
+    await put(node, b"l/holder")
+    waiter = start_call(node, path, lease_id or await grant(node, 600))
     await asyncio.sleep(1)
     assert await count(node) == 2
     return waiter
+
+
+async def held_write(node, action, skip=0):
+    """Runs `action`, and holds a write of the node after `skip` others. Returns its arguments."""
+    write, writes = node.write, []
+
+    def intercept(*arguments):
+        writes.append(arguments)
+        if len(writes) <= skip:
+            write(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node, "write", intercept)
+        action()
+        await until_async(lambda: len(writes) > skip)
+    return writes[skip]
+
+
+async def canceled_in_flight(node, path, lease_id, skip=0):
+    """Cancels a call during one of its writes, and returns that write's arguments."""
+    calls = []
+    write = await held_write(node, lambda: calls.append(start_call(node, path, lease_id)), skip)
+    calls[0].cancel()
+    await asyncio.sleep(0.1)
+    return write
 
 
 async def release(node):
@@ -49,30 +80,41 @@ async def release(node):
     [
         (LOCK, "old", True, 1),
         (CAMPAIGN, "old", True, 1),
-        (LOCK, "unresponsive", True, 1),
+        (LOCK, "old, then stopped", True, 1),
+        (LOCK, "old, then upgraded", True, 0),
+        (LOCK, "old, behind the leader", True, 1),
+        (LOCK, "rolled back", True, 1),
+        (LOCK, "stopped", True, 0),
+        (LOCK, "new, then stopped", True, 0),
         (LOCK, "new", True, 0),
         (LOCK, "old", False, 0),
-        (CAMPAIGN, "unresponsive", False, 0),
+        (CAMPAIGN, "old", False, 1),
+        (CAMPAIGN, "stopped", False, 0),
     ],
 )
 @on_loop
-async def test_delayed_undo(tmp_path, monkeypatch, path, other, is_first, keys_left):
+async def test_delayed_undo(tmp_path, path, other, is_first, keys_left):
     async with running(tmp_path, "a", "b", "c") as nodes:
-        leader = await nodes.leader()
+        leader = await nodes.leader_of_all()
         member, third = (node for node in nodes.by_name.values() if node is not leader)
-        if other == "old":
+        if other.startswith("old"):
             third.cluster.register_rpc("features", features_of_1_0)
-        elif other == "unresponsive":
+        if other == "stopped":
             await third.stop()
+        elif other.endswith("behind the leader"):
+            nodes.network.cuts.add(frozenset((member.member_id, third.member_id)))
         waiter = await start_waiter(member, path)
-        delayed = []
-        with monkeypatch.context() as patch:
-            patch.setattr(member, "write", lambda *arguments: delayed.append(arguments))
-            waiter.cancel()
-            await until_async(lambda: delayed)
+        if other.endswith("then stopped"):
+            await third.stop()
+        elif other.endswith("then upgraded"):
+            third.cluster.register_rpc("features", third.maintenance.features._list_supported)
+        elif other == "rolled back":
+            third.cluster.register_rpc("features", features_of_1_0)
+        await asyncio.sleep(5)
+        undo = await held_write(member, waiter.cancel)
         if is_first:
             await release(leader)
-        member.write(*delayed[0])
+        member.write(*undo)
         await asyncio.sleep(1)
         if not is_first:
             await release(leader)
@@ -94,3 +136,122 @@ async def test_undo_outlasts_a_partition_that_begins_with_it(tmp_path):
         nodes.network.cuts.clear()
         await asyncio.sleep(10)
         assert await count(leader) == 0
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@on_loop
+async def test_calls_that_time_out_during_an_election_leave_a_free_lock_free(tmp_path, path):
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader_of_all()
+        member = next(node for node in nodes.by_name.values() if node is not leader)
+        lease_id = await grant(member, 600)
+        revision = member.revision
+        nodes.network.isolate(leader.member_id)
+        for _ in range(3):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(start_call(member, path, lease_id), 0.01)
+        await asyncio.sleep(15)
+        assert member.revision == revision + 2, "the key was created and deleted"
+        assert await count(member) == 0
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@pytest.mark.parametrize("step", [0, 1])
+@on_loop
+async def test_retry_that_is_canceled_in_flight_leaves_no_key(tmp_path, path, step):
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id = await grant(node, 600)
+        waiter = await start_waiter(node, path, lease_id)
+        undo = await held_write(node, waiter.cancel)
+        node.write(*await canceled_in_flight(node, path, lease_id, step))
+        node.write(*undo)
+        await asyncio.sleep(1)
+        assert await count(node) == 1
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@pytest.mark.parametrize("step", [0, 1])
+@on_loop
+async def test_owner_keeps_its_key_if_it_cancels_another_call(tmp_path, path, step):
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id = await grant(node, 600)
+        await start_call(node, path, lease_id)
+        node.write(*await canceled_in_flight(node, path, lease_id, step))
+        await asyncio.sleep(1)
+        assert await count(node) == 1
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@pytest.mark.parametrize("canceled", [0, 1])
+@on_loop
+async def test_late_undo_spares_what_a_concurrent_call_has_won(tmp_path, path, canceled):
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id = await grant(node, 600)
+        calls = [await start_waiter(node, path, lease_id) for _ in range(2)]
+        undo = await held_write(node, calls.pop(canceled).cancel)
+        await release(node)
+        await calls[0]
+        node.write(*undo)
+        await asyncio.sleep(1)
+        assert await count(node) == 1
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@pytest.mark.parametrize("undo_is_first", [False, True])
+@on_loop
+async def test_waiting_retry_survives_the_undo(tmp_path, path, undo_is_first):
+    """The undo is applied before or after the retry's takeover."""
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id, calls = await grant(node, 600), []
+        waiter = await start_waiter(node, path, lease_id)
+        undo = await held_write(node, waiter.cancel)
+        takeover = await held_write(node, lambda: calls.append(start_call(node, path, lease_id)), 1)
+        for write in (undo, takeover) if undo_is_first else (takeover, undo):
+            node.write(*write)
+        await asyncio.sleep(1)
+        await release(node)
+        await calls[0]
+        assert await count(node) == 1
+
+
+@pytest.mark.parametrize("retry_wins", [False, True])
+@on_loop
+async def test_undo_of_a_key_with_the_clients_value(tmp_path, retry_wins):
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id = await grant(node, 600)
+        key = b"l/%x" % lease_id
+        waiter = await start_waiter(node, LOCK, lease_id)
+        await put(node, key, b"host", lease_id)
+        undo = await held_write(node, waiter.cancel)
+        if retry_wins:
+            await release(node)
+            await start_call(node, LOCK, lease_id)
+        node.write(*undo)
+        await asyncio.sleep(1)
+        assert [kv.value for kv in (await get(node, key)).kvs] == [b"host"] * retry_wins
+
+
+@on_loop
+async def test_undo_outlasts_an_overload(tmp_path):
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        waiter = await start_waiter(node, LOCK)
+        _, _, done, _ = await held_write(node, waiter.cancel)
+        done(None, TOO_MANY_REQUESTS)
+        await asyncio.sleep(2)
+        assert await count(node) == 1
+
+
+@on_loop
+async def test_lock_is_checked_against_the_quota(tmp_path, monkeypatch):
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id = await grant(node, 600)
+        monkeypatch.setattr(node.maintenance, "over_quota", lambda _cost: True)
+        with pytest.raises(EtcdError, match="database space exceeded"):
+            await start_call(node, LOCK, lease_id)
