@@ -5,13 +5,14 @@ although it is unchanged.
 """
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.services.method_table import build_api
-from kvstore.pb import rpc_pb2, v3lock_pb2
+from kvstore.pb import rpc_pb2, v3election_pb2
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.features import KNOWN
 from tests.support.event_loops import on_loop
@@ -29,9 +30,9 @@ async def count(node):
     return (await get(node, b"l/", range_end=b"l0")).count
 
 
-def start_call(node, path, lease_id):
-    """Campaign has the same fields as Lock."""
-    request = v3lock_pb2.LockRequest(name=b"l", lease=lease_id)
+def start_call(node, path, lease_id, value=b""):
+    """Apart from the value, Lock has the same fields as Campaign."""
+    request = v3election_pb2.CampaignRequest(name=b"l", lease=lease_id, value=value)
     call = AwaitableCall(request.SerializeToString(), {}, "test", None)
     return asyncio.create_task(call.result(build_api(node).table.get(path).handler))
 
@@ -242,6 +243,8 @@ async def test_undo_outlasts_an_overload(tmp_path):
         node = await nodes.leader()
         waiter = await start_waiter(node, LOCK)
         _, _, done, _ = await held_write(node, waiter.cancel)
+        for _ in range(3):
+            _, _, done, _ = await held_write(node, partial(done, None, TOO_MANY_REQUESTS))
         done(None, TOO_MANY_REQUESTS)
         await asyncio.sleep(2)
         assert await count(node) == 1
@@ -255,3 +258,13 @@ async def test_lock_is_checked_against_the_quota(tmp_path, monkeypatch):
         monkeypatch.setattr(node.maintenance, "over_quota", lambda _cost: True)
         with pytest.raises(EtcdError, match="database space exceeded"):
             await start_call(node, LOCK, lease_id)
+
+
+@on_loop
+async def test_candidates_value_counts_once_against_the_request_limit(tmp_path):
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id = await grant(node, 600)
+        for value in (b"1" * 900_000, b"2" * 900_000):
+            await start_call(node, CAMPAIGN, lease_id, value)
+            assert (await get(node, b"l/%x" % lease_id)).kvs[0].value == value

@@ -541,16 +541,6 @@ def test_campaign_again_with_another_value_proclaims(client: Client, base: bytes
     assert client.election("Leader", name=name).kv.value == b"2"
 
 
-def test_campaign_accepts_a_value_of_over_half_the_request_limit(
-    client: Client, base: bytes
-) -> None:
-    lease_id = client.grant(60).ID
-    for value in (b"1" * 900_000, b"2" * 900_000):
-        client.election("Campaign", name=base[:-1], lease=lease_id, value=value)
-        assert client.election("Leader", name=base[:-1]).kv.value == value
-    client.revoke(lease_id)
-
-
 def test_proclaim_without_a_lease_does_not_make_the_key_permanent(
     client: Client, base: bytes
 ) -> None:

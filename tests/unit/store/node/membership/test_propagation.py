@@ -113,3 +113,19 @@ def test_malformed_requests_are_rejected(payload: object) -> None:
     propagator, _ = make_propagator(FakeNetwork(), {}, removed=False)
     with pytest.raises(EtcdError, match="malformed peer request"):
         asyncio.run(propagator._serve_committed(payload))
+
+
+@pytest.mark.parametrize("iterations", range(4))
+def test_cancellation_is_not_lost_when_a_notification_arrives(iterations: int) -> None:
+    async def is_canceled() -> bool:
+        propagator, _ = make_propagator(FakeNetwork(), members(1, 2, OWN), removed=False)
+        task = asyncio.create_task(propagator.leave_when_removed())
+        await asyncio.sleep(0.1)
+        propagator._runtime.removal_notified.set()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait((task,), timeout=10)
+        return task.cancelled()
+
+    assert run_simulated(is_canceled())
