@@ -60,8 +60,6 @@ class Link:
         self.urls = tuple(urls)
         self.connected_at: float | None = None
         """The loop time at which the handshake completed, or None while disconnected."""
-        self.dropped = 0
-        """The number of dropped messages."""
         self._url = self.urls[0]
         self._dialer = dialer
         self._random = random
@@ -181,7 +179,6 @@ class Link:
 
     def _drop(self, messages: int) -> None:
         if messages:
-            self.dropped += messages
             self._failures.inc(messages)
             # Defer the callback to avoid reentering the caller.
             self._loop.call_soon(self._on_unreachable, self.peer_id)
@@ -288,16 +285,10 @@ class Link:
             self._bulk = None
         self._bulk_attempted.set()
         self.connected_at = None
-        self._drop_queue(self._urgent)
-        self._drop_queue(self._large)
+        self._failures.inc(self._urgent.clear() + self._large.clear())
         for waiting in self._calls.values():
             if not waiting.done():
                 waiting.set_exception(ConnectionError(f"lost the connection: {reason}"))
-
-    def _drop_queue(self, outbox: Outbox) -> None:
-        lost = outbox.clear()
-        self.dropped += lost
-        self._failures.inc(lost)
 
     async def _keep_bulk(self, url: str) -> None:
         """Maintains the bulk connection, falling back to the main one when dialing fails."""
@@ -319,7 +310,7 @@ class Link:
                 self.flush()
                 reason = await bulk.closed_reason
                 self._bulk = None
-                self._drop_queue(self._large)
+                self._failures.inc(self._large.clear())
                 self._on_unreachable(self.peer_id)
                 backoff_s = RECONNECT_MIN_S
             else:

@@ -152,7 +152,6 @@ class Peers:
 
     def __init__(self, local: LocalMember, network: TcpNetwork) -> None:
         self.local = local
-        self.metrics = local.metrics
         self.cluster_id = local.cluster_id
         self.member_id = local.member_id
         self._network = network
@@ -219,11 +218,6 @@ class Peers:
             sink, self._sink = self._sink, None
             await sink.worker.close()
 
-    @property
-    def ports(self) -> list[int]:
-        """The bound peer ports, once the transport has started."""
-        return self._server.ports
-
     def update(self, members: Sequence[Member]) -> None:
         """Sets the list of peers, and closes the links and connections of any others."""
         current = {member.id: member for member in members if member.peer_urls}
@@ -252,7 +246,7 @@ class Peers:
             peer_id,
             urls,
             dialer=self._dialer,
-            metrics=self.metrics,
+            metrics=self.local.metrics,
             random=self._network.random,
             on_unreachable=self.local.on_unreachable,
         )
@@ -325,16 +319,12 @@ class Peers:
 
     # ---- from peers (called by the server's connections) -----------------------------------
 
-    def cluster(self) -> Cluster:
-        """Returns the cluster information that needs no handshake."""
-        return self.local.cluster()
-
     def rejection_reason(self, hello: Hello) -> str:
         """Returns the reason to reject a peer's handshake, or "" to accept it."""
         sender = hello.sender
         if hello.cluster_id != self.cluster_id:
             majority = self._has_majority()
-            return other_cluster_rejection(hello, self.cluster(), has_majority=majority)
+            return other_cluster_rejection(hello, self.local.cluster(), has_majority=majority)
         if hello.target != self.member_id:
             return f"this is member {self.member_id:x}, not member {hello.target:x}"
         if sender == self.member_id or sender == 0:
@@ -353,7 +343,7 @@ class Peers:
 
     def _has_majority(self) -> bool:
         """Returns whether this member and its connected peers include a majority of the voters."""
-        voters = [member.id for member in self.cluster().members if not member.is_learner]
+        voters = [member.id for member in self.local.cluster().members if not member.is_learner]
         connected = [
             id_ for id_ in voters if id_ == self.member_id or self.active_since(id_) is not None
         ]

@@ -7,7 +7,6 @@ import errno
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -16,6 +15,7 @@ from kvstore.base import faults
 from kvstore.base.metrics import FastCounter
 from kvstore.base.network.listeners import ConnectionListener
 from kvstore.base.network.sockets import bind_name, bind_unix
+from kvstore.base.tasks import TaskSet, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import TlsWrapper
 from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
@@ -68,8 +68,6 @@ class _Transport(Protocol):
 
     @property
     def others(self) -> int: ...
-
-    def cluster(self) -> Cluster: ...
 
     def rejection_reason(self, hello: Hello) -> str: ...
 
@@ -155,12 +153,6 @@ class PeerServer:
             "peers", make, listeners, guaranteed=INBOUND_CONNECTIONS_MAX, tls=tls
         )
 
-    @property
-    def ports(self) -> list[int]:
-        """The bound ports."""
-        names = [each.getsockname() for server in self._servers for each in server.sockets]
-        return [name[1] for name in names if isinstance(name, tuple)]
-
     async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
         """Waits for a peer that dials this member of this cluster. See `transport.WaitingPort`."""
         peers: list[Member] = []
@@ -173,9 +165,7 @@ class PeerServer:
 
         self.on_early_hello = note
         wait_s = FORMER_PEERS_LOCAL_WAIT_S if self._is_local else FORMER_PEERS_WAIT_S
-        with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                await dialed.wait()
+        await wait_event(dialed, wait_s)
         return peers[0] if peers else None
 
     async def stop(self) -> None:
@@ -248,7 +238,7 @@ class InboundConnection(_AcceptedConnection):
         self.hello: Hello | None = None
         """The peer's handshake, or None before it has been received."""
         self._reception: SnapshotReception | None = None
-        self._calls: set[asyncio.Task[None]] = set()
+        self._calls = TaskSet()
         self._received_bytes: FastCounter | None = None
         self._acknowledger: Acknowledger | None = None
 
@@ -312,11 +302,9 @@ class InboundConnection(_AcceptedConnection):
         if kind == FrameKind.CLUSTER_REQUEST:
             requester_id = read_requester_id(fields)
             if requester_id == MEMBERS_QUERY:
-                self._send_cluster(self._peers.cluster())
+                self._send_cluster(self._local.cluster())
             else:
-                task = asyncio.get_running_loop().create_task(self._send_join_status(requester_id))
-                self._calls.add(task)
-                task.add_done_callback(self._calls.discard)
+                self._calls.spawn(self._send_join_status(requester_id))
             return
         if kind != FrameKind.HELLO:
             raise FrameError(f"expected HELLO, got frame kind {kind}")
@@ -351,7 +339,7 @@ class InboundConnection(_AcceptedConnection):
 
     async def _send_join_status(self, requester_id: int) -> None:
         status = await self._local.join_status(requester_id)
-        self._send_cluster(replace(self._peers.cluster(), join_status=status))
+        self._send_cluster(replace(self._local.cluster(), join_status=status))
 
     def _send_cluster(self, cluster: Cluster) -> None:
         self.write(cluster_frame(cluster))
@@ -391,9 +379,7 @@ class InboundConnection(_AcceptedConnection):
         elif len(self._calls) >= CALLS_SERVED_MAX:
             self._fail(number, TOO_MANY_REQUESTS)
         else:
-            task = asyncio.get_running_loop().create_task(self._serve(number, handler, payload))
-            self._calls.add(task)
-            task.add_done_callback(self._calls.discard)
+            self._calls.spawn(self._serve(number, handler, payload))
 
     async def _serve(self, number: int, handler: Handler, payload: bytes) -> None:
         try:

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 import google_crc32c
 
 from kvstore.base import faults
+from kvstore.base.tasks import running, wait_event
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import no_preparation
 from kvstore.store.peers.address import SnapshotRejectedError
@@ -114,11 +115,8 @@ class _SnapshotConnection(OutboundConnection):
         """Waits until another chunk may be sent. Raises TimeoutError if the receiver stalls."""
         while not (self._can_send() or self.outcome.done()):
             self._wakeup.clear()
-            try:
-                async with asyncio.timeout(SNAPSHOT_IDLE_S):
-                    await self._wakeup.wait()
-            except TimeoutError as error:
-                raise TimeoutError("the snapshot receiver stopped reading") from error
+            if not await wait_event(self._wakeup, SNAPSHOT_IDLE_S):
+                raise TimeoutError("the snapshot receiver stopped reading")
 
     async def verdict(self) -> str:
         """Waits for the outcome for as long as the receiver sends keepalives."""
@@ -268,7 +266,9 @@ class SnapshotReception:
         if before is not None:
             await asyncio.wait((before.task,))
         try:
-            message = await self._announced()
+            while self._message is None:
+                await self._next()
+            message = self._message
             faults.point("transfer.announced")
             path = await self._write(message)
             await self._with_keepalives(self._sink.prepare(message.meta, path))
@@ -281,11 +281,6 @@ class SnapshotReception:
             self._connection.write(frame(FrameKind.RECEIVED, True, ""))
         finally:
             self._connection.close("snapshot transfer finished")
-
-    async def _announced(self) -> InstallSnapshot:
-        while self._message is None:
-            await self._next()
-        return self._message
 
     async def _next(self) -> None:
         async with asyncio.timeout(SNAPSHOT_IDLE_S):
@@ -322,11 +317,8 @@ class SnapshotReception:
 
     async def _with_keepalives(self, work: Awaitable[T]) -> T:
         """Awaits slow work, during which the sender must not time out."""
-        keepalives = asyncio.get_running_loop().create_task(self._send_keepalives())
-        try:
+        with running(self._send_keepalives()):
             return await work
-        finally:
-            keepalives.cancel()
 
     async def _write_chunks(self, receiver: SnapshotReceiver) -> None:
         while self._chunks or self._missing_bytes:

@@ -14,7 +14,7 @@ from typing import Any, Final
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import PEER_CALL_TIMEOUT_S
-from kvstore.store.node.peer_rpc import MALFORMED_RESPONSE, integer_of
+from kvstore.store.node.peer_rpc import integer_of
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import (
     HEALTH_RESERVE,
@@ -169,15 +169,8 @@ class FeatureNegotiator:
         self, member_id: int, timeout_s: float = PEER_CALL_TIMEOUT_S
     ) -> Collection[str]:
         """Returns the features that a member supports, or none if the query fails."""
-        try:
-            supported = await self._node.peer_rpc.call(member_id, _METHOD, None, timeout_s)
-            if type(supported) is not list:
-                raise MALFORMED_RESPONSE
-        except EtcdError as error:
-            detach(error)
-            _LOG.debug("cannot query the features of member %x: %s", member_id, error)
-            return ()
-        return supported
+        supported = await self._node.peer_rpc.try_call(member_id, _METHOD, None, timeout_s)
+        return supported if type(supported) is list else ()
 
     async def _enable(self, candidates: Mapping[str, str], members: Sequence[int]) -> None:
         if candidates:

@@ -14,6 +14,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.limits import PROPAGATION_POLL_S, REMOVAL_CHECK_ELECTIONS
@@ -100,9 +101,7 @@ class MembershipPropagation:
         node, runtime = self._node, self._runtime
         leaderless_rounds = rounds = 0
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(runtime.timing.election_s):
-                    await runtime.removal_notified.wait()
+            await wait_event(runtime.removal_notified, runtime.timing.election_s)
             leaderless_rounds = 0 if node.leader_id else leaderless_rounds + 1
             notified, removed = runtime.removal_notified.is_set(), self._removed
             runtime.removal_notified.clear()

@@ -104,11 +104,12 @@ async def test_queue_for_a_stalled_reader_is_limited_by_size(
             await asyncio.sleep(0)
             assert dialed._large.size_bytes <= limit
         await until_async(lambda: one.unreachable)
-        assert dialed.dropped > 0
+        dropped = one.metric("etcd_network_peer_sent_failures_total", To="2")
+        assert dropped > 0
         assert dialed._bulk is not None
         assert dialed._bulk.unsent_bytes() <= 2 * channel.FRAME_BYTES_TARGET
         inbound.pause_receiving(False)
-        await until_async(lambda: len(two.messages()) == 100 - dialed.dropped)
+        await until_async(lambda: len(two.messages()) == 100 - dropped)
         one.peers.send(2, [heartbeat(1, 2, 5)])
         await until_async(lambda: two.messages()[-1] == heartbeat(1, 2, 5))
 
@@ -123,7 +124,7 @@ async def test_queue_is_limited_by_message_count(
         one.peers.send(2, [heartbeat(1, 2, commit) for commit in range(25)])
         await until_async(lambda: two.batches)
         assert two.messages() == [heartbeat(1, 2, commit) for commit in range(10)]
-        assert one.peers._links[2].dropped == 15
+        assert one.metric("etcd_network_peer_sent_failures_total", To="2") == 15
 
 
 # Disconnection and reconnection

@@ -43,6 +43,11 @@ from tests.unit.store.peers.harness import (
     snapshot_file,
 )
 
+
+def families(listening: server.PeerServer) -> list[int]:
+    return [each.family for listener in listening._servers for each in listener.sockets]
+
+
 # Handshakes
 
 
@@ -344,7 +349,7 @@ async def test_members_on_one_host_can_use_unix_sockets(tmp_path: Path) -> None:
         await until_async(lambda: two.batches and one.batches)
         assert await one.peers.call(2, "echo", b"ab", 5.0) == b"abab"
         assert await TcpNetwork().fetch_cluster(one.url) == Cluster(CLUSTER, (one.member(),))
-        assert one.peers.ports == []
+        assert families(one.peers._server) == [socket.AF_UNIX]
         with pytest.raises(OSError, match=r"peers on .*/1.sock: .* in use by another process"):
             await PeerHarness(1, tmp_path, scheme="unix").peers.start()
         assert await one.peers.call(2, "echo", b"a", 5.0) == b"aa"
@@ -493,5 +498,5 @@ async def test_localhost_binds_one_address_without_ipv6(
     monkeypatch.setattr("kvstore.base.network.sockets._has_ipv6_loopback", lambda: False)
     listening = server.PeerServer(None)  # type: ignore[arg-type]
     await listening.start(Address("localhost", free_ports(1)[0], tls=False))
-    assert len(listening.ports) == 1
+    assert families(listening) == [socket.AF_INET]
     await listening.stop()
