@@ -248,7 +248,7 @@ class _Server:
         """Stops whatever has been started, front ends first. A failed stage ends the shutdown."""
         self._grace_s = grace_s
         if self._api is not None:
-            self._api.health.set_serving(False)
+            self._api.health.stopping.set()
         for stage in (
             self._streams,
             self._client_port,

@@ -61,7 +61,7 @@ def exists(key: bytes) -> rpc_pb2.Compare:
 
 
 class AsyncKV:
-    """Awaitable transactions, ranges, deletes and watches that return parsed responses, including
+    """Awaitable transactions, ranges and watches that return parsed responses, including
     headers.
 
     Every operation runs with the permissions of the calling client.
@@ -150,11 +150,6 @@ class AsyncKV:
             if not response.more:
                 return
             request.key = response.kvs[-1].key + b"\0"
-
-    async def delete(self, key: bytes) -> rpc_pb2.DeleteRangeResponse:
-        """Deletes a key if it exists."""
-        request, response = rpc_pb2.DeleteRangeRequest(key=key), rpc_pb2.DeleteRangeResponse()
-        return await self._write(CommandKind.DELETE_RANGE, request, response)
 
     def prepare_undo(self) -> None:
         """Starts to track the members' versions, which `submit_undo` needs."""

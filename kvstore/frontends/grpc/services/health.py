@@ -21,14 +21,8 @@ class HealthService(GrpcService):
 
     def __init__(self, node: Node, interceptors: Interceptors) -> None:
         super().__init__(node, interceptors)
-        self._serving = True
-        self._watchers: set[asyncio.Event] = set()
-
-    def set_serving(self, serving: bool) -> None:
-        """Sets the serving status and notifies watchers."""
-        self._serving = serving
-        for changed in self._watchers:
-            changed.set()
+        self.stopping = asyncio.Event()
+        """The daemon sets it when the shutdown begins."""
 
     @rpc("Check")
     async def check(self, request: HealthCheckRequest, _call: Call) -> HealthCheckResponse:
@@ -37,32 +31,25 @@ class HealthService(GrpcService):
         The service `leader` also requires a leader, except during an ordinary election.
         """
         if request.service == "leader":
-            return self._response(self._serving and not self._node.cluster.is_isolated)
+            return _response(not self.stopping.is_set() and not self._node.cluster.is_isolated)
         if request.service:
             raise EtcdError(Code.NOT_FOUND, "unknown service")
-        return self._response(self._serving)
+        return _response(not self.stopping.is_set())
 
     @rpc("Watch")
     async def watch(self, request: HealthCheckRequest, _call: Call) -> AsyncIterator[bytes]:
         """Streams the current status and every change. The stream stays open for an unknown
         service, which could appear later."""
-        changed = asyncio.Event()
         if request.service:
             yield serialize(HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN))
-            await changed.wait()
-        self._watchers.add(changed)
-        try:
-            sent: bool | None = None
-            while True:
-                if sent != self._serving:
-                    sent = self._serving
-                    yield serialize(self._response(sent))
-                    continue
-                await changed.wait()
-                changed.clear()
-        finally:
-            self._watchers.discard(changed)
+        else:
+            if not self.stopping.is_set():
+                yield serialize(_response(True))
+                await self.stopping.wait()
+            yield serialize(_response(False))
+        await asyncio.Event().wait()
 
-    def _response(self, serving: bool) -> HealthCheckResponse:
-        kind = HealthCheckResponse
-        return kind(status=kind.SERVING if serving else kind.NOT_SERVING)
+
+def _response(serving: bool) -> HealthCheckResponse:
+    status = HealthCheckResponse.SERVING if serving else HealthCheckResponse.NOT_SERVING
+    return HealthCheckResponse(status=status)

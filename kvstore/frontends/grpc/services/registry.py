@@ -21,7 +21,6 @@ from kvstore.frontends.grpc.services.registry_heartbeats import (
 )
 from kvstore.frontends.grpc.services.registry_permissions import (
     REQUIRED_PERMISSIONS,
-    RequiredPermission,
     watch_range,
 )
 from kvstore.model.checks.addresses import BadAddressError, split_address
@@ -80,19 +79,14 @@ class RegistryApi(GrpcService):
     def _add(
         self, table: MethodTable, name: str, handler: RpcHandler, *, learner: bool = False
     ) -> None:
-        super()._add(
-            table, name, self._permitted(REQUIRED_PERMISSIONS.get(name), handler), learner=learner
-        )
-
-    def _permitted(self, required: RequiredPermission | None, handler: RpcHandler) -> RpcHandler:
-        """Wraps a handler so that it records the principal and checks permissions on the keys
+        """Registers a handler, wrapped to record the principal and check permissions on the keys
         involved.
 
         Read permission is checked again after the handler returns, because the result may be newer
         than the call and this member may only just have learned that authentication is enabled.
         Writes are checked again at apply time.
         """
-        users = self._node.users
+        users, required = self._node.users, REQUIRED_PERMISSIONS.get(name)
         permit = users.permit_writing if required and required.writes else users.permit_range
 
         async def authorized(request: Any, call: Call) -> Any:
@@ -105,7 +99,7 @@ class RegistryApi(GrpcService):
                 permit(call.principal, *required.key_range(request))
             return result
 
-        return authorized
+        super()._add(table, name, authorized, learner=learner)
 
     def header(self, revision: int = 0) -> Any:
         """Returns a response header. Revision 0 means the current revision."""

@@ -415,7 +415,7 @@ def test_health(local: Local, wire: Client) -> None:
     stream.cancel()
     stream = wire.stream(watch, health_pb2.HealthCheckRequest(), health_pb2.HealthCheckResponse)
     assert next(stream).status == serving
-    local.thread.call(local.api.health.set_serving, False)
+    local.thread.call(local.api.health.stopping.set)
     assert next(stream).status == not_serving
     assert health(wire).status == not_serving
     stream.cancel()
