@@ -114,9 +114,8 @@ def bind_datagrams(
         for each in listeners:
             host, port = each.getsockname()[:2]
             # Do not set SO_REUSEADDR: with UDP it would let several sockets share the port.
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            bound = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
-            if family == socket.AF_INET6:
+            bound = stack.enter_context(socket.socket(each.family, socket.SOCK_DGRAM))
+            if each.family == socket.AF_INET6:
                 bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
             bound.bind((host, port))
             sockets.append(bound)

@@ -466,10 +466,9 @@ def _gates(settings: Settings, notes: list[str]) -> dict[str, bool]:
     for flag, gate in GATE_FLAGS.items():
         if flag in settings.explicit:
             states[gate.name] = settings.flag(flag)
-    try:
-        overrides = parse_gates(settings.list("feature-gates"))
-    except BadValueError as problem:
-        raise UsageError(f"{settings.origin('feature-gates')}: {problem}") from None
+    overrides = parse_setting(
+        settings.origin("feature-gates"), parse_gates, settings.list("feature-gates")
+    )
     for name, state in overrides.items():
         gate = GATES[name]
         if gate.support.value == "harmless" and state != gate.default:

@@ -291,11 +291,7 @@ def start_logging(config: LogConfig) -> LogWriter:
     ]
     formatter = JsonFormatter() if config.format == "json" else ConsoleFormatter()
     writer = LogWriter(outputs, formatter)
-    root = logging.getLogger()
-    for handler in root.handlers[:]:
-        root.removeHandler(handler)
-    root.addHandler(writer)
-    root.setLevel(config.level)
+    logging.basicConfig(level=config.level, handlers=[writer], force=True)
     # Python warnings would go to stderr as non-JSON lines, and are irrelevant to operators.
     logging.captureWarnings(True)
     logging.getLogger("py.warnings").setLevel(

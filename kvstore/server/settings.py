@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
+U = TypeVar("U")
 
 _MAX_CONFIG_BYTES = 1024 * 1024
 
@@ -110,7 +111,7 @@ def reject_if(condition: object, message: str) -> None:
         raise UsageError(message)
 
 
-def parse_setting(origin: str, read: Callable[[str], T], text: str) -> T:
+def parse_setting(origin: str, read: Callable[[U], T], text: U) -> T:
     """Returns `read(text)`, converting a ValueError into a UsageError that names `origin`."""
     try:
         return read(text)
@@ -177,21 +178,19 @@ def read_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
         values[name] = value
         explicit[name] = origin
     for name, origin in explicit.items():
-        note = _check_support(FLAGS_BY_NAME[name], values[name], origin)
-        if note:
-            notes.append(note)
+        _check_support(FLAGS_BY_NAME[name], values[name], origin, notes)
     return Settings(values, explicit, tuple(notes), frozenset(from_file))
 
 
 _ExplicitSettings = dict[str, tuple[Value, str]]
 
 
-def _check_support(flag: Flag, value: Value, origin: str) -> str:
-    """Returns a warning if a setting has no effect. Raises UsageError if it is unsupported."""
+def _check_support(flag: Flag, value: Value, origin: str, notes: list[str]) -> None:
+    """Adds a warning if a setting has no effect. Raises UsageError if it is unsupported."""
     if flag.kind is FlagSupport.IMPLEMENTED or value == flag.default_value:
-        return ""
+        return
     reject_if(flag.kind is FlagSupport.UNSUPPORTED, f"{origin} is not supported: {flag.reason}")
-    return f"{origin} has no effect: {flag.reason}"
+    notes.append(f"{origin} has no effect: {flag.reason}")
 
 
 def _from_arguments(argv: Sequence[str]) -> _ExplicitSettings:

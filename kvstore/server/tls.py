@@ -254,11 +254,9 @@ def _limits(settings: Settings) -> tuple[str, str, str]:
 
 def _hosts(urls: Iterable[ListenUrl], advertised: Iterable[str]) -> tuple[str, ...]:
     """Returns all known names of this host, for use in a self-signed certificate."""
-    hosts = {"localhost": None, "127.0.0.1": None, "::1": None}
-    for host in (*(url.host for url in urls), *(urlsplit(url).hostname for url in advertised)):
-        if host and not is_wildcard(host):
-            hosts[host] = None
-    return tuple(hosts)
+    hosts = (*(url.host for url in urls), *(urlsplit(url).hostname for url in advertised))
+    specific = (host for host in hosts if host and not is_wildcard(host))
+    return tuple(dict.fromkeys(("localhost", "127.0.0.1", "::1", *specific)))
 
 
 def openssl_ciphers(names: Sequence[str]) -> str:

@@ -46,16 +46,16 @@ class Watchdog:
         self._log = log
         self._beats = 0
         """The number of heartbeats that the loop has run."""
-        self._stop_requested: asyncio.Event | None = None
         self._shutting_down = False
 
     def start(self, stop_requested: asyncio.Event) -> None:
         """Starts monitoring the running loop. Setting `stop_requested` starts the shutdown
         deadline."""
-        self._stop_requested = stop_requested
         self._beat(asyncio.get_running_loop())
         clock = time.pthread_getcpuclockid(threading.get_ident())
-        threading.Thread(target=self._watch, args=[clock], name="watchdog", daemon=True).start()
+        threading.Thread(
+            target=self._watch, args=[clock, stop_requested], name="watchdog", daemon=True
+        ).start()
 
     def begin_shutdown(self) -> None:
         """Starts the shutdown deadline for a shutdown that the process initiated itself."""
@@ -65,9 +65,8 @@ class Watchdog:
         self._beats += 1
         loop.call_later(CHECK_INTERVAL_S, self._beat, loop)
 
-    def _watch(self, clock: int) -> None:
+    def _watch(self, clock: int, stop_requested: asyncio.Event) -> None:
         """`clock` measures the CPU time of the loop's thread."""
-        assert self._stop_requested is not None
         seen = missed = shutdown_checks = 0
         while True:
             cpu_s = time.clock_gettime(clock)
@@ -75,7 +74,7 @@ class Watchdog:
             is_busy = time.clock_gettime(clock) - cpu_s > BUSY_CPU_S
             missed = missed + 1 if self._beats == seen else 0
             seen = self._beats
-            if self._shutting_down or self._stop_requested.is_set():
+            if self._shutting_down or stop_requested.is_set():
                 # This limits the entire shutdown, including the part after the loop has stopped.
                 shutdown_checks += 1
                 if shutdown_checks > SHUTDOWN_TIMEOUT_CHECKS:
