@@ -14,6 +14,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.limits import PROPAGATION_POLL_S, REMOVAL_CHECK_ELECTIONS
@@ -78,8 +79,8 @@ class MembershipPropagation:
         async def fetch(member: Member) -> Members | None:
             for url in member.peer_urls:
                 with contextlib.suppress(OSError, EOFError, TimeoutError):
-                    fetching = self._runtime.network.fetch_cluster(url)
-                    cluster = await asyncio.wait_for(fetching, self._runtime.timing.election_s)
+                    async with asyncio.timeout(self._runtime.timing.election_s):
+                        cluster = await self._runtime.network.fetch_cluster(url)
                     # A member that is repairing its log lists no members.
                     if cluster.cluster_id == self._node.cluster.id and cluster.members:
                         return {each.id: each for each in cluster.members}
@@ -100,8 +101,7 @@ class MembershipPropagation:
         node, runtime = self._node, self._runtime
         leaderless_rounds = rounds = 0
         while True:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(runtime.removal_notified.wait(), runtime.timing.election_s)
+            await wait_event(runtime.removal_notified, runtime.timing.election_s)
             leaderless_rounds = 0 if node.leader_id else leaderless_rounds + 1
             notified, removed = runtime.removal_notified.is_set(), self._removed
             runtime.removal_notified.clear()

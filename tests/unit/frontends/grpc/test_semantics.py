@@ -541,6 +541,23 @@ def test_campaign_again_with_another_value_proclaims(client: Client, base: bytes
     assert client.election("Leader", name=name).kv.value == b"2"
 
 
+def test_proclaim_without_a_lease_does_not_make_the_key_permanent(
+    client: Client, base: bytes
+) -> None:
+    leader = client.election("Campaign", name=base[:-1], lease=client.grant(60).ID).leader
+    leader.ClearField("lease")
+    client.election("Proclaim", leader=leader, value=b"2")
+    (stored,) = client.range(leader.key).kvs
+    assert stored.value == b"2"
+    assert stored.lease
+
+
+@pytest.mark.parametrize("method", ["Proclaim", "Resign"])
+def test_leader_key_must_not_be_empty(client: Client, base: bytes, method: str) -> None:
+    with raises(errors.EtcdError(errors.Code.UNKNOWN, errors.EMPTY_KEY.message)):
+        client.election(method, leader=v3election_pb2.LeaderKey(name=base[:-1]))
+
+
 # Members and maintenance
 
 
