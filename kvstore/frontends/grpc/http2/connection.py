@@ -123,6 +123,9 @@ class Connection(Output):
         self._earlier_id = 0
         """The last stream opened before the current read. The client cannot have seen a response on
         a later one."""
+        self._canceled: set[int] = set()
+        """The streams that the client resets in the current read. Their requests are not run: the
+        client may have retried them elsewhere and moved on, as when this process was paused."""
         self._block: bytearray | None = None
         self._block_owner = (0, 0)
         self._block_frames = 0
@@ -159,6 +162,7 @@ class Connection(Output):
             self.decompressed_bytes = 0
             if received and not self.established:
                 self._establish(received[0])
+            self._canceled = {each[2] for each in received if each[0] == frames.RST_STREAM}
             for frame in received:
                 if self.decompressed_bytes and self.decompression_exhausted:
                     self.deferred_frames.append(frame)
@@ -278,7 +282,8 @@ class Connection(Output):
             self.reset(stream_id, ErrorCode.STREAM_CLOSED)
         elif flags & frames.END_STREAM:
             stream.open = False
-            stream.data(payload, size, True)
+            if stream_id not in self._canceled:
+                stream.data(payload, size, True)
         else:
             if not payload:
                 self._flood_detector.frame(self._progress)

@@ -965,12 +965,13 @@ def test_rapid_reset_closes_the_connection(
         frame(frames.HEADERS, 4, stream_id, block)
         + frame(frames.DATA, 1, stream_id, message(b""))
         + frames.rst_stream(stream_id, ErrorCode.CANCEL)
-        for stream_id in range(3, 1003, 2)
+        for stream_id in range(3, 423, 2)
     ]
-    raw.send(*parts)
+    raw.send(*parts[:190])
+    assert raw.is_alive()
+    raw.send(*parts[190:])
     assert raw.goaway() == ErrorCode.ENHANCE_YOUR_CALM
-    assert 200 <= len(harness.methods.held_calls) <= 210
-    harness.wait(lambda: all(call.cancelled for call in harness.methods.held_calls))
+    assert not harness.methods.held_calls  # a request that arrives with its reset is not run
 
 
 def test_legitimate_pings_and_resets_are_not_throttled(harness: Harness, raw: Raw) -> None:
