@@ -32,7 +32,6 @@ from kvstore.client.recipes.wait_queue import (
 )
 from kvstore.client.txn import CreateRevision, Delete, Get, Put, Txn
 from kvstore.client.values import (
-    DeleteResult,
     RangeResult,
     SortOrder,
     SortTarget,
@@ -76,9 +75,13 @@ class BarrierRecipe:
         Returns:
             False if the barrier did not exist.
         """
-        call = operations.delete(self.name).repeatable()
-        result: DeleteResult = yield call
-        return result.deleted > 0
+        current: RangeResult = yield operations.range(self.name)
+        if current.first is None:
+            return False
+        # The comparison keeps a delayed attempt from removing a later barrier.
+        is_same = CreateRevision(self.name) == current.first.create_revision
+        result: TxnResult = yield Txn().when(is_same).then(Delete(self.name)).build().repeatable()
+        return result.succeeded
 
     def wait(self, timeout: float | None = None) -> RecipeGenerator[bool]:
         """Waits until the barrier does not exist.

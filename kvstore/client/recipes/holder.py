@@ -52,6 +52,7 @@ from kvstore.client.recipes.wait_queue import (
 from kvstore.client.retry import backoff_s
 from kvstore.client.transport.forks import reset_in_child
 from kvstore.client.txn import Compare, CreateRevision
+from kvstore.client.values import RangeResult
 
 __all__ = ("Clock", "HolderBase", "HolderRecipe")
 
@@ -68,6 +69,10 @@ class _CleanupFinishedError(KvError):
 _PENDING_CLEANUPS: WeakKeyDictionary[HeldLease, list[Wakeup]] = WeakKeyDictionary()
 """Background cleanups in progress, by lease. A new claim on the same lease waits for them, because
 they would delete its key too."""
+
+_HELD_KEYS: WeakKeyDictionary[HeldLease, set[tuple[bytes, int]]] = WeakKeyDictionary()
+"""The key and token of each claim that is held, by lease. Objects with the same name and lease use
+the same key, which one that fails to enter must not delete."""
 
 
 _Delete: TypeAlias = Callable[[], RecipeGenerator[None]]
@@ -217,7 +222,16 @@ class HolderRecipe:
             raise
         if self._claim is None:
             yield from self._clean_up(lease, lambda: self.abandon(lease.id), deadline)
-        return self._claim is not None
+            return False
+        _HELD_KEYS.setdefault(lease, set()).add((self._claim.key, self._claim.token))
+        return True
+
+    def _drop_claim(self) -> Claim | None:
+        """Marks this object as not holding anything, and returns its previous claim."""
+        claim, self._claim = self._claim, None
+        if claim is not None and self._lease is not None:
+            _HELD_KEYS[self._lease].discard((claim.key, claim.token))
+        return claim
 
     def own_key(self, lease_id: int) -> bytes:
         """Returns the key of the holder that uses this lease."""
@@ -230,7 +244,20 @@ class HolderRecipe:
 
     def abandon(self, lease_id: int) -> RecipeGenerator[None]:
         """Deletes any keys that a failed `enter` left on a lease that the caller supplied."""
-        yield operations.delete(self.own_key(lease_id)).repeatable()
+        return self._abandon_key(self.own_key(lease_id), lease_id)
+
+    def _abandon_key(self, key: bytes, lease_id: int) -> RecipeGenerator[None]:
+        """Deletes `key` if it is attached to the lease and no other object holds it.
+
+        The delete compares the create revision, because a stalled member may apply it after the
+        next `enter` has created the key again.
+        """
+        assert self._lease is not None
+        held = _HELD_KEYS.setdefault(self._lease, set())
+        current: RangeResult = yield operations.range(key)
+        for kv in current:
+            if kv.lease == lease_id and (key, kv.create_revision) not in held:
+                yield from resign(Claim(key, kv.create_revision, lease_id, False, 0))
 
     def _clean_up(
         self, lease: HeldLease, delete: _Delete, deadline: float
@@ -299,7 +326,7 @@ class HolderRecipe:
 
     def leave_by(self, deadline: float) -> RecipeGenerator[None]:
         """Like `leave`, but continues in the background if it does not finish by `deadline`."""
-        claim, self._claim = self._claim, None
+        claim = self._drop_claim()
         if claim is not None:
             assert self._lease is not None
             yield from self._clean_up(self._lease, lambda: self.depart(claim), deadline)
@@ -309,7 +336,7 @@ class HolderRecipe:
 
         If that fails for a lease that the caller supplied, it is retried in the background.
         """
-        claim, self._claim = self._claim, None
+        claim = self._drop_claim()
         if claim is None:
             return
         assert self._lease is not None

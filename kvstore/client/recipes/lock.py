@@ -238,12 +238,10 @@ class SemaphoreRecipe(ExclusiveRecipe):
         return Claim(key, revision, entry.lease_id, True, revision)
 
     def abandon(self, lease_id: int) -> RecipeGenerator[None]:
-        keys = [queue_key(self._wait_queue, lease_id)]
+        yield from self._abandon_key(queue_key(self._wait_queue, lease_id), lease_id)
         if self._acquiring_slot:
             # The response was lost, so the holder key may have been created.
-            keys.append(queue_key(self._holders, lease_id))
-        txn = Txn().then(*map(Delete, keys))
-        yield txn.build().repeatable()
+            yield from self._abandon_key(queue_key(self._holders, lease_id), lease_id)
 
 
 class LeadershipRecipe(LockRecipe):

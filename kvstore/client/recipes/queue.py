@@ -284,20 +284,26 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
         self.check()
         claim, entry = self.claim, self._entry
         assert entry is not None
-        txn = Txn().when(self.guard()).then(Delete(entry.key), Delete(claim.key))
+        txn = (
+            Txn()
+            .when(self.guard())
+            .then(Delete(entry.key), Delete(claim.key))
+            .otherwise(Get(entry.key, keys_only=True))
+        )
         result: TxnResult = yield txn.build().repeatable()
-        if not result.succeeded:
-            # While the lease is alive, only this object can have deleted the lock key. In that case
-            # an earlier attempt succeeded and its response was lost.
+        consumed = result.succeeded
+        if not consumed and not range_results(result, 1)[0].kvs:
+            # If the lease is alive, an earlier attempt succeeded and its response was lost.
             lease: LeaseTimes = yield operations.lease_time_to_live(claim.lease_id)
-            if lease.ttl_s <= 0:
-                self._claim = self._entry = None
-                raise LeaseLostError(
-                    f"{self._label}: lease {claim.lease_id:x} was lost; the entry has returned to "
-                    "the queue"
-                )
-        self._claim = self._entry = None
+            consumed = lease.ttl_s > 0
+        self._entry = None
+        self._drop_claim()
         yield from self.end_lease()
+        if not consumed:
+            raise LeaseLostError(
+                f"{self._label}: lease {claim.lease_id:x} was lost, or its lock key was deleted; "
+                "the entry has returned to the queue"
+            )
 
     def release(self) -> RecipeGenerator[None]:
         """Unlocks the entry, which keeps its position in the queue. Does nothing if none is
@@ -376,11 +382,8 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
                 )
 
     def abandon(self, lease_id: int) -> RecipeGenerator[None]:
-        txn = Txn().then(Delete(queue_key(self._wait_queue, lease_id)))
+        yield from self._abandon_key(queue_key(self._wait_queue, lease_id), lease_id)
         if self._entry is not None:
             # The response was lost, so the lock key may have been created.
             key = self._held + self._entry.key.removeprefix(self.prefix)
-            current: RangeResult = yield operations.range(key)
-            if current.first is not None and current.first.lease == lease_id:
-                txn = txn.then(Delete(key))
-        yield txn.build().repeatable()
+            yield from self._abandon_key(key, lease_id)

@@ -207,7 +207,7 @@ def test_cleanup_finishes_by_the_deadline_or_continues_in_background(own: bool) 
     stop = waiting.limits.stops[-1]
     assert stop.reason() is None
     with pytest.raises(StopIteration):
-        later.program.send(None)
+        later.program.send(found())
     assert isinstance(again.throw(stop.reason()).step, Unary)
 
 
@@ -276,7 +276,7 @@ def test_consume_succeeds_after_lost_response_if_lease_is_alive(left_s: int) -> 
         generator.send(TxnResult(Header(revision=9), True, ()))
     generator = queue.consume()
     assert next(generator).effect is Effect.REPEATABLE
-    generator.send(TxnResult(Header(revision=11), False, ()))
+    generator.send(TxnResult(Header(revision=11), False, (found(),)))
     with pytest.raises(StopIteration if left_s > 0 else LeaseLostError):
         generator.send(LeaseTimes(Header(), lease.id, left_s, 9, ()))
 
