@@ -187,7 +187,8 @@ class Exchange(Generic[ResponseT]):
         self.connect_timeout = route.resolver._connect_timeout_s(instance, route.service.retry)
         port = instance.ports.get(name, 0) if name else instance.port
         if not port:
-            raise NoInstanceError(f"{instance.name} has no port" + (f" {name!r}" if name else ""))
+            error = NoInstanceError(f"{instance.name} has no port" + (f" {name!r}" if name else ""))
+            raise _AttemptError(error.message, Failure.NOT_SENT, retry=True, error=error)
         return port
 
     def _wrap(self, error: Exception) -> _AttemptError:

@@ -395,6 +395,7 @@ class DefaultBreakers:
         """Counts only failures that show that no instance is available to serve the request."""
         status = status_of(error)
         unavailable = status is None or status in UNAVAILABLE_STATUSES
-        if isinstance(error, KvError) or not unavailable or not self.liveness.all_failing():
+        is_local = isinstance(getattr(error, "reason", None) or error, KvError)
+        if is_local or not unavailable or not self.liveness.all_failing():
             return Failure.CALLER
         return judge(error)

@@ -11,11 +11,14 @@ import http.client
 import re
 import socket
 import sys
+import traceback
+from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum
 from typing import Any
+from urllib.parse import urlsplit
 
 import grpc
 
@@ -26,6 +29,7 @@ from kvstore.client.registry.errors import (
     NoInstanceError,
     RateLimitedError,
 )
+from kvstore.client.registry.values import Instance
 from kvstore.errors import Code
 
 __all__ = (
@@ -75,10 +79,10 @@ _NO_CONNECTION = frozenset(
 _INSTANCE_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNKNOWN, Code.DATA_LOSS}
 )
-_NEVER_CALLED = (
-    *(NoInstanceError, CircuitOpenError, BulkheadFullError, RateLimitedError),
-    *(ConnectError, socket.gaierror),
-)
+_REJECTED_LOCALLY = (NoInstanceError, CircuitOpenError, BulkheadFullError, RateLimitedError)
+_NEVER_CALLED = (*_REJECTED_LOCALLY, ConnectError, socket.gaierror)
+_REDIRECTING = frozenset({"http_error_302", "resolve_redirects"})
+"""The functions of urllib and requests that follow a redirect."""
 _INTERRUPTED = (
     ConnectionError,
     TimeoutError,
@@ -94,6 +98,8 @@ _GRPC_CONNECTION_LOST = re.compile(
 """gRPC uses UNAVAILABLE both for these errors of its own and for a server's response."""
 _CHAIN_MAX = 8
 _handled: ContextVar[BaseException | None] = ContextVar("kvstore_handled", default=None)
+_nested_errors: ContextVar[deque[Exception]] = ContextVar("kvstore_nested_errors")
+"""The latest errors of calls that the current call's callback has made."""
 
 
 @contextmanager
@@ -101,12 +107,19 @@ def ignore_handled_exception() -> Iterator[None]:
     """Hides from `judge` the exception that is being handled when the block is entered.
 
     A call made in an `except` block has that exception as the context of its own. If that was a
-    refused connection, a request that was sent would look safe to retry.
+    refused connection, a request that was sent would look safe to retry. So would one whose
+    callback fails in a nested call, so the block's own exception is recorded for an enclosing call.
     """
+    outer_errors = _nested_errors.get(deque())
+    nested_token = _nested_errors.set(deque(maxlen=_CHAIN_MAX))
     token = _handled.set(sys.exception())
     try:
         yield
+    except Exception as error:
+        outer_errors.append(error)
+        raise
     finally:
+        _nested_errors.reset(nested_token)
         _handled.reset(token)
 
 
@@ -135,6 +148,39 @@ def judge(error: BaseException) -> Failure:
         if isinstance(each, _INTERRUPTED):
             failure = Failure.INSTANCE
     return failure
+
+
+def is_from_other_request(error: BaseException, instance: Instance) -> bool:
+    """Returns whether a failure to send belongs to a redirect or a nested call.
+
+    The request to `instance` may then have been executed.
+    """
+    if isinstance(error, ClassifiedError):
+        return False
+    own = {(instance.address.lower(), port) for port in (instance.port, *instance.ports.values())}
+    nested = _nested_errors.get(())
+    for each in _chain(error):
+        functions = {frame.f_code.co_name for frame, _ in traceback.walk_tb(each.__traceback__)}
+        if isinstance(each, _REJECTED_LOCALLY) or each in nested or functions & _REDIRECTING:
+            return True
+        if (target := _target_of(each)) and target not in own:
+            return True
+    return False
+
+
+def _target_of(error: BaseException) -> tuple[str, int] | None:
+    """Returns the host and port of the failed request, if the exception names them."""
+    # httpx raises RuntimeError if an exception has no request, and urlsplit ValueError.
+    with suppress(AttributeError, RuntimeError, ValueError):
+        source: Any = vars(error).get("pool", error)  # urllib3, which deprecates a property
+        if isinstance(source, ConnectError):
+            url = urlsplit("//" + source.endpoint.rpartition("//")[2])
+        elif hasattr(source, "port"):  # urllib3, aiohttp
+            return source.host.lower().strip("[]"), source.port
+        else:  # requests, httpx
+            url = urlsplit(str(source.request.url))
+        return url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
+    return None
 
 
 def status_of(error: Any) -> int | None:

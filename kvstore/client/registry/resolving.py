@@ -22,6 +22,7 @@ from kvstore.client.registry.failures import (
     UNAVAILABLE_STATUSES,
     ClassifiedError,
     Failure,
+    is_from_other_request,
     judge,
     status_of,
     timed_out,
@@ -382,6 +383,7 @@ class CallPlan:
     __slots__ = (
         "_failures",
         "_idempotent",
+        "_instance",
         "_key",
         "_resolver",
         "_retry",
@@ -415,6 +417,8 @@ class CallPlan:
         self._stalls = 0
         self._stalled: set[str] = set()
         """The IDs of the instances that are down only because this call timed out on them."""
+        self._instance: Instance | None = None
+        """The instance of the latest attempt, or None if none could be selected."""
         self._tried: set[str] = set()
         self._untried = ""
         """The ID of the latest attempt's instance, if that was the call's first attempt on it."""
@@ -422,7 +426,7 @@ class CallPlan:
     def begin(self) -> Attempt:
         """Starts an attempt, preferring an untried instance. Raises NoInstanceError."""
         now, retry = self._resolver._options.clock(), self._retry
-        self._untried = ""
+        self._untried, self._instance = "", None
         instance, probe_s = self._resolver._pick(
             self._key,
             self._tried,
@@ -430,6 +434,7 @@ class CallPlan:
             remaining_s=self.deadline - now,
         )
         self._untried = "" if instance.id in self._tried else instance.id
+        self._instance = instance
         self._tried.add(instance.id)
         self._resolver.began(instance)
         limit_s = probe_s if retry.attempt_s is None else min(probe_s, retry.attempt_s)
@@ -460,7 +465,9 @@ class CallPlan:
     def backoff_s(self, error: Exception) -> float | None:
         """Returns the backoff before the next attempt, or None if `error` should be raised."""
         options = self._resolver._options
-        failure = options.judge(error)
+        failure, instance = options.judge(error), self._instance
+        if failure is Failure.NOT_SENT and instance and is_from_other_request(error, instance):
+            failure = Failure.INSTANCE
         if failure is Failure.CALLER or (failure is Failure.INSTANCE and not self._idempotent):
             return None
         self._sends += failure is Failure.INSTANCE
