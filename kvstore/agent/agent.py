@@ -424,7 +424,7 @@ class Agent:
             return
         drain_s = service.config.drain_s
         all_acknowledged = await service.registration.deregister(reason, drain_s)
-        remaining_s = started_at + drain_s - clock()
+        remaining_s = max(started_at, service.registration.removed_at) + drain_s - clock()
         if remaining_s <= 0:
             return
         if service.proxy:

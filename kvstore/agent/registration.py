@@ -145,6 +145,8 @@ class Registration:
         self._wake = asyncio.Event()
         self._setting_status = asyncio.Lock()
         self._closing = False
+        self.removed_at = float("-inf")
+        """When `deregister` took effect, on the event loop's clock. A failover can delay that."""
         self._registering: asyncio.Task[RegisterResult] | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -465,6 +467,7 @@ class Registration:
         acks = response.acknowledged
         if acks is None:
             return False
+        self.removed_at = asyncio.get_running_loop().time() - acks.waited_s
         _log_acknowledgments(self._instance.name, acks)
         return acks.everyone
 

@@ -48,7 +48,7 @@ class SigtermHandler(Generic[R]):
         if threading.current_thread() is not threading.main_thread():
             raise ValueError("handle_sigterm=True requires the main thread")
         self._previous = signal.signal(signal.SIGTERM, self._received)
-        self._installed = True
+        self._installed, self._deregistering = True, False
         self._pid = os.getpid()
 
     def discard(self, *registrations: R) -> None:

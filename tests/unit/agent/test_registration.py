@@ -295,6 +295,17 @@ async def test_deregister_returns_whether_all_acknowledged(
 
 
 @on_loop
+async def test_removal_time_excludes_the_wait_for_acknowledgments() -> None:
+    cluster = Cluster()
+    cluster.acknowledged = AckSummary(False, 0, waited_s=2.0)
+    one = make_registration(cluster)
+    one.start()
+    await until_async(lambda: one.registered)
+    await one.deregister("end", 5.0)
+    assert one.removed_at == pytest.approx(asyncio.get_running_loop().time() - 2.0)
+
+
+@on_loop
 async def test_deregistration_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DEREGISTER_S", 0.1)
 

@@ -193,7 +193,10 @@ class AsyncRegistration(AutoStarted, RegistrationBase):
             self._deregistration_failed(error)
             acknowledged = False
         else:
-            acknowledged = result.acknowledged is not None and result.acknowledged.everyone
+            acks = result.acknowledged
+            acknowledged = acks is not None and acks.everyone
+            # The drain begins with the removal, which a failover may have delayed.
+            drain_deadline = clock() - (acks.waited_s if acks else 0.0) + self._drain_s
         remaining_s = drain_deadline - clock()
         await self._connection.sleep(
             max(min(remaining_s, LINGER_S) if acknowledged else remaining_s, 0.0)

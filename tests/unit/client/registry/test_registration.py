@@ -18,6 +18,7 @@ from kvstore.client import Client, InvalidRequestError, KvError, UnavailableErro
 from kvstore.client.registry import RegistrationState, Status
 from kvstore.client.registry.limits import CONCURRENT_REGISTRATIONS
 from kvstore.client.registry.registration import RegistrationBase, Schedule, desired_instance
+from kvstore.client.registry.sigterm import SigtermHandler
 from kvstore.client.transport.endpoints import Endpoint
 from tests.support.builds import environment
 from tests.support.client.clock import Clock
@@ -312,6 +313,20 @@ def test_previous_sigterm_handler_is_restored(client: Client) -> None:
     with client.registry.register("payment", port=1, handle_sigterm=True):
         assert signal.getsignal(signal.SIGTERM) != before
     assert signal.getsignal(signal.SIGTERM) == before
+
+
+def test_process_that_survives_sigterm_deregisters_on_the_next_one() -> None:
+    handler: SigtermHandler[str] = SigtermHandler()
+    events: list[str] = []
+    before = signal.signal(signal.SIGTERM, lambda *_: events.append("previous"))
+    try:
+        for _ in range(2):
+            handler.install(lambda: events.append("deregister"))
+            signal.raise_signal(signal.SIGTERM)
+            handler.forward_signal()
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert events == ["deregister", "previous"] * 2
 
 
 def test_only_the_main_thread_can_handle_signals(client: Client) -> None:
