@@ -20,6 +20,7 @@ from kvstore.cli.options import TextGroup
 from kvstore.errors import LEASE_NOT_FOUND
 
 _RENEWALS_PER_TTL = 3
+_MIN_INTERVAL_S = 0.5
 
 
 @click.group(cls=TextGroup, examples=("kvstore lease grant 60", "kvstore lease list"))
@@ -85,8 +86,18 @@ def keep_alive(session: Session, /, lease_id: int, once: bool) -> None:
     """Renew a lease until interrupted, or until it expires or is revoked."""
     # This command runs indefinitely, so a command timeout of 0 means no limit.
     timeout_s = session.timeout_s or math.inf
+    expires = -math.inf
     while True:
-        response = session.call(client.operations.keep_alive_once(lease_id), timeout_s=timeout_s)
+        try:
+            response = session.call(
+                client.operations.keep_alive_once(lease_id), timeout_s=timeout_s
+            )
+        except client.KvError as error:
+            if not error.retryable or time.monotonic() >= expires:
+                raise
+            time.sleep(_MIN_INTERVAL_S)
+            continue
+        expires = time.monotonic() + response.TTL
         if response.TTL > 0:
             session.printer.show("keep_alive", response)
         elif once:
@@ -96,4 +107,4 @@ def keep_alive(session: Session, /, lease_id: int, once: bool) -> None:
             return
         if once:
             return
-        time.sleep(max(response.TTL / _RENEWALS_PER_TTL, 0.5))
+        time.sleep(max(response.TTL / _RENEWALS_PER_TTL, _MIN_INTERVAL_S))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import subprocess
 import sys
+from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -13,8 +14,12 @@ from click.testing import CliRunner, Result
 
 from kvstore.cli import options
 from kvstore.cli.command_table import all_commands
+from kvstore.cli.commands import lease
+from kvstore.cli.context import Session
 from kvstore.cli.main import cli
 from kvstore.cli.options import ClientCommand, global_values
+from kvstore.client.errors import DeadlineError
+from kvstore.pb import rpc_pb2 as pb
 
 
 def run(*argv: str, **more: Any) -> Result:
@@ -204,3 +209,18 @@ def test_every_global_flag_has_a_variable() -> None:
         assert option.name is not None
         name = option.opts[-1].lstrip("-").replace("-", "_").upper()
         assert option.envvar == [f"KVSTORE_{name}", f"ETCDCTL_{name}"]
+
+
+def test_keep_alive_retries_until_the_ttl_has_passed(monkeypatch: pytest.MonkeyPatch) -> None:
+    slept: list[float] = []
+    clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
+
+    def call(*_args: Any, **_options: Any) -> Any:
+        if slept:
+            raise DeadlineError("Deadline Exceeded")
+        return pb.LeaseKeepAliveResponse(ID=1, TTL=45)
+
+    monkeypatch.setattr(lease, "time", clock)
+    monkeypatch.setattr(Session, "call", call)
+    assert run("lease", "keep-alive", "1").exit_code == 1
+    assert sum(slept) == 45
