@@ -19,8 +19,8 @@ from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.errors import (
     ClientClosedError,
     ConnectError,
+    DeadlineError,
     KvError,
-    NoLeaderError,
     Outcome,
     TlsError,
     from_status,
@@ -36,12 +36,13 @@ from kvstore.client.limits import (
     TLS_DIAGNOSIS_INTERVAL_S,
     WATCH_BACKOFF_MAX_S,
 )
-from kvstore.client.logins import Login, Secret
-from kvstore.client.retry import Attempts, backoff_s, blames_endpoint
+from kvstore.client.logins import Login, Metadata, Secret
+from kvstore.client.retry import HAS_LEADER, Attempts, backoff_s, blames_endpoint
 from kvstore.client.transport.endpoints import Endpoint, Rotation, parse_endpoints
 from kvstore.client.transport.forks import no_fork, reset_in_child, track_channel, unusable_reason
 from kvstore.client.transport.tls import Pem, Tls
 from kvstore.client.wakeup import Wakeup
+from kvstore.errors import CATALOGUE
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -68,6 +69,9 @@ _serialize = operator.methodcaller("SerializeToString")
 
 _LEASE_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """None on Windows, which has no `clock_gettime`."""
+
+_LEADER_READS = ("/LeaseKeepAlive", "/Heartbeat", "/Authenticate")
+"""Methods that need a leader, although they are retried like reads."""
 
 _RETIRED_PREFIX = "before "
 _RANDOM_ADDRESS = '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'
@@ -123,6 +127,8 @@ class ConnectionBase(ABC):
         self.pid = os.getpid()
         self.lease_clock = lease_clock if self.clock is time.monotonic else self.clock
         """The clock for lease expiry. An injected clock is used for leases too."""
+        self.leader_confirmed = False
+        """Whether the current member has accepted a request with `HAS_LEADER`."""
         self._singletons: dict[object, Any] = {}
         self._channels: dict[str, Any] = {}
         self._callables: dict[tuple[str, str], Any] = {}
@@ -211,28 +217,38 @@ class ConnectionBase(ABC):
             waits_s=call.waits_s,
         )
 
+    def leader_probe(self, call: Unary[Any], attempts: Attempts | None = None) -> Metadata:
+        """Returns `HAS_LEADER` if the next attempt should skip a member without a leader.
+
+        Once a member is confirmed, calls wait there during an election. Failing over instead could
+        send a write to the unresponsive former leader, where its outcome would be unknown.
+        """
+        if self.leader_confirmed or not (attempts is None or attempts.has_untried_member):
+            return ()
+        is_linearizable = not getattr(call.request, "serializable", True)
+        is_write = call.effect is not Effect.READ
+        needs_leader = is_write or is_linearizable or call.method.path.endswith(_LEADER_READS)
+        return HAS_LEADER if needs_leader else ()
+
     def failure(self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ) -> KvError:
         """Converts a failed RPC to a KvError, and fails over if the endpoint is at fault."""
         error = self.failure_of(status.code().value[0], status.details() or "", endpoint, effect)
         if isinstance(error, ConnectError) and not self.threads_gone:
             self._check_name(endpoint, error)
-        elif isinstance(error, NoLeaderError) and not self.threads_gone:
-            self._change_connection(endpoint)
         return error
 
     def _change_connection(self, endpoint: Endpoint) -> None:
-        """Moves to another channel if there is only one endpoint, which may have several members.
+        """Moves to another channel to the only endpoint, which may have several members.
 
         A few channels take turns, so that a cluster without a quorum does not get ever more.
         """
-        if len(self.rotation.all) == 1 and endpoint.host:
-            with no_fork(), self.lock:
-                self._changes += 1
-                self._callables.clear()
-                names = (endpoint.text, f"spare {self._changes % SPARE_CHANNELS} {endpoint.text}")
-                channels = [self._channels.pop(each, None) for each in reversed(names)]
-                swapped = zip(names, channels, strict=True)
-                self._channels.update((name, channel) for name, channel in swapped if channel)
+        with no_fork(), self.lock:
+            self._changes += 1
+            self._callables.clear()
+            names = (endpoint.text, f"spare {self._changes % SPARE_CHANNELS} {endpoint.text}")
+            channels = [self._channels.pop(each, None) for each in reversed(names)]
+            swapped = zip(names, channels, strict=True)
+            self._channels.update((name, channel) for name, channel in swapped if channel)
 
     def _check_name(self, endpoint: Endpoint, error: ConnectError) -> None:
         """Replaces an unreachable endpoint's channel if its name is back or has other addresses.
@@ -279,7 +295,12 @@ class ConnectionBase(ABC):
         """Like `failure`, for a status code and message."""
         error = from_status(code, message, write=effect is not Effect.READ, endpoint=endpoint.text)
         if blames_endpoint(error):
+            self.leader_confirmed = False
             self.rotation.failed(endpoint)
+            # After other errors, the connection is closed, and the channel opens a new one.
+            is_connected = isinstance(error, DeadlineError) or error.message in CATALOGUE
+            if is_connected and not self.threads_gone and self.rotation.renew(endpoint):
+                self._change_connection(endpoint)
             if endpoint.secure and self.tls.reread():
                 self._retire_channels()
         self.login.explain(error)

@@ -9,6 +9,8 @@ The rules for calls match those of etcd's Go client, which servers expect:
   exponential backoff.
 - With several endpoints, a retryable attempt gets half of the remaining time, so that an
   unresponsive member cannot use up the entire deadline.
+- On a new client and after a failover, a call that needs a leader first tries each endpoint with
+  the metadata `hasleader`. If no member has a leader, it then waits for one.
 """
 
 from __future__ import annotations
@@ -35,10 +37,14 @@ from kvstore.client.limits import (
     BACKOFF_MAX_S,
     LEADERLESS_STREAM_S,
     RESPONSE_TIMEOUT_S,
+    SPARE_CHANNELS,
 )
 from kvstore.client.transport.endpoints import Endpoint
 
 __all__ = ("Attempts", "LeaderPreference", "backoff_s", "blames_endpoint")
+
+HAS_LEADER = (("hasleader", "true"),)
+"""The metadata that makes a member without a leader reject a request before executing it."""
 
 _HALVING_MIN_S = 0.5
 """The lower limit when an attempt's timeout is halved."""
@@ -88,7 +94,7 @@ class LeaderPreference:
         self._is_brief = not required and endpoint in self._leaderless
         if self._is_brief:
             return {"metadata": metadata, "timeout": LEADERLESS_STREAM_S}
-        return {"metadata": (*metadata, ("hasleader", "true"))}
+        return {"metadata": metadata + HAS_LEADER}
 
     def has_failed(self, endpoint: Endpoint, error: KvError) -> bool:
         """Records why a stream closed. Returns False if a brief stream has merely expired."""
@@ -145,16 +151,24 @@ class Attempts:
             return max(remaining_s / 2, min(remaining_s, self._min_attempt_s), 0.0)
         return max(remaining_s, 0.0)
 
-    def failed(self, error: KvError, now: float) -> float | None:
+    @property
+    def has_untried_member(self) -> bool:
+        """Whether the call can still fail over. An only endpoint may lead to several members."""
+        members = self._endpoints if self._endpoints > 1 else 1 + SPARE_CHANNELS
+        return not self._single and self._failures < members
+
+    def failed(self, error: KvError, now: float, *, probed: bool = False) -> float | None:
         """Returns the backoff before the next attempt, or None if `error` should be raised.
 
         If any attempt had an unknown outcome, the final error is marked as unknown too.
+        `probed` is whether the attempt was sent with `HAS_LEADER`.
         """
         self._failures += 1
         self._maybe_applied |= error.outcome is Outcome.UNKNOWN
         if not self._single and self._should_retry(error):
             backoff = 0.0
-            if self._failures % self._endpoints == 0:
+            rejected_probe = probed and isinstance(error, NoLeaderError)
+            if self._failures % self._endpoints == 0 and not rejected_probe:
                 backoff = backoff_s(self._failures // self._endpoints, self._random)
             if now + backoff < self.deadline:
                 return backoff

@@ -76,8 +76,9 @@ class _Connection(ConnectionBase):
             endpoint = self.endpoint(call.endpoint)
             sent = self._logged_in(attempts.deadline) if metadata is None else metadata
             timeout_s = attempts.timeout_s(self.clock())
+            probe = self.leader_probe(call, attempts)
             try:
-                response = self._send(call, endpoint, timeout_s, sent)
+                response = self._send(call, endpoint, timeout_s, sent + probe)
             except StatusError as status:
                 error = self.failure_of(status.code, status.message, endpoint, call.effect)
                 error = self.diagnose_tls(error, endpoint)
@@ -86,7 +87,7 @@ class _Connection(ConnectionBase):
             if logins < LOGINS_PER_CALL and self.login.handle_stale_token(error, sent):
                 logins += 1
                 continue
-            backoff = attempts.failed(error, self.clock())
+            backoff = attempts.failed(error, self.clock(), probed=bool(probe))
             if backoff is None:
                 raise error
             time.sleep(backoff)
@@ -145,6 +146,11 @@ class _Connection(ConnectionBase):
             return self._grpcio.send(call, endpoint, timeout_s, metadata)
         except grpc.RpcError as failure:
             raise StatusError(Code(failure.code().value[0]), failure.details() or "") from None
+
+    def _change_connection(self, endpoint: Endpoint) -> None:
+        super()._change_connection(endpoint)
+        if self._grpcio is not None:
+            self._grpcio._change_connection(endpoint)
 
     def _retire_channels(self) -> None:
         super()._retire_channels()

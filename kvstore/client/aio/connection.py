@@ -60,20 +60,22 @@ class AsyncConnection(AsyncTransport):
             sent_metadata = self.login.metadata if metadata is None else metadata
             if sent_metadata is None:
                 sent_metadata = await self.ensure_logged_in(attempts.deadline)
+            probe = self.leader_probe(call, attempts)
             try:
                 response = await self.send(
-                    call, endpoint, attempts.timeout_s(clock()), sent_metadata
+                    call, endpoint, attempts.timeout_s(clock()), sent_metadata + probe
                 )
             except grpc.RpcError as failure:
                 error = await self.handle_failure(failure, endpoint, call.effect)
             else:
+                self.leader_confirmed |= bool(probe)
                 return call.convert(response)
             if self.closed:
                 raise ClientClosedError("the client was closed", outcome=error.outcome)
             if logins < LOGINS_PER_CALL and self.login.handle_stale_token(error, sent_metadata):
                 logins += 1
                 continue
-            backoff = attempts.failed(error, clock())
+            backoff = attempts.failed(error, clock(), probed=bool(probe))
             if backoff is None:
                 raise error
             await self.sleep(backoff)

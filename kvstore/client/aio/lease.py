@@ -168,7 +168,8 @@ class AsyncLeaseRenewer:
     def __init__(self, connection: AsyncConnection) -> None:
         self._connection = connection
         self._schedule = KeepAliveSchedule()
-        self._leases: dict[int, AsyncLease] = {}
+        self._leases: dict[int, list[AsyncLease]] = {}
+        """The objects of each lease. `keep_alive` can create several."""
         self._renewals: deque[Renewal] = deque()
         self._changed = Signal()
         self._task: Task | None = None
@@ -181,7 +182,7 @@ class AsyncLeaseRenewer:
             if self._task is None and not self._closed:
                 self._task = self._connection.spawn(self._run, "kvstore-keepalive")
             self._schedule.add(lease.id, lease.ttl_s, sent_at)
-            self._leases[lease.id] = lease
+            self._leases.setdefault(lease.id, []).append(lease)
             self._changed.fire()
 
     def drop(self, lease_id: int) -> None:
@@ -192,9 +193,11 @@ class AsyncLeaseRenewer:
             self._changed.fire()
 
     def renewed(self, lease_id: int, ttl_s: int, sent_at: float) -> bool:
-        """Records a manual renewal sent at the time `sent_at`. Returns False if the lease is
-        gone."""
+        """Records a renewal sent at the time `sent_at`. Returns False if the lease is gone."""
         with self._changed:
+            if ttl_s > 0:
+                for lease in self._leases.get(lease_id, ()):
+                    lease._expires = sent_at + ttl_s
             return self._schedule.renewed(lease_id, ttl_s, sent_at)
 
     def close(self) -> None:
@@ -236,7 +239,7 @@ class AsyncLeaseRenewer:
         return None, []
 
     def _remove_leases(self, lost_ids: list[int]) -> list[AsyncLease]:
-        return [lease for each in lost_ids if (lease := self._leases.pop(each, None))]
+        return [lease for each in lost_ids for lease in self._leases.pop(each, ())]
 
     async def _process_responses(self) -> list[int]:
         """Processes completed renewals and returns the IDs of leases that no longer exist."""
@@ -249,10 +252,8 @@ class AsyncLeaseRenewer:
                 self._connection.login.handle_stale_token(response, metadata)
                 logger.debug("failed to renew lease %x: %s", lease_id, response)
                 self._schedule.failed(lease_id, self._connection.lease_clock())
-            elif not self._schedule.renewed(lease_id, response.TTL, sent_at):
+            elif not self.renewed(lease_id, response.TTL, sent_at):
                 lost_ids.append(lease_id)
-            elif lease := self._leases.get(lease_id):
-                lease._expires = sent_at + response.TTL
         return lost_ids
 
     async def _renew(self, due: list[tuple[int, float]]) -> None:
@@ -274,14 +275,17 @@ class AsyncLeaseRenewer:
     def _send(self, lease_id: int, timeout_s: float, metadata: Metadata) -> None:
         endpoint = self._connection.rotation.current
         sent_at = self._connection.lease_clock()
+        call = operations.keep_alive_once(lease_id)
+        probe = self._connection.leader_probe(call)
 
         def on_response(response: Any) -> None:
+            if probe and not isinstance(response, Exception):
+                self._connection.leader_confirmed = True
             with self._changed:
                 self._renewals.append(Renewal(lease_id, sent_at, endpoint, metadata, response))
                 self._changed.fire()
 
-        call = operations.keep_alive_once(lease_id)
         try:
-            self._connection.send_nowait(call, endpoint, timeout_s, metadata, on_response)
+            self._connection.send_nowait(call, endpoint, timeout_s, metadata + probe, on_response)
         except KvError as error:
             on_response(error)

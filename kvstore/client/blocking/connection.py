@@ -61,18 +61,22 @@ class Connection(Transport):
             sent_metadata = self.login.metadata if metadata is None else metadata
             if sent_metadata is None:
                 sent_metadata = self.ensure_logged_in(attempts.deadline)
+            probe = self.leader_probe(call, attempts)
             try:
-                response = self.send(call, endpoint, attempts.timeout_s(clock()), sent_metadata)
+                response = self.send(
+                    call, endpoint, attempts.timeout_s(clock()), sent_metadata + probe
+                )
             except grpc.RpcError as failure:
                 error = self.handle_failure(failure, endpoint, call.effect)
             else:
+                self.leader_confirmed |= bool(probe)
                 return call.convert(response)
             if self.closed:
                 raise ClientClosedError("the client was closed", outcome=error.outcome)
             if logins < LOGINS_PER_CALL and self.login.handle_stale_token(error, sent_metadata):
                 logins += 1
                 continue
-            backoff = attempts.failed(error, clock())
+            backoff = attempts.failed(error, clock(), probed=bool(probe))
             if backoff is None:
                 raise error
             self.sleep(backoff)

@@ -103,6 +103,22 @@ class Rotation:
             if endpoints[index] == endpoint:
                 self._state = (endpoints, (index + 1) % len(endpoints))
 
+    def renew(self, endpoint: Endpoint) -> bool:
+        """Returns whether a failure on `endpoint` calls for another connection to the same address.
+
+        That is so if it is the only endpoint. It is then replaced by an equal object, so that
+        requests that fail together change the connection only once.
+        """
+        with self._lock:
+            renewed = len(self.all) == 1 and self.current is endpoint and bool(endpoint.host)
+            if renewed:
+                self._state = ((Endpoint(endpoint.text, endpoint.target, endpoint.secure),), 0)
+            return renewed
+
+    def was_renewed(self, endpoint: Endpoint) -> bool:
+        """Returns whether the only endpoint has been replaced since it was `endpoint`."""
+        return len(self.all) == 1 and self.current is not endpoint
+
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
         """Replaces the endpoints, staying on the current one if it is in the new list."""
         updated = tuple(endpoints)

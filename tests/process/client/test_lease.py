@@ -119,3 +119,13 @@ def test_many_leases_share_one_thread(client: Client) -> None:
     assert not any(each.lost for each in leases)
     for each in leases:
         each.revoke()
+
+
+def test_all_objects_of_a_lease_are_renewed_and_lost(client: Client) -> None:
+    first, lost = client.lease(KEPT_S), threading.Event()
+    first.on_lost(lost.set)
+    expires = first._expires
+    client.keep_alive(first.id)
+    until(lambda: first._expires > expires)
+    client.lease_revoke(first.id)
+    assert lost.wait(within_s(KEPT_S))

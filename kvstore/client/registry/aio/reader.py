@@ -87,6 +87,9 @@ class AsyncReader(AsyncStreamLoop):
                 await self._sink.apply(update)
                 if self._acknowledges:
                     self.applied(update)
+                if self._cursor.subscriber and self._connection.rotation.was_renewed(endpoint):
+                    # Acknowledgments use the new connection, which may lead to another member.
+                    return UnavailableError("the client has changed its connection")
         except (grpc.RpcError, KvError):
             raise
         except CLOSED_CHANNEL:

@@ -12,6 +12,7 @@ from kvstore.client import (
     AsyncClient,
     Client,
     ClientClosedError,
+    DeadlineError,
     InvalidRequestError,
     NotSupportedError,
 )
@@ -91,6 +92,20 @@ def test_watch_resumes_after_outage(clock: Clock, fake: FakeRegistry, client: Cl
             update = next(watch)
         assert [event.instance.id for event in update.events] == ["b"]
         assert fake.watches_opened[-1].after_revision == 1
+
+
+def test_subscriber_moves_to_the_connection_of_its_acknowledgments(
+    clock: Clock, fake: FakeRegistry, client: Client
+) -> None:
+    with client.registry.watch("payment", subscriber="me") as watch:
+        assert next(watch).is_snapshot
+        fake.fail["Heartbeat"] = (grpc.StatusCode.DEADLINE_EXCEEDED, "late")
+        with pytest.raises(DeadlineError):
+            client.registry.heartbeat([1], timeout=0.01)
+        with clock.skipping(2):
+            put(fake, "b")
+            assert [event.instance.id for event in next(watch).events] == ["b"]
+            until(lambda: len(fake.watches_opened) == 2)
 
 
 def test_rejected_watch_raises(fake: FakeRegistry, client: Client) -> None:
