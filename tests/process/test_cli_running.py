@@ -146,10 +146,28 @@ def test_lost_lock_is_reported_and_terminates_the_command(where: str) -> None:
     lease = run(where, "lease", "list").splitlines()[-1]
     run(where, "lease", "revoke", lease)
     _, err = process.communicate(timeout=within_s(15))
-    assert (process.returncode, err) == (
+    # bash reports it if the signal has also reached its child.
+    assert (process.returncode, err.removeprefix("Terminated\n")) == (
         1,
         "Error: lost the lock fleeting; bash was terminated\n",
     )
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize(("cause", "code"), [("lost", 1), ("signal", 143)])
+def test_work_of_a_script_stops_with_the_lock(
+    where: str, here: Client, cause: str, code: int
+) -> None:
+    script = "sh -c 'echo begun; sleep 100; echo survived; :'; echo done"
+    process = begin(where, "lock", "--ttl=4", "script", "--", "sh", "-c", script)
+    assert process.stdout is not None
+    assert process.stdout.readline() == "begun\n"
+    if cause == "lost":
+        here.lease_revoke(here.lock("script").contenders()[0].lease_id)
+    else:
+        process.terminate()
+    out, _ = process.communicate(timeout=within_s(15))  # a surviving process keeps the pipe open
+    assert (process.returncode, out) == (code, "")
 
 
 def test_watch_prints_events_immediately_and_exits_quietly_on_sigint(

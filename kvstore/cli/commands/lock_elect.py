@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -48,8 +50,8 @@ def lock(session: Session, /, name: str, *command: str, ttl: int) -> None:
 
     COMMAND receives the lock's key and revision in ETCD_LOCK_KEY and ETCD_LOCK_REV (also
     KVSTORE_LOCK_KEY and KVSTORE_LOCK_REV), and a fencing token that increases with each holder in
-    KVSTORE_LOCK_TOKEN. Signals are forwarded to it. If the lock is lost, COMMAND gets SIGTERM, and
-    SIGKILL 5 seconds later.
+    KVSTORE_LOCK_TOKEN. Signals are forwarded to it. If the lock is lost, COMMAND and its
+    descendants get SIGTERM, and SIGKILL 5 seconds later.
     """
     session.reject_formats("table")
     code: int | None = 0
@@ -157,6 +159,8 @@ _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 _STOP_S: Final = 5.0
 """Delay between SIGTERM and SIGKILL after the lease is lost, since another holder may already be
 running."""
+_POLL_S: Final = 0.05
+_PR_SET_CHILD_SUBREAPER: Final = 36
 _FORWARDED_SIGNALS: Final = (
     signal.SIGTERM,
     signal.SIGINT,
@@ -172,7 +176,8 @@ def run_while_held(
     """Runs the command and returns its exit code, or None if it was terminated because the lease
     was lost."""
     sys.stdout.flush()
-    with _forwarding_signals() as started:
+    with _queued_signals() as signals:
+        unrelated = _descendants()  # inherited through exec
         try:
             process = subprocess.Popen(command, env=environment)
         except OSError as error:
@@ -181,54 +186,76 @@ def run_while_held(
                 f"cannot run {command[0]}: {error.strerror}",
                 _NOT_FOUND if missing else _NOT_EXECUTABLE,
             ) from None
-        started(process)
-        kill_timer = threading.Timer(_STOP_S, process.kill)
-        kill_timer.daemon = True
-        lost = threading.Event()
+        while (code := process.poll()) is None and not lease.lost:
+            while signals:
+                _adopt_orphans()
+                process.send_signal(signals.pop(0))
+            time.sleep(_POLL_S)
+        if code is None or code < 0:  # a shell that a signal kills leaves its children running
+            _stop(process, unrelated)
+    return code if code is None or code >= 0 else 128 - code
 
-        def terminate() -> None:
-            lost.set()
-            process.terminate()
-            kill_timer.start()
 
-        lease.on_lost(terminate)
-        # With a timeout, this polls. A blocking wait misses signals that another thread receives.
-        code = process.wait(float("inf"))
-        lease.off_lost(terminate)
-        kill_timer.cancel()
-    if lost.is_set():
-        return None
-    return code if code >= 0 else 128 - code
+def _stop(process: subprocess.Popen[bytes], unrelated: Collection[int]) -> None:
+    """Terminates the command and its descendants, and kills those that do not exit in time.
+
+    A process group of its own would take the command out of the terminal's job control, and out of
+    reach of a supervisor that kills this process's group.
+    """
+
+    def running() -> list[int]:
+        root = [process.pid] if process.poll() is None else []
+        return root + [each for each in _descendants(unrelated) if each != process.pid]
+
+    _adopt_orphans()
+    # The second SIGKILL reaches processes that were forked during the first.
+    for number in (signal.SIGTERM, signal.SIGKILL, signal.SIGKILL):
+        for pid in running():
+            with suppress(OSError):
+                os.kill(pid, number)
+        deadline = time.monotonic() + (_STOP_S if number == signal.SIGTERM else _POLL_S)
+        while running() and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+
+
+def _adopt_orphans() -> None:
+    """Keeps the command's descendants below this process when their parents exit. Linux only."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def _descendants(excluded: Collection[int] = ()) -> list[int]:
+    """Returns the running descendants that /proc shows, parents first, without `excluded` trees."""
+    children: dict[int, list[int]] = {}
+    for path in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, ValueError):
+            state, parent, *_ = (path / "stat").read_bytes().rpartition(b") ")[2].split()
+            if state != b"Z" and int(path.name) not in excluded:
+                children.setdefault(int(parent), []).append(int(path.name))
+    found = children.pop(os.getpid(), [])
+    for pid in found:  # the loop also visits the processes that it appends
+        found += children.pop(pid, [])
+    return found
 
 
 @contextmanager
-def _forwarding_signals() -> Iterator[Any]:
-    """Forwards signals to a child process. Yields a callback that sets the child; earlier signals
-    are queued."""
-    running: list[subprocess.Popen[bytes]] = []
-    pending: list[int] = []
+def _queued_signals() -> Iterator[list[int]]:
+    """Yields a list that receives the signals to forward to the command."""
+    signals: list[int] = []
 
-    def forward(number: int, _frame: object) -> None:
-        if number == signal.SIGINT and _is_in_foreground():
-            return  # The terminal already delivers Ctrl-C to the child.
-        if running:
-            running[0].send_signal(number)
-        else:
-            pending.append(number)
-
-    def started(process: subprocess.Popen[bytes]) -> None:
-        running.append(process)
-        for number in pending:
-            process.send_signal(number)
+    def receive(number: int, _frame: object) -> None:
+        # The terminal already delivers Ctrl-C to the command.
+        if not (number == signal.SIGINT and _is_in_foreground()):
+            signals.append(number)
 
     # Leave ignored signals (nohup) ignored, so that the child inherits that.
     before = {
-        each: signal.signal(each, forward)
+        each: signal.signal(each, receive)
         for each in _FORWARDED_SIGNALS
         if signal.getsignal(each) is not signal.SIG_IGN
     }
     try:
-        yield started
+        yield signals
     finally:
         for each, handler in before.items():
             signal.signal(each, handler)
