@@ -28,6 +28,7 @@ from kvstore.client.errors import (
 from kvstore.client.limits import (
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
+    LOGINS_PER_CALL,
     LOOKUP_INTERVAL_S,
     PING_INTERVAL_S,
     PING_TIMEOUT_S,
@@ -206,7 +207,7 @@ class ConnectionBase(ABC):
             return max(self.timeout_s, call.default_timeout_s)
         return call.timeout_s
 
-    def attempts(self, call: Unary[Any], deadline: float) -> Attempts:
+    def attempts(self, call: Unary[Any], deadline: float, *, own_token: bool) -> Attempts:
         """Returns the retry state for a call that must finish by the time `deadline`."""
         return Attempts(
             call.effect,
@@ -215,7 +216,22 @@ class ConnectionBase(ABC):
             self.random,
             single=bool(call.endpoint),
             waits_s=call.waits_s,
+            logins=LOGINS_PER_CALL if own_token else 0,
         )
+
+    def retry_delay_s(
+        self, attempts: Attempts, error: KvError, sent_metadata: Metadata, probe: Metadata
+    ) -> float:
+        """Returns the backoff after a failed attempt, or raises the call's final error."""
+        if self.closed:
+            raise ClientClosedError("the client was closed", outcome=error.outcome)
+        if attempts.logins and self.login.handle_stale_token(error, sent_metadata):
+            attempts.logins -= 1
+            return 0.0
+        backoff = attempts.failed(error, self.clock(), probed=bool(probe))
+        if backoff is None:
+            raise error
+        return backoff
 
     def leader_probe(self, call: Unary[Any], attempts: Attempts | None = None) -> Metadata:
         """Returns `HAS_LEADER` if the next attempt should skip a member without a leader.

@@ -116,6 +116,7 @@ class Attempts:
         "_random",
         "_single",
         "deadline",
+        "logins",
     )
 
     def __init__(
@@ -127,6 +128,7 @@ class Attempts:
         *,
         single: bool = False,
         waits_s: float = 0.0,
+        logins: int = 0,
     ) -> None:
         """Creates the state. `deadline` may be infinite.
 
@@ -138,6 +140,8 @@ class Attempts:
         self._random = random
         self._single = single
         self._min_attempt_s = max(waits_s + RESPONSE_TIMEOUT_S if waits_s else 0.0, _HALVING_MIN_S)
+        self.logins = logins
+        """How many more times a rejected token may be replaced."""
         self._failures = 0
         self._maybe_applied = False
 

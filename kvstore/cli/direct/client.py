@@ -20,7 +20,6 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.client.base import ClientBase, ConnectionBase
 from kvstore.client.call import Effect, Unary
 from kvstore.client.errors import DESERIALIZATION_ERROR, KvError
-from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.errors import Code
 
 if TYPE_CHECKING:
@@ -70,8 +69,7 @@ class _Connection(ConnectionBase):
         self, call: Unary[T], deadline: float = math.inf, metadata: Metadata | None = None
     ) -> T:
         """Executes `call` with failover and safe retries. `metadata` replaces the token."""
-        attempts = self.attempts(call, deadline)
-        logins = 0 if metadata is None else LOGINS_PER_CALL
+        attempts = self.attempts(call, deadline, own_token=metadata is None)
         while True:
             endpoint = self.endpoint(call.endpoint)
             sent = self._logged_in(attempts.deadline) if metadata is None else metadata
@@ -84,13 +82,7 @@ class _Connection(ConnectionBase):
                 error = self.diagnose_tls(error, endpoint)
             else:
                 return call.convert(response)
-            if logins < LOGINS_PER_CALL and self.login.handle_stale_token(error, sent):
-                logins += 1
-                continue
-            backoff = attempts.failed(error, self.clock(), probed=bool(probe))
-            if backoff is None:
-                raise error
-            time.sleep(backoff)
+            time.sleep(self.retry_delay_s(attempts, error, sent, probe))
 
     def _logged_in(self, deadline: float) -> Metadata:
         login = self.login

@@ -21,9 +21,8 @@ from kvstore.client.aio.platform import (
 )
 from kvstore.client.base import check_process
 from kvstore.client.call import Method, Unary
-from kvstore.client.errors import ClientClosedError, DeadlineError, KvError
+from kvstore.client.errors import DeadlineError, KvError
 from kvstore.client.lazy import wraps_lazily
-from kvstore.client.limits import LOGINS_PER_CALL
 from kvstore.client.logins import Metadata
 from kvstore.client.retry import LeaderPreference
 from kvstore.client.transport.endpoints import Endpoint
@@ -52,9 +51,7 @@ class AsyncConnection(AsyncTransport):
 
         If `metadata` is set, it is sent instead of the client's token.
         """
-        clock = self.clock
-        attempts = self.attempts(call, deadline)
-        logins = 0 if metadata is None else LOGINS_PER_CALL
+        attempts = self.attempts(call, deadline, own_token=metadata is None)
         while True:
             endpoint = self.endpoint(call.endpoint)
             sent_metadata = self.login.metadata if metadata is None else metadata
@@ -63,22 +60,14 @@ class AsyncConnection(AsyncTransport):
             probe = self.leader_probe(call, attempts)
             try:
                 response = await self.send(
-                    call, endpoint, attempts.timeout_s(clock()), sent_metadata + probe
+                    call, endpoint, attempts.timeout_s(self.clock()), sent_metadata + probe
                 )
             except grpc.RpcError as failure:
                 error = await self.handle_failure(failure, endpoint, call.effect)
             else:
                 self.leader_confirmed |= bool(probe)
                 return call.convert(response)
-            if self.closed:
-                raise ClientClosedError("the client was closed", outcome=error.outcome)
-            if logins < LOGINS_PER_CALL and self.login.handle_stale_token(error, sent_metadata):
-                logins += 1
-                continue
-            backoff = attempts.failed(error, clock(), probed=bool(probe))
-            if backoff is None:
-                raise error
-            await self.sleep(backoff)
+            await self.sleep(self.retry_delay_s(attempts, error, sent_metadata, probe))
 
     async def ensure_logged_in(self, deadline: float = math.inf) -> Metadata:
         """Returns the request metadata, logging in first if there is no token.
