@@ -223,7 +223,15 @@ def run(session: Session, /, **options: Any) -> None:
             parts["host"] = hosting.host_agent({**options, **_timeouts(options)}, session)
         elif source:
             parts["read_services"] = partial(_reread_source, source, options, session)
-    sys.exit(_run(config, session, login, options["log_level"], warnings, **parts))
+    with importing_grpc():
+        from kvstore.agent.agent import Agent
+
+    async def main(client: AsyncClient) -> int:
+        for warning in warnings:
+            logging.getLogger(Agent.__module__).warning("%s", warning)
+        return await Agent(config, client, **parts).run()
+
+    sys.exit(run_agent(session, login, options["log_level"], main))
 
 
 def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
@@ -432,22 +440,3 @@ def _login(config: AgentConfig, session: Session) -> dict[str, Any]:
     except ValueError as error:
         raise ConfigError(str(error)) from None
     return login
-
-
-def _run(
-    config: AgentConfig,
-    session: Session,
-    login: dict[str, Any],
-    level: str,
-    warnings: Iterable[str],
-    **parts: Any,
-) -> int:
-    with importing_grpc():
-        from kvstore.agent.agent import Agent
-
-    async def main(client: AsyncClient) -> int:
-        for warning in warnings:
-            logging.getLogger(Agent.__module__).warning("%s", warning)
-        return await Agent(config, client, **parts).run()
-
-    return run_agent(session, login, level, main)

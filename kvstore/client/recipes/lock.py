@@ -62,7 +62,6 @@ class ExclusiveRecipe(HolderRecipe):
     def _take(self, lease_id: int, *, wait: bool) -> RecipeGenerator[Claim | None]:
         """Acquires a claim for the lease. Returns None if it would block and `wait` is false."""
         raise AssertionError(f"{type(self).__name__} must override this method")
-        yield
 
 
 class LockRecipe(ExclusiveRecipe):
