@@ -61,9 +61,10 @@ def test_failed_acquire_keeps_the_key_that_another_object_holds() -> None:
     assert store.run(recipes.LockRecipe("l", clock, ttl=9, lease=lease).try_acquire())
     second = recipes.LockRecipe("l", clock, ttl=9, lease=lease).acquire(1)
     next(second)
-    read: Any = second.throw(LockTimeoutError("timed out"))
+    cleanup: Any = second.throw(LockTimeoutError("timed out"))
     with pytest.raises(LockTimeoutError):
-        second.send(store.call(read.step))
+        second.send(store.call(cleanup.step))
+    assert store.count("l/") == 1
 
 
 def test_late_remove_keeps_the_next_barrier() -> None:
