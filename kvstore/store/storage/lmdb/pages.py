@@ -14,10 +14,10 @@ every page, but parses only the records of those that have changed since. `kvsto
 snapshots are always parsed in full.
 
 If more than 1,000 pages have changed, a start verifies only what a read cannot: the tree, the
-record counts, each page's offsets, and that its keys belong there. A read verifies the checksums
-and the order of the records that it finds and of their neighbors, so the member answers from no
-corrupt record. The background check then starts immediately, and is retried until it has a result.
-A subprocess checks a large store while the member loads its modules and reads its log.
+record counts, each page's offsets, and that all its keys belong there and are in order. A read
+verifies the checksums of the records that it finds and of their neighbors, so the member answers
+from no corrupt record. The background check then starts immediately, and is retried until it has a
+result. A subprocess checks a large store while the member loads its modules and reads its log.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ import mmap
 import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from functools import lru_cache
 from itertools import islice
 from operator import add, lt, or_
 from typing import Final, Literal, NamedTuple
@@ -375,8 +374,9 @@ class PageVerifier:
 def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf | None]:
     """Returns a function that summarizes a page of this file, unless it is not a plausible leaf.
 
-    A lost or torn write leaves the records of other keys, with valid checksums. The keys at both
-    ends of the page reveal that. Only reading all keys also reveals an old sector between them.
+    A lost or torn write leaves the records of other keys, with valid checksums, and a read would
+    report the lost keys as absent. A single outdated sector shows only in the order of all keys.
+    The first and the last key suffice for a page that is known to be unchanged.
     """
     is_old = first_page[16:24] == struct.pack("=II", _MAGIC, 1)
     header = _HEADER_BYTES[1 if is_old else 3]
@@ -384,31 +384,20 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf 
     key_start = base + _NODE.size
     last_max = mmap.PAGESIZE - key_start
     unpack = struct.Struct(f"=Q{header - 14}xHHH").unpack_from
-    unpack_size = struct.Struct("=H").unpack_from
-
-    @lru_cache  # Leaves whose records have one size often have the same offsets.
-    def last_node(listed: bytes, first: int) -> int:
-        """Returns the highest offset, or 0 if a record has lost its offset."""
-        offsets = memoryview(listed).cast("H").tolist()
-        is_valid = offsets and min(offsets) == first and len(set(offsets)) == len(offsets)
-        return max(offsets) if is_valid else 0
 
     def summarize(page: bytes, number: int, which: KeysRead) -> Leaf | None:
         found, flags, lower, first = unpack(page)
         if found != number or flags != _LEAF or lower % 2:
             return None
-        listed = page[header : base + lower]
         if which == "none":
-            return len(listed) // 2, _ABOVE_ALL_KEYS, b""
-        last = last_node(listed, first)
-        if not 0 < last <= last_max:
+            return len(page[header : base + lower]) // 2, _ABOVE_ALL_KEYS, b""
+        offsets = memoryview(page)[header : base + lower].cast("H").tolist()
+        if not offsets or min(offsets) != first or max(offsets) > last_max:
             return None
-        keys = []
-        for offset in memoryview(listed).cast("H") if which == "all" else (first, last):
-            at = key_start + offset
-            keys.append(page[at : at + unpack_size(page, at - 2)[0]])
-        keys.sort()
-        return len(listed) // 2, keys[0], keys[-1]
+        body, sizes = page[key_start:], memoryview(page)[key_start - 2 :].cast("H")
+        selected = offsets if which == "all" else offsets[:: len(offsets) - 1 or 1]
+        keys = [body[at : at + sizes[at >> 1]] for at in selected]
+        return (len(offsets), keys[0], keys[-1]) if all(map(lt, keys, keys[1:])) else None
 
     return summarize
 

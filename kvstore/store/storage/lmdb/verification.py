@@ -31,7 +31,7 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
 )
 from kvstore.store.storage.layout import STORE_NAME
-from kvstore.store.storage.lmdb.pages import KeysRead, Leaf, PageVerifier, Read, leaf_summarizer
+from kvstore.store.storage.lmdb.pages import Leaf, PageVerifier, Read, leaf_summarizer
 from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.subprocesses import enter_background, run_module
 
@@ -42,8 +42,6 @@ _START, _ALL = "start", "all"
 _READ_PAGES: Final = 30
 _START_PAGES: Final = 1_000
 """The number of changed pages that a start verifies completely, in up to half a second."""
-_EVERY_KEY_BYTES: Final = 128 * 1024**2
-"""Up to this size, a start has the time to read every key of the changed pages."""
 _SUMS_SUFFIX: Final = ".sum"
 """A CRC for each page. A wrong or outdated one only makes a check slower."""
 _early_checks: Final[dict[tuple[int, ...], Future[bool | None]]] = {}
@@ -184,7 +182,6 @@ def _read_pages(
     leaves: list[Leaf | None] = []
     with closing(OsDisk().open(path)) as file:
         summarize = leaf_summarizer(file.read_at(0, size))
-        keys: KeysRead = "all" if file.size() <= _EVERY_KEY_BYTES else "ends"
         for offset in range(0, file.size(), _READ_PAGES * size):
             data = file.read_at(offset, _READ_PAGES * size)
             # A truncated page is omitted.
@@ -200,7 +197,7 @@ def _read_pages(
             if changed > max_changed and before:  # The keys of unchanged leaves are needed too.
                 return _read_pages(path, array("I"), max_changed)
             leaves += [
-                summarize(page, number, "none" if is_same else keys)
+                summarize(page, number, "none" if is_same else "all")
                 if is_same or max_changed < sys.maxsize
                 else None
                 for number, page, is_same in zip(count(len(leaves)), pages, same)

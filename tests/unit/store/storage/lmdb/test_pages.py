@@ -265,18 +265,16 @@ def filled(directory: Path, engine: int) -> Path:
 @pytest.mark.patches
 @ENGINES
 @pytest.mark.parametrize(
-    ("start", "end", "is_large"),
-    [(0, PAGE, True), (3072, PAGE, True), (0, 3072, True), (1024, 2048, False)],
+    ("start", "end"),
+    [(0, PAGE), (3072, PAGE), (0, 3072), (1024, 2048)],
     ids=["lost write", "old end", "old start", "old sectors"],
 )
 def test_a_quick_start_finds_records_of_an_earlier_use_of_a_page(
-    tmp_path: Path, engine: int, start: int, end: int, is_large: bool, monkeypatch
+    tmp_path: Path, engine: int, start: int, end: int, monkeypatch
 ) -> None:
     """Their checksums are valid, so a read would report the lost keys as absent."""
     monkeypatch.setattr(verification, "_IN_THREAD_BYTES", 0)
     monkeypatch.setattr(verification, "_START_PAGES", 0)
-    if is_large:
-        monkeypatch.setattr(verification, "_EVERY_KEY_BYTES", 0)
     path = filled(tmp_path, engine)
     assert not verify_for_start(path, TABLES)
     intact = path.read_bytes()
@@ -286,6 +284,24 @@ def test_a_quick_start_finds_records_of_an_earlier_use_of_a_page(
         path.write_bytes(intact[: at + start] + old[start:end] + intact[at + end :])
         with pytest.raises(StoreCorruptError):
             verify_for_start(path, TABLES)
+
+
+@pytest.mark.patches
+@ENGINES
+@pytest.mark.parametrize("stale", [b"000100", b"000298"], ids=["another leaf", "the same leaf"])
+def test_a_quick_start_finds_a_stale_record_inside_a_leaf_of_a_large_store(
+    tmp_path: Path, engine: int, stale: bytes, monkeypatch
+) -> None:
+    monkeypatch.setattr(verification, "_START_PAGES", 0)
+    path = filled(tmp_path, engine)
+    intact = path.read_bytes()
+    at, other = (intact.index(key + bytes(240)) for key in (b"000295", stale))
+    assert at // PAGE == intact.index(b"000298" + bytes(240)) // PAGE
+    os.truncate(path, 129 << 20)
+    assert verification._check_for_start(path, NAMES) is False
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), intact[other : other + 250], at)
+    assert verification._check_for_start(path, NAMES) is None
 
 
 @pytest.mark.patches
