@@ -83,6 +83,7 @@ class MemberFiles:
         self.snapshot_dir = layout.snap
         """The directory of local and received snapshot files."""
         self._next_store = layout.store.with_name("next.mdb")
+        self._aside = layout.store.with_name(f"{layout.store.name}.aside")
         self._lock = lock
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
@@ -496,16 +497,31 @@ class MemberFiles:
             return True
         return False
 
-    def trim_damaged(self) -> None:
+    def free_space_for_rebuild(self, file: SnapshotFile) -> None:
+        """Removes corrupt files if a rebuild needs their space, but only for an intact snapshot.
+
+        No repair may be in progress. Raises StorageError.
+        """
+        # Replaying the log can grow the store to its former size.
+        needed = max(map(self._size_of, (file.path, self._aside))) + self._config.wal_segment_bytes
+        if self.disk.free_bytes(self._layout.db) < needed:
+            self.verify_snapshot(file)
+            self.trim_damaged(max_bytes=0)
+
+    def _size_of(self, path: Path) -> int:
+        with suppress(FileNotFoundError), closing(self.disk.open(path)) as file:
+            return file.size()
+        return 0
+
+    def trim_damaged(self, max_bytes: int = sys.maxsize) -> None:
         """Removes the corrupt files that exceed the size limit. No repair may be in progress."""
-        paths = [self._layout.store.with_name(f"{self._layout.store.name}.aside")]
+        paths = [self._aside]
         for directory in (self.snapshot_dir, self.log_dir):
             names = self.disk.list(directory)
             paths += (directory / name for name in names if name.endswith(DAMAGED_SUFFIX))
-        left_bytes = min(DAMAGED_BYTES_MAX, self.free_bytes() // 4)
+        left_bytes = min(max_bytes, DAMAGED_BYTES_MAX, self.free_bytes() // 4)
         for path in filter(self.disk.exists, reversed(paths)):
-            with closing(self.disk.open(path)) as file:
-                left_bytes -= file.size()
+            left_bytes -= self._size_of(path)
             if left_bytes < 0:
                 self.disk.unlink(path)
 

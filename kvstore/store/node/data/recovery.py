@@ -136,9 +136,10 @@ def _open(
         wal.close()
         # Recovering from a snapshot needs more of the WAL than recovering from the store.
         wal, recovered = files.open_log(keep_after=keep_after, applied=applied)
+    repair_term = wal.repair_term if recovered.last[1] < wal.repair_term else 0
     try:
         if machine is None:
-            machine = _rebuild(files, snapshots, recovered)
+            machine = _rebuild(files, snapshots, recovered, is_repairing=repair_term > 0)
             disk_point("recovery.rebuilt", files.log_dir)
         _cover_lost_segments(files, wal, recovered.unloaded.floor[0])
         _apply_forced_changes(machine, wal, recovered)
@@ -154,7 +155,7 @@ def _open(
         [],
         recovered.unloaded,
         files.votes_from_term(),
-        wal.repair_term if recovered.last[1] < wal.repair_term else 0,
+        repair_term,
     )
     return wal, start, machine
 
@@ -234,7 +235,11 @@ def _continues_from(index: int, term: int, recovered: RecoveredLog) -> bool:
 
 
 def _rebuild(
-    files: MemberFiles, snapshots: list[SnapshotFile], recovered: RecoveredLog
+    files: MemberFiles,
+    snapshots: list[SnapshotFile],
+    recovered: RecoveredLog,
+    *,
+    is_repairing: bool,
 ) -> StateMachine:
     """Rebuilds the store from the newest intact snapshot that the WAL continues from."""
     files.close_store()
@@ -243,6 +248,8 @@ def _rebuild(
         if not _continues_from(snapshot.index, snapshot.term, recovered):
             continue
         try:
+            if not is_repairing:
+                files.free_space_for_rebuild(snapshot)
             store = files.rebuild_store(snapshot.index, snapshot.term)
         except StorageError as error:
             if files.set_aside_if_corrupt(snapshot, error):

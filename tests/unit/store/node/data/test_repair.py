@@ -502,3 +502,46 @@ async def test_corrupt_files_and_the_list_of_repairs_are_limited(tmp_path, monke
             directory.repairs.record("snapshot", number)
         await until_async(lambda: len(files(node, "snap/*.damaged")) == 2)
         assert [each.reason for each in directory.repairs.recent] == ["3", "4"]
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("is_full", "corrupt", "is_kept"),
+    [
+        (True, None, False),
+        (False, None, True),
+        (True, lambda node: flip(files(node, "snap/*.kvs")[-1], b"applied"), True),
+        (True, delete_log, True),
+    ],
+    ids=["full", "not full", "corrupt snapshot", "repair from peers"],
+)
+@on_loop
+async def test_a_rebuild_takes_the_space_of_the_discarded_store(
+    tmp_path: Path, is_full: bool, corrupt, is_kept: bool, monkeypatch
+) -> None:
+    """The store stays if it may have the only copy of an entry."""
+
+    def extract_store(self: MemberFiles, *arguments) -> None:
+        kept.append(aside.exists())
+        extract(self, *arguments)
+
+    async with running(tmp_path, *NAMES) as nodes:
+        await write(await nodes.leader())
+        *peers, node = nodes.by_name.values()
+        for each in (*peers, node):
+            await crash(each)
+        files(node, "db/store.mark")[0].unlink()
+        aside, kept = node.config.data_dir / "member/db/store.mdb.aside", []
+        if corrupt:
+            corrupt(node)
+        extract = MemberFiles.extract_store
+        with monkeypatch.context() as patch:
+            patch.setattr(MemberFiles, "extract_store", extract_store)
+            patch.setattr(
+                OsDisk, "free_bytes", lambda *_: 0 if is_full and aside.exists() else 2**40
+            )
+            await restart(nodes, node)
+        assert all([*kept, aside.exists()]) if is_kept else kept == [False]
+        for each in peers:
+            await restart(nodes, each)
+        assert await count(await nodes.leader()) == WRITES
