@@ -276,11 +276,13 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
 def salvage(file: str, data_dir: str, wal_dir: str, **_options: Any) -> None:
     """Save a backup of what is intact in the files of a stopped, corrupt member.
 
-    The member's files are not changed. If acknowledged writes may be missing, the command still
-    saves the backup, reports them and exits with status 1.
+    FILE must not exist, and the member's files are not changed. If acknowledged writes may be
+    missing, the command still saves the backup, reports them and exits with status 1.
     """
     from kvstore.server import backups
 
+    if file == "-":
+        raise bad_args("cannot salvage to standard output; specify a file")
     target = _target(file)
     try:
         result = backups.salvage(Path(data_dir), Path(wal_dir) if wal_dir else None, target)

@@ -8,6 +8,7 @@ may have had an unknown outcome.
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -52,8 +53,16 @@ class Salvaged(NamedTuple):
 
 
 def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
-    """Creates the backup `target`. Raises StorageError or OSError."""
+    """Creates the backup `target`, which must not exist. Raises StorageError or OSError."""
     layout, disk = Layout(data_dir, wal_dir), OsDisk()
+    if os.path.lexists(target):
+        raise StorageError(f"cannot save the backup: {target} exists; specify a new file")
+    own = (layout.member, layout.db, layout.snap, layout.wal)
+    if target.parent.resolve() in map(Path.resolve, own):
+        raise StorageError(
+            f"cannot save the backup: {target} is among the member's files; specify another "
+            "directory"
+        )
     if holder := DirectoryLock.holder(layout.lock_file):
         raise DirectoryLockedError(data_dir, holder)
     skipped: list[str] = []
@@ -81,6 +90,7 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
             for start in range(0, len(entries), 1000):
                 apply_entries(machine, entries[start : start + 1000])
             _write_backup(store, backup)
+        target.touch(exist_ok=False)  # Another process may have created it meanwhile.
         backup.replace(target)
     disk.sync_dir(target.parent)
     missing = _describe_missing(machine.applied_index, known, end)

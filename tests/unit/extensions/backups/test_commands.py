@@ -105,6 +105,7 @@ def test_mistakes_are_explained() -> None:
         f"status db {KEYS}": "not an encrypted backup",
         f"status empty/{encrypted.name}": "backup not found",
         "status d --latest --encryption-key-file=missing": "file missing does not exist",
+        "salvage --data-dir=d -": "cannot salvage to standard output",
         "list missing": "not an existing directory",
         f"save file.db {KEYS}": "require a destination",
     }.items():

@@ -545,3 +545,21 @@ async def test_a_rebuild_takes_the_space_of_the_discarded_store(
         for each in peers:
             await restart(nodes, each)
         assert await count(await nodes.leader()) == WRITES
+
+
+@pytest.mark.parametrize(
+    "target", ["backup", "a/member/db/store.mdb", "a/member/wal/new.wal", "link/new.kvs"]
+)
+@on_loop
+async def test_salvage_overwrites_nothing(tmp_path: Path, target: str) -> None:
+    def contents() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+
+    async with running(tmp_path, "a"):
+        pass
+    (tmp_path / "backup").write_text("of another member")
+    (tmp_path / "link").symlink_to("a/member/snap")
+    before = contents()
+    with pytest.raises(StorageError, match="cannot save the backup"):
+        salvage(tmp_path / "a", None, tmp_path / target)
+    assert contents() == before
