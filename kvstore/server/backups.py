@@ -7,6 +7,7 @@ from kvstore.store.node.data.restore import (
     SnapshotStatus,
     TargetError,
     read_prefix,
+    read_versions,
     restore,
     snapshot_status,
 )
@@ -23,6 +24,7 @@ __all__ = (
     "Target",
     "TargetError",
     "read_prefix",
+    "read_versions",
     "restore",
     "salvage",
     "snapshot_status",

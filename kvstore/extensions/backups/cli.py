@@ -228,8 +228,36 @@ class BackupSource(BackupFile):
     def candidates(self, target: Target | None) -> Sequence[Candidate]:
         if target is None or not self.is_destination or self.latest:
             return [("", self.open())]
-        covering = _candidates(self.backups(), target)
+        backups = self.backups()
+        covering = _candidates(backups, target)
+        if target.revision and covering[0] != backups[-1]:
+            self._require_one_history(covering[0], backups[-1], target.revision)
         return [(f"backup {each.name}: ", self.open(each)) for each in covering]
+
+    def _require_one_history(self, chosen: Manifest, latest: Manifest, revision: int) -> None:
+        """Raises CliError unless both backups have the same keys at a revision.
+
+        A cluster that is recreated or forced to start reuses revisions, and may keep its ID and
+        lineage. Manual backups have no lineage at all.
+        """
+        from kvstore.server.backups import RestoreError, read_versions
+
+        def versions(manifest: Manifest) -> set[int]:
+            with termination_interrupts(), self.destination().open(manifest) as stream:
+                return read_versions(stream, revision)
+
+        try:
+            old, new = versions(chosen), versions(latest)
+            if new == old or (latest.compacted_revision > revision and new < old):
+                return
+            reason = "they differ, so the cluster may have been recreated or lost writes"
+        except (BackupError, RestoreError) as error:
+            reason = str(error)
+        raise CliError(
+            f"cannot confirm that {chosen.name} and the latest backup, {latest.name}, agree on "
+            f"revision {revision}: {reason}; name the backup to use, as in "
+            f"{self.location.rstrip('/')}/NAME"
+        )
 
     @property
     def is_destination(self) -> bool:

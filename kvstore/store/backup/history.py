@@ -131,11 +131,25 @@ def keys_at(
         kv = decode_record(value, path)
         if not kv.key or not kv.key.startswith(prefix):
             continue
-        if stored[buckets.LONGEST_REVISION - len(TOMBSTONE_MARK) :] == TOMBSTONE_MARK:
+        if _is_tombstone(stored):
             keys.pop(kv.key, None)
         else:
             keys[kv.key] = kv
     return keys
+
+
+def versions_at(file: BoltFile, path: Path, revision: int) -> set[int]:
+    """Like `keys_at`, but returns only a hash of each key's version, to save memory."""
+    versions: dict[int, int] = {}
+    for stored, value in records_up_to(file, revision):
+        kv = decode_record(value, path)
+        is_live = kv.key and not _is_tombstone(stored)
+        versions[hash(kv.key)] = hash((kv.key, kv.mod_revision, kv.value)) if is_live else 0
+    return set(versions.values()) - {0}
+
+
+def _is_tombstone(stored: bytes) -> bool:
+    return stored[buckets.LONGEST_REVISION - len(TOMBSTONE_MARK) :] == TOMBSTONE_MARK
 
 
 def _main_revision(stored: bytes) -> int:

@@ -83,6 +83,33 @@ def test_the_backup_of_a_cluster_that_was_recreated_empty_is_not_the_latest() ->
     assert not Path("r").exists()
 
 
+@pytest.mark.parametrize("lineage", ["", "x"])
+@pytest.mark.parametrize(
+    ("latest", "agrees"),
+    [
+        ({"puts": 6}, True),
+        ({"puts": 6, "compact": 6}, True),
+        ({"puts": 3, "value_bytes": 9}, False),
+        ({"puts": 6, "value_bytes": 9, "compact": 6}, False),
+        ({"puts": 0}, False),
+    ],
+)
+def test_a_revision_is_not_restored_from_an_abandoned_history(latest, agrees, lineage) -> None:
+    first = store(4, lineage=lineage)
+    file = write_snapshot(Path("db"), **latest)
+    last = open_destination("d").store(file, cluster_id=0xA, time=NOON + 1, lineage=lineage)
+    output = snapshot("restore d --to-revision=3 --data-dir=r", fails=not agrees)
+    assert (f"Using backup {first.name}" if agrees else f"{last.name}, agree on") in output
+    assert Path("r").exists() == agrees
+
+
+def test_a_backup_must_be_named_if_the_latest_cannot_confirm_its_history() -> None:
+    first = store(4)
+    Path("d", store(5, 1).file_name).write_bytes(b"corrupt")
+    assert "name the backup" in snapshot("restore d --to-revision=3 --data-dir=r", fails=True)
+    snapshot(f"restore d/{first.name} --to-revision=3 --data-dir=r")
+
+
 def test_a_fast_clock_does_not_hide_the_backups_of_a_restored_cluster() -> None:
     store(2, 86400, lineage="x")
     restored = store(3, cluster_id=0xB, lineage="x")
