@@ -26,7 +26,7 @@ from kvstore.store.storage.lmdb.engine import check_engine, engine_name
 from kvstore.store.storage.lmdb.pages import PageVerifier
 from kvstore.store.storage.lmdb.verification import open_image
 from kvstore.store.storage.page_cache import cache_id
-from kvstore.store.storage.snapshot import snapshots, verify
+from kvstore.store.storage.snapshot import describe_foreign, snapshots, verify
 from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.wal.scan import scan_log
 
@@ -132,6 +132,9 @@ class _Check:
                 return
             self._report(str(directory), str(error))
             return
+
+        if problem := describe_foreign(self._disk, self._layout.snap, scan.identity.cluster_id):
+            self._report(str(directory), problem)
 
         # Conditions that startup repairs automatically are notes, not problems.
         first, last = scan.segments[0].header.first_index, scan.last[0]

@@ -18,7 +18,7 @@ import re
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
@@ -297,6 +297,19 @@ def read_header(disk: Disk, path: Path) -> SnapshotHeader:
     """Returns a snapshot's header without verifying the rest of the file."""
     with closing(disk.open(path)) as file:
         return _header(path, next(_read_frames(file, path)))
+
+
+def describe_foreign(disk: Disk, directory: Path, cluster_id: int) -> str:
+    """Returns an error message if a snapshot is of another cluster than the log, or else ""."""
+    for path in snapshots(disk, directory):
+        with suppress(StorageError):
+            if (owner := read_header(disk, path).cluster_id) != cluster_id:
+                return (
+                    f"the log belongs to cluster {cluster_id:x}, but {path} to cluster {owner:x}; "
+                    "check --wal-dir, --data-dir and the mounts. A restored member needs the log "
+                    "that `snapshot restore` created."
+                )
+    return ""
 
 
 def quick_check(disk: Disk, path: Path) -> None:

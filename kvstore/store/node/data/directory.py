@@ -20,6 +20,7 @@ from typing import NamedTuple
 from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
+from kvstore.store.node.errors import ForeignDataDirError
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.leases.deadlines import minimum_ttl_s
 from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX
@@ -458,6 +459,11 @@ class MemberFiles:
     def snapshots(self) -> list[SnapshotFile]:
         """Returns all snapshot files, newest first, without verifying them."""
         return [_snapshot_file(path) for path in snapshot.snapshots(self.disk, self.snapshot_dir)]
+
+    def reject_foreign_snapshots(self, cluster_id: int) -> None:
+        """Raises ForeignDataDirError if a snapshot is not of the log's cluster."""
+        if problem := snapshot.describe_foreign(self.disk, self.snapshot_dir, cluster_id):
+            raise ForeignDataDirError(problem)
 
     def check_snapshot_headers(self) -> None:
         """Sets truncated or invalid snapshot files aside, without reading them in full."""

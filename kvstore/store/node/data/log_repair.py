@@ -35,7 +35,6 @@ affects only liveness.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -47,7 +46,6 @@ from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.errors import REPLACE, DiskError, StorageError
 from kvstore.store.storage.limits import RECORD_BYTES_MAX
-from kvstore.store.storage.snapshot import read_header
 from kvstore.store.storage.wal.remains import (
     find_end,
     highest_term,
@@ -134,18 +132,12 @@ def _set_aside(files: MemberFiles, segments: list[Path]) -> None:
 
 def _reject_foreign_files(files: MemberFiles, segments: list[Path], witness: Witness) -> None:
     """Raises ForeignDataDirError if the files do not belong together, as after a wrong mount."""
-    headers = list(readable_headers(files.disk, segments))
-    clusters = {header.cluster_id for header in headers}
-    for snapshot in files.snapshots():
-        with suppress(StorageError):
-            clusters.add(read_header(files.disk, snapshot.path).cluster_id)
-    if clusters - {witness.cluster_id} or {each.member_id for each in headers} - {
-        witness.member_id
-    }:
+    files.reject_foreign_snapshots(witness.cluster_id)
+    owners = {(each.cluster_id, each.member_id) for each in readable_headers(files.disk, segments)}
+    if owners - {(witness.cluster_id, witness.member_id)}:
         raise ForeignDataDirError(
-            f"{files.snapshot_dir} or {files.log_dir} contains files of another member than "
-            f"{witness.member_id:x} of cluster {witness.cluster_id:x}. Check --data-dir, --wal-dir "
-            "and the mounts."
+            f"{files.log_dir} contains files of another member than {witness.member_id:x} of "
+            f"cluster {witness.cluster_id:x}. Check --wal-dir and the mounts."
         )
 
 

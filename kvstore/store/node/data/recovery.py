@@ -138,6 +138,7 @@ def _open(
         wal, recovered = files.open_log(keep_after=keep_after, applied=applied)
     repair_term = wal.repair_term if recovered.last[1] < wal.repair_term else 0
     try:
+        files.reject_foreign_snapshots(wal.identity.cluster_id)
         if machine is None:
             machine = _rebuild(files, snapshots, recovered, is_repairing=repair_term > 0)
             disk_point("recovery.rebuilt", files.log_dir)

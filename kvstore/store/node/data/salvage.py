@@ -12,7 +12,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -67,8 +67,8 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
         raise DirectoryLockedError(data_dir, holder)
     skipped: list[str] = []
     witness = read_witness(disk, layout.wal)
-    if witness:
-        _require_one_cluster(layout, witness.cluster_id)
+    if witness and (problem := snapshot.describe_foreign(disk, layout.snap, witness.cluster_id)):
+        raise StorageError(problem)
     end = witness and find_end(disk, layout.wal, witness)
     known = end or witness
     with tempfile.TemporaryDirectory(prefix=".kvstore-", dir=target.parent) as scratch:
@@ -96,19 +96,6 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
     missing = _describe_missing(machine.applied_index, known, end)
     last = machine.applied_term, machine.applied_index
     return Salvaged(source, len(entries), machine.revision, last, missing, skipped)
-
-
-def _require_one_cluster(layout: Layout, cluster_id: int) -> None:
-    """Raises StorageError if a snapshot is of another cluster than the log."""
-    for path in snapshot.snapshots(OsDisk(), layout.snap):
-        owner = cluster_id
-        with suppress(StorageError):
-            owner = snapshot.read_header(OsDisk(), path).cluster_id
-        if owner != cluster_id:
-            raise StorageError(
-                f"the log in {layout.wal} belongs to cluster {cluster_id:x}, but {path} to cluster "
-                f"{owner:x}; check --wal-dir"
-            )
 
 
 def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[Path]:

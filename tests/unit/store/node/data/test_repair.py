@@ -22,6 +22,7 @@ from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError,
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.limits import HEALTHY_CONNECTION_S, SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
 from kvstore.store.node.node import Node
+from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     CopyCanceledError,
@@ -438,12 +439,19 @@ async def test_a_start_covers_lost_segments_that_the_store_has_applied(tmp_path:
 
 
 @on_loop
-async def test_salvage_rejects_the_log_of_another_cluster(tmp_path: Path) -> None:
+async def test_the_log_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     for name in "ab":
         async with running(tmp_path, name):
             pass
     with pytest.raises(StorageError, match="check --wal-dir"):
         salvage(tmp_path / "a", tmp_path / "b/member/wal", tmp_path / "backup")
+    (problem,) = check_data_dir(tmp_path / "a", wal_dir=tmp_path / "b/member/wal").problems
+    assert "check --wal-dir" in problem.message
+    async with running(tmp_path) as nodes:
+        with pytest.raises(ForeignDataDirError, match="check --wal-dir"):
+            await nodes.start(
+                "b", nodes.urls("b"), data_dir=tmp_path / "a", wal_dir=tmp_path / "b/member/wal"
+            )
 
 
 @pytest.mark.parametrize(("names", "unreadable"), [("abc", ".wal"), ("a", ".mdb .kvs")])
