@@ -41,7 +41,6 @@ from kvstore.store.storage.wal.format import (
     HEADER_BYTES,
     RECORD,
     RECORD_OVERHEAD_BYTES,
-    ZERO_SECTOR,
     BatchHead,
     RecordKind,
     SegmentHeader,
@@ -327,7 +326,8 @@ class SegmentReader:
         while position < size:
             head = read_head(data, position, seed)
             if head is None:
-                if data[position : position + SECTOR_BYTES] != ZERO_SECTOR:
+                # One altered byte does not make an unwritten sector a batch.
+                if data.count(0, position, position + SECTOR_BYTES) < SECTOR_BYTES - 1:
                     self.stop = "invalid batch header"
                 break
             end = position + HEAD.size + head.length
