@@ -13,6 +13,7 @@ settings.
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -244,6 +245,16 @@ def _log_warnings(backup: Path) -> tuple[str, ...]:
     return (_NO_LOG,) if is_copy else ()
 
 
+def _owner_warnings(directories: Sequence[Path]) -> tuple[str, ...]:
+    """Returns a warning for each directory that seems to be meant for another user's member."""
+    return tuple(
+        f"the files in {each} belong to you, but it or its parent belongs to another user; if the "
+        f"member runs as that user, run `chown -R USER: {each}`"
+        for each in directories
+        if {each.stat().st_uid, each.parent.stat().st_uid} - {0, os.geteuid()}
+    )
+
+
 def restore(
     backup: Path | IO[bytes],
     *,
@@ -300,7 +311,9 @@ def restore(
                         users=users,
                         target=target,
                     )
-                    restored = replace(restored, warnings=_log_warnings(path))
+                    restored = replace(
+                        restored, warnings=_log_warnings(path) + _owner_warnings(directories)
+                    )
             undo.pop_all()
     except (StartupError, StorageError) as error:
         raise RestoreError(str(error)) from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -62,6 +63,17 @@ def test_every_way_to_name_a_backup_restores_the_same_cluster() -> None:
     outputs = [snapshot(f"restore {each} --data-dir=r{n}") for n, each in enumerate(sources)]
     assert all("Restored revision 3" in output for output in outputs)
     assert len({output.split("new cluster ")[1].split()[0] for output in outputs}) == 1
+
+
+def test_a_restore_into_the_directory_of_another_user_warns(monkeypatch) -> None:
+    store(2)
+    Path("volume").mkdir()
+    assert "chown" not in snapshot("restore db --data-dir=volume/own")
+    if os.geteuid() == 0:
+        os.chown("volume", 65534, -1)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert "chown -R USER: volume/data" in snapshot("restore db --data-dir=volume/data")
 
 
 def test_an_unencrypted_backup_is_an_ordinary_compressed_snapshot() -> None:
