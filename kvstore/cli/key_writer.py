@@ -143,15 +143,23 @@ def _commit(cluster: client.Client, pending: PendingWrites) -> bool:
         txn.when(current < revision + 1 if prefix else current == revision)
     for key, kv in pending.writes.items():
         txn.then(client.Delete(key) if kv is None else client.Put(key, kv.value, lease=kv.lease))
-    succeeded = False
+    unused: Iterable[int] = pending.grants
     try:
         for lease, ttl_s in pending.grants.items():
             cluster.lease_grant(ttl_s, lease_id=lease)
-        return (succeeded := txn.commit().succeeded)
+        # While the transaction may still be applied, a revocation could delete its keys.
+        unused = ()
+        succeeded = txn.commit().succeeded
+        unused = pending.released if succeeded else pending.grants
+        return succeeded
+    except client.KvError as error:
+        if error.outcome is not client.Outcome.UNKNOWN:
+            unused = pending.grants
+        raise
     finally:
         # An instance's lease can last for a month. After an error, it still expires eventually.
         with suppress(client.KvError):
-            for lease in pending.released if succeeded else pending.grants:
+            for lease in unused:
                 if not cluster.lease_time_to_live(lease, keys=True).keys:
                     cluster.lease_revoke(lease)
 

@@ -7,15 +7,16 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
 
-from kvstore.cli import prefix_restore
+from kvstore.cli import key_writer, prefix_restore
 from kvstore.cli.main import cli
 from kvstore.cli.owned_keys import OwnedKeys
 from kvstore.cli.prefix_restore import Action, PrefixOptions, Selection, apply, compare
-from kvstore.client import Client
+from kvstore.client import Client, KvError, Outcome
 from kvstore.extensions.backups.cli import BackupSource
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup.time_marks import format_time
@@ -128,6 +129,26 @@ def test_interrupted_restore_resumes(client: Client, monkeypatch: pytest.MonkeyP
     assert len(remaining) == 100 - 32  # the batch was halved to fit --max-txn-ops
     assert {each.action for each in apply(client, remaining)} == {Action.CREATE}
     assert values(client, "r/") == {key: kv.value for key, kv in saved.items()}
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("error", "is_revoked"),
+    [
+        (KeyboardInterrupt(), False),
+        (KvError("timed out", outcome=Outcome.UNKNOWN), False),
+        (KvError("rejected"), True),
+    ],
+)
+def test_a_lease_stays_while_its_write_may_be_applied(
+    client: Client, error: BaseException, is_revoked: bool, monkeypatch
+) -> None:
+    pending = key_writer.pending_writes(client, ())
+    pending.write(b"leased", b"", lease := pending.grant(600))
+    monkeypatch.setattr(type(client.txn()), "commit", Mock(side_effect=error))
+    with pytest.raises(type(error)):
+        key_writer._commit(client, pending)
+    assert (client.lease_time_to_live(lease).ttl_s < 0) == is_revoked
 
 
 def test_oversized_values_do_not_block_other_keys(client: Client) -> None:
