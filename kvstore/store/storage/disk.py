@@ -367,7 +367,7 @@ class OsDisk:
 
     def free_bytes(self, path: Path) -> int:
         with _as_disk_error("querying free space", path):
-            stats = os.statvfs(path)
+            stats = os.statvfs(path if path.exists() else path.parent)
         return stats.f_bavail * stats.f_frsize
 
 

@@ -579,6 +579,7 @@ async def test_only_member_ignores_one_altered_byte_after_its_log(tmp_path, garb
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         await write(node)
+        await asyncio.sleep(0.2)  # The witness reaches the end of the log.
         await lose_power(node)
         nodes.by_name.clear()
         path = files(node, "wal/*.wal")[-1]
@@ -590,3 +591,13 @@ async def test_only_member_ignores_one_altered_byte_after_its_log(tmp_path, garb
         else:
             with pytest.raises(DataDirUnusableError, match="snapshot salvage"):
                 await restart(nodes, node)
+
+
+@on_loop
+async def test_running_member_recreates_its_snapshot_directory(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        shutil.rmtree(files(node, "snap")[0])
+        await runtime_of(node).snapshots.make()
+        assert files(node, "snap/*.kvs")
