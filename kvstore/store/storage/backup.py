@@ -67,11 +67,9 @@ def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[i
         elif check_hash:
             reason = "the trailing SHA-256 is missing, so the backup is incomplete"
             raise SnapshotCorruptError(backup, end, reason)
-        digest, position = hashlib.sha256(), 0
-        while position < end:
-            chunk = file.read_at(position, min(_CHUNK_BYTES, end - position))
-            digest.update(chunk)
-            position += len(chunk)
+        digest = hashlib.sha256()
+        for offset in range(0, end, _CHUNK_BYTES):
+            digest.update(file.read_at(offset, min(_CHUNK_BYTES, end - offset)))
         if wrapped and file.read_at(end, _HASH_BYTES) != digest.digest():
             raise SnapshotCorruptError(backup, end, "the SHA-256 does not match")
         return end, digest.digest()
@@ -79,14 +77,7 @@ def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[i
 
 def _copy(disk: Disk, source: Path, target: Path, length: int) -> None:
     disk.unlink(target)
-    reader, writer = disk.open(source), disk.create(target)
-    try:
-        position = 0
-        while position < length:
-            chunk = reader.read_at(position, min(_CHUNK_BYTES, length - position))
-            writer.write_at(position, chunk)
-            position += len(chunk)
+    with closing(disk.open(source)) as reader, closing(disk.create(target)) as writer:
+        for offset in range(0, length, _CHUNK_BYTES):
+            writer.write_at(offset, reader.read_at(offset, min(_CHUNK_BYTES, length - offset)))
         writer.datasync()
-    finally:
-        reader.close()
-        writer.close()

@@ -15,14 +15,13 @@ after each.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import mmap
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 from threading import Event
 from typing import Final, Protocol
@@ -126,6 +125,16 @@ def make_directory(disk: Disk, path: Path) -> None:
     for directory in reversed(missing):
         disk.make_dir(directory)
         disk.sync_dir(directory.parent)
+
+
+def replace_file(disk: Disk, path: Path, data: bytes, size_bytes: int = 0) -> None:
+    """Atomically writes a file, padded to `size_bytes`. Does not sync its directory."""
+    temp_path = path.with_name(path.name + ".tmp")
+    disk.unlink(temp_path)
+    with closing(disk.create(temp_path, size_bytes)) as file:
+        file.write_at(0, data)
+        file.datasync()
+    disk.rename(temp_path, path)
 
 
 class OsFile:
@@ -256,7 +265,7 @@ class ThrottledFile(OsFile):
 
         If the process exits first, the kernel frees the rest.
         """
-        with contextlib.closing(self):
+        with closing(self):
             for size in range(self.size() - THROTTLED_FREE_BYTES, 0, -THROTTLED_FREE_BYTES):
                 if self._canceled.is_set():
                     return
@@ -300,7 +309,7 @@ class OsDisk:
         except OSError as error:
             os.close(fd)
             # The partial file may hold the last free blocks, and the next start needs some.
-            with contextlib.suppress(OSError):
+            with suppress(OSError):
                 path.unlink()
             raise DiskError.of(f"reserving {size_bytes} bytes", path, error) from error
         return self._file(path, fd)
@@ -318,12 +327,9 @@ class OsDisk:
         return path.exists()
 
     def list(self, directory: Path) -> list[str]:
-        try:
+        with _as_disk_error("listing the directory", directory), suppress(FileNotFoundError):
             return sorted(os.listdir(directory))
-        except FileNotFoundError:
-            return []
-        except OSError as error:
-            raise DiskError.of("listing the directory", directory, error) from error
+        return []
 
     def make_dir(self, path: Path) -> None:
         with _as_disk_error("creating the directory", path):

@@ -25,7 +25,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 from enum import Enum
 from pathlib import Path
 from typing import Final
@@ -33,7 +33,7 @@ from typing import Final
 import google_crc32c
 import msgpack
 
-from kvstore.store.storage.disk import Disk, make_directory
+from kvstore.store.storage.disk import Disk, make_directory, replace_file
 from kvstore.store.storage.errors import DirectoryLockedError, DiskError, EtcdDirectoryError
 from kvstore.store.storage.fault_points import disk_point
 
@@ -157,16 +157,13 @@ class StoreMark:
 
     def read(self) -> StoreTrust:
         """Returns how the store was last closed. Read-only."""
-        try:
-            file = self._disk.open(self._path)
-        except FileNotFoundError:
-            return StoreTrust.UNMARKED
-        try:
+        data = b""
+        with (
+            suppress(FileNotFoundError),
+            closing(self._disk.open(self._path)) as file,
+            suppress(DiskError),
+        ):
             data = file.read_at(0, 4096)
-        except DiskError:
-            return StoreTrust.UNMARKED
-        finally:
-            file.close()
         if len(data) < 4 or google_crc32c.value(data[4:]) != int.from_bytes(data[:4], "big"):
             return StoreTrust.UNMARKED
         try:
@@ -190,12 +187,7 @@ class StoreMark:
     def _write(self, state: str) -> None:
         disk_point("store.before_mark", self._path)
         body: bytes = msgpack.packb([state, self._cache])
-        temp_path = self._path.with_name(self._path.name + ".tmp")
-        self._disk.unlink(temp_path)
-        with closing(self._disk.create(temp_path)) as file:
-            file.write_at(0, google_crc32c.value(body).to_bytes(4, "big") + body)
-            file.datasync()
-        self._disk.rename(temp_path, self._path)
+        replace_file(self._disk, self._path, google_crc32c.value(body).to_bytes(4, "big") + body)
         self._disk.sync_dir(self._path.parent)
         disk_point("store.after_mark", self._path)
 

@@ -12,7 +12,7 @@ import re
 import shutil
 import sys
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -313,19 +313,18 @@ class MemberFiles:
     def verify_store(self, stop: Callable[[], bool] | None = None, *, quick: bool = False) -> None:
         """Raises StoreCorruptError unless the store file is intact. See `Host.verify_content`."""
         # The transaction keeps an open store from reusing the pages that are being read.
-        txn = None if self._store is None else self._store.read()
-        try:
-            if quick:
-                self.is_verified = self._host.verify_for_start(
-                    self._layout.store, self._scan_log_early
-                )
-            else:
-                self._host.verify_content(self._layout.store, stop)
-        except FileNotFoundError:
-            raise StoreCorruptError(self._layout.store, "its directory", "it is missing") from None
-        finally:
-            if txn is not None:
-                txn.close()
+        with nullcontext() if self._store is None else closing(self._store.read()):
+            try:
+                if quick:
+                    self.is_verified = self._host.verify_for_start(
+                        self._layout.store, self._scan_log_early
+                    )
+                else:
+                    self._host.verify_content(self._layout.store, stop)
+            except FileNotFoundError:
+                raise StoreCorruptError(
+                    self._layout.store, "its directory", "it is missing"
+                ) from None
 
     def crashes(self) -> int:
         """Returns the number of crashes by a fatal signal since the last `forget_crashes`."""

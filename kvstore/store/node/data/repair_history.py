@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.store.storage.disk import Disk
+from kvstore.store.storage.disk import Disk, replace_file
 from kvstore.store.storage.errors import StorageError
 
 _LOG = logging.getLogger(__name__)
@@ -61,15 +61,9 @@ class RepairHistory:
         self.totals[kind] += 1
         repair = Repair(self._wall_s(), kind, str(reason)[:_REASON_CHARS_MAX])
         self.recent = [*self.recent, repair][-_RECENT_MAX:]
-        temp_path = self._path.with_name(self._path.name + ".tmp")
+        data = json.dumps({"totals": self.totals, "recent": self.recent}).encode()
         try:
-            self._disk.unlink(temp_path)
-            with closing(self._disk.create(temp_path)) as file:
-                file.write_at(
-                    0, json.dumps({"totals": self.totals, "recent": self.recent}).encode()
-                )
-                file.datasync()
-            self._disk.rename(temp_path, self._path)
+            replace_file(self._disk, self._path, data)
         except (OSError, StorageError) as error:
             _LOG.warning("cannot record a repair in %s: %s", self._path, error)
 

@@ -47,7 +47,7 @@ from kvstore.store.storage.backup import is_wrapped, unwrap, verify_hash
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
 from kvstore.store.storage.lmdb.store import LmdbStore
-from kvstore.store.storage.snapshot import FORMAT, extract_to, raw_chunks
+from kvstore.store.storage.snapshot import FORMAT, extract_to
 from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal.log import WalIdentity
 from raft.types import NO_NODE, HardState
@@ -57,7 +57,6 @@ _BUMP_MAX: Final = 2**62
 _REVISION_MAX: Final = 2**63 - 2**56
 """The highest restored revision. The backup may have been bumped before."""
 
-_CHUNK_BYTES: Final = 1 << 20
 _NO_HASH: Final = (
     "has no SHA-256 at its end. If it is the database file of a stopped etcd, add "
     "--skip-hash-check to `snapshot restore`. If it is a backup, it is incomplete; take another "
@@ -194,7 +193,10 @@ def _unpacked(backup: Path | IO[bytes], scratch: Path) -> Iterator[Path]:
     try:
         yield path
     except SnapshotCorruptError as error:
-        raise _unusable(name, error) from None
+        where = f" (byte {error.offset:,})" if error.offset else ""
+        raise RestoreError(
+            f"{name} cannot be used: {error.reason}{where}; take another backup"
+        ) from None
     except TargetError:
         raise
     except (RestoreError, StorageError) as error:
@@ -446,16 +448,10 @@ def _fill_from_snapshot(
     snapshot, header = unwrap(disk, backup, files.snapshot_dir, check_hash=check_hash)
     if target is not None:
         raise RestoreError(f"{backup} {_NO_HISTORY}")
-    content = hashlib.sha256()
-    for chunk in raw_chunks(disk, snapshot, _CHUNK_BYTES):
-        content.update(chunk)
+    with snapshot.open("rb") as file:
+        content = hashlib.file_digest(file, "sha256")
     store = files.rebuild_store(header.index, header.term)
     return _Imported(store, (header.index, header.term), content.digest())
-
-
-def _unusable(backup: str, error: SnapshotCorruptError) -> RestoreError:
-    where = f" (byte {error.offset:,})" if error.offset else ""
-    return RestoreError(f"{backup} cannot be used: {error.reason}{where}; take another backup")
 
 
 def _state_digest(

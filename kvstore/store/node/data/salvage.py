@@ -16,6 +16,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from kvstore.base.atomic_files import create_new, sync_file
 from kvstore.store.backup.bbolt_writer import BoltWriter
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.node.data.directory import DAMAGED_SUFFIX, apply_entries
@@ -119,14 +120,13 @@ def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[P
 
 
 def _write_backup(store: LmdbStore, path: Path) -> None:
-    digest, position = hashlib.sha256(), 0
-    with closing(store.read()) as txn, closing(OsDisk().create(path)) as file:
-        for chunk in BoltWriter(exported_buckets(txn, b"")).chunks():
+    digest = hashlib.sha256()
+    with closing(store.read()) as txn, create_new(path, 0o600) as file:
+        for chunk in BoltWriter(exported_buckets(txn)).chunks():
             digest.update(chunk)
-            file.write_at(position, chunk)
-            position += len(chunk)
-        file.write_at(position, digest.digest())
-        file.datasync()
+            file.write(chunk)
+        file.write(digest.digest())
+        sync_file(file)
 
 
 def _describe_missing(index: int, known: Witness | None, end: Witness | None) -> str:

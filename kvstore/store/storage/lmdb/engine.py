@@ -10,6 +10,7 @@ unchanged.
 from __future__ import annotations
 
 import struct
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -99,23 +100,18 @@ def _format(disk: Disk, path: Path) -> int:
     leaves the decision to LMDB.
     """
     try:
-        file = disk.open(path)
-    except FileNotFoundError:
-        return 0
-    try:
-        head = file.read_at(0, _HEAD_BYTES)
-        for offset in _MAGIC_OFFSETS:
-            if head[offset : offset + 4] == _MAGIC:
-                at = offset + _PAGE_BYTES_AFTER_MAGIC
-                page_bytes = int.from_bytes(head[at : at + 4], "little")
-                if page_bytes > _PAGE_BYTES_MAX:
-                    return 0
-                second = file.read_at(page_bytes + offset, 8)
-                same = second == head[offset : offset + 8]
-                return struct.unpack("=I", second[4:])[0] if same else 0
+        with suppress(FileNotFoundError), closing(disk.open(path)) as file:
+            head = file.read_at(0, _HEAD_BYTES)
+            for offset in _MAGIC_OFFSETS:
+                if head[offset : offset + 4] == _MAGIC:
+                    at = offset + _PAGE_BYTES_AFTER_MAGIC
+                    page_bytes = int.from_bytes(head[at : at + 4], "little")
+                    if page_bytes > _PAGE_BYTES_MAX:
+                        return 0
+                    second = file.read_at(page_bytes + offset, 8)
+                    same = second == head[offset : offset + 8]
+                    return struct.unpack("=I", second[4:])[0] if same else 0
     except DiskError as error:
         if not error.is_unreadable:
             raise
-    finally:
-        file.close()
     return 0

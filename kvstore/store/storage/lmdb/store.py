@@ -20,6 +20,7 @@ from typing import Any, Final, NoReturn
 import lmdb
 
 from kvstore.base.atomic_files import create_new
+from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     CopyCanceledError,
     StorageError,
@@ -260,7 +261,8 @@ class LmdbStore:
                 contextlib.ExitStack() as undo,
             ):
                 undo.callback(path.unlink, missing_ok=True)
-                self.copy_into(txn, lambda chunk: _write_all(file.fileno(), chunk), stop=stop)
+                self.copy_into(txn, file.write, stop=stop)
+                file.flush()
                 os.fdatasync(file.fileno())
                 store_point("store.after_copy", path)
                 undo.pop_all()
@@ -284,7 +286,11 @@ class LmdbStore:
         try:
             # Once the kernel has evicted an unwritten page, reading it fails without a clear cause.
             self.check_written()
-            with contextlib.closing(self._open_image(txn)) as image:
+            with contextlib.closing(
+                LmdbImage(
+                    self._env, txn.raw, path=self._path, fail=self._fail, check=self.check_written
+                )
+            ) as image:
                 while chunk := image.read():
                     if stop():
                         raise CopyCanceledError(self._path)
@@ -310,15 +316,6 @@ class LmdbStore:
         self._env.close()
         self._write_back.close()
 
-    def _open_image(self, txn: LmdbReadTxn) -> LmdbImage:
-        return LmdbImage(
-            self._env,
-            txn.raw,
-            path=self._path,
-            fail=self._fail,
-            check=self.check_written,
-        )
-
     def _write_ended(self, large_bytes: int) -> None:
         self._writing = False
         self._size_bytes = self._in_use_bytes = 0
@@ -337,7 +334,7 @@ class LmdbStore:
             return StoreFailedError(
                 self._path, action, f"{READERS_MAX} read transactions are already open"
             )
-        free_bytes = _free_bytes(self._path)
+        free_bytes = OsDisk().free_bytes(self._path)
         free = f"{free_bytes // 1024**2} MiB are free on its file system"
         if free_bytes < _LOW_SPACE_BYTES:
             return StoreFullError(self._path, f"{action}: {error}; {free}")
@@ -349,17 +346,6 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
     size_bytes = (int(env.info()["last_pgno"]) + 1) * env.stat()["psize"]
     actual_bytes = path.stat().st_size
     return f"the file has {actual_bytes} bytes of {size_bytes}" if actual_bytes < size_bytes else ""
-
-
-def _free_bytes(path: Path) -> int:
-    stats = os.statvfs(path if path.exists() else path.parent)
-    return stats.f_bavail * stats.f_frsize
-
-
-def _write_all(fd: int, data: bytes) -> None:
-    written = 0
-    while written < len(data):
-        written += os.write(fd, memoryview(data)[written:])
 
 
 # ---- preallocation ------------------------------------------------------------------------------

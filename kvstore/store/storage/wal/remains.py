@@ -14,7 +14,7 @@ from typing import Final
 
 import msgpack
 
-from kvstore.store.storage.disk import Disk, File
+from kvstore.store.storage.disk import Disk, File, replace_file
 from kvstore.store.storage.errors import DiskError, WalCorruptError
 from kvstore.store.storage.limits import SECTOR_BYTES
 from kvstore.store.storage.wal.format import (
@@ -227,12 +227,7 @@ def write_replacement(
     sector = encode_header(header)
     seed = decode_header(path, sector)[1]
     batch = build_batch(content, crc=chain, seed=seed, position=HEADER_BYTES, synced=HEADER_BYTES)
-    temp_path = path.with_name(path.name + ".tmp")
-    disk.unlink(temp_path)
-    with closing(disk.create(temp_path, header.size_bytes)) as file:
-        file.write_at(0, sector + batch)
-        file.datasync()
-    disk.rename(temp_path, path)
+    replace_file(disk, path, sector + batch, header.size_bytes)
     disk.sync_dir(directory)
 
 

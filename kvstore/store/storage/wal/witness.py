@@ -18,7 +18,7 @@ A new segment, term limit or start is synced to both sectors, so either one suff
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -79,13 +79,10 @@ def encode_witness(witness: Witness) -> bytes:
 
 def read_witness(disk: Disk, directory: Path) -> Witness | None:
     """Returns a log's witness, or None if it is missing or corrupt. Raises DiskError."""
-    try:
-        file = disk.open(directory / WITNESS_NAME)
-    except FileNotFoundError:
-        return None
-    with closing(file):
+    with suppress(FileNotFoundError), closing(disk.open(directory / WITNESS_NAME)) as file:
         found = filter(None, (_read_slot(file, offset) for offset in SLOT_OFFSETS))
         return max(found, key=lambda witness: witness.serial, default=None)
+    return None
 
 
 def _read_slot(file: File, offset: int) -> Witness | None:
