@@ -228,7 +228,8 @@ class BackupSource(BackupFile):
     def candidates(self, target: Target | None) -> Sequence[Candidate]:
         if target is None or not self.is_destination or self.latest:
             return [("", self.open())]
-        backups = self.backups()
+        with backup_errors():
+            backups = of_one_cluster(*self._selection())
         covering = _candidates(backups, target)
         if target.revision and covering[0] != backups[-1]:
             self._require_one_history(covering[0], backups[-1], target.revision)
@@ -287,11 +288,6 @@ class BackupSource(BackupFile):
                 key_file=self.encryption_key_file,
                 key_flag=_KEY_FLAG,
             )
-
-    def backups(self) -> list[Manifest]:
-        """Returns the selected cluster's backups in the destination, oldest first."""
-        with backup_errors():
-            return of_one_cluster(*self._selection())
 
     def _selection(self) -> tuple[list[Manifest], int | None, str, str]:
         """Lists the destination, and returns the arguments for the functions of `selection`."""

@@ -21,7 +21,6 @@ from kvstore.store.backup.bbolt_format import (
     LEAF,
     LEAF_ELEMENT,
     META_BYTES,
-    PAGE_BYTES,
     Meta,
     unpack_meta,
 )
@@ -29,6 +28,8 @@ from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import SnapshotCorruptError
 
 _PAGE_BYTES_MAX: Final = 65536
+_META_OFFSETS: Final = (0, 1024, 2048, 4096, 8192, 16384, 32768, _PAGE_BYTES_MAX)
+"""A meta page is at the start, or after one page of any possible size."""
 _DEPTH_MAX: Final = 64
 
 
@@ -39,12 +40,7 @@ def is_bolt(disk: Disk, path: Path) -> bool:
 
 
 def _meta_candidates(data: bytes | mmap.mmap) -> Iterator[bytes]:
-    """Yields the candidate meta pages: at offset 0 and after one page of each possible size."""
-    yield data[:META_BYTES]
-    size = PAGE_BYTES // 4
-    while size <= _PAGE_BYTES_MAX:
-        yield data[size : size + META_BYTES]
-        size *= 2
+    return (data[offset : offset + META_BYTES] for offset in _META_OFFSETS)
 
 
 class BoltFile:
@@ -52,7 +48,7 @@ class BoltFile:
 
     def __init__(self, path: Path, length: int) -> None:
         """Maps the first `length` bytes. Raises SnapshotCorruptError."""
-        self._path = path
+        self.path = path
         with path.open("rb") as file:
             if length < 2 * META_BYTES:
                 self._raise_corrupt(0, "the file is too short to contain the meta pages")
@@ -189,4 +185,4 @@ class BoltFile:
         return number * self._meta.page_bytes
 
     def _raise_corrupt(self, offset: int, reason: str) -> None:
-        raise SnapshotCorruptError(self._path, offset, reason)
+        raise SnapshotCorruptError(self.path, offset, reason)

@@ -83,10 +83,7 @@ class BoltWriter:
                 directory.append((bucket.name, BUCKET.pack(tree.root, 0)))
         self._directory = _leaf(_FIRST_PAGE, directory, BUCKET_FLAG)
         self._pages = number
-
-    @property
-    def size_bytes(self) -> int:
-        return self._pages * PAGE_BYTES
+        self.size_bytes = number * PAGE_BYTES
 
     def chunks(self) -> Iterator[bytes]:
         """Yields the file in chunks of whole pages."""

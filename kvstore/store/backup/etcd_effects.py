@@ -18,8 +18,8 @@ from kvstore.pb import auth_pb2, etcd_files_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile
+from kvstore.store.backup.history import keys_at
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
-from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 
 _OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     pb.Compare.EQUAL: eq,
@@ -69,13 +69,7 @@ class _Content:
 
     @cached_property
     def _kvs(self) -> list[kv_pb2.KeyValue]:
-        live: dict[bytes, kv_pb2.KeyValue] = {}
-        for revision, value in self._file.records(buckets.KEY):
-            kv = kv_pb2.KeyValue.FromString(value)
-            if len(revision) == buckets.LONGEST_REVISION and revision.endswith(TOMBSTONE_MARK):
-                live.pop(kv.key, None)
-            else:
-                live[kv.key] = kv
+        live = keys_at(self._file, self._file.path, b"", None)
         return [live[key] for key in sorted(live)]
 
     def _range(self, key: bytes, end: bytes) -> Iterator[kv_pb2.KeyValue]:

@@ -123,7 +123,7 @@ def records_up_to(file: BoltFile, revision: int | None) -> Iterator[tuple[bytes,
 
 
 def keys_at(
-    file: BoltFile, path: Path, prefix: bytes | tuple[bytes, ...], revision: int
+    file: BoltFile, path: Path, prefix: bytes | tuple[bytes, ...], revision: int | None
 ) -> dict[bytes, KeyValue]:
     """Returns the keys with any of some prefixes as of a revision. Raises SnapshotCorruptError."""
     keys: dict[bytes, KeyValue] = {}

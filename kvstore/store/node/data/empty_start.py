@@ -193,6 +193,7 @@ class _PeerSurvey:
         self._cluster_id = cluster_id
         self._own_id = own_id
         self._joins = joins
+        self._majority = len(members) // 2 + 1
         self._others = [member for member in members.values() if member.id != own_id]
         self._responses: dict[int, Cluster] = {}
         """The latest response from each member."""
@@ -276,10 +277,6 @@ class _PeerSurvey:
 
     # ---- deciding --------------------------------------------------------------------------
 
-    @property
-    def _majority(self) -> int:
-        return len(self._members) // 2 + 1
-
     def _statuses(self) -> dict[int, JoinStatus]:
         """Returns this member's status as reported by each member of the same cluster."""
         return {
@@ -341,12 +338,11 @@ class _PeerSurvey:
         self._outcome.set_result(Admission(hard_state, campaigns_first, votes_from_term))
 
     def _rejection(self, statuses: Mapping[int, JoinStatus]) -> StartupError | None:
-        for member_id, status in statuses.items():
-            members = self._responses[member_id].members
-            error = rejection(status, self._own_id, members, self._config)
-            if error is not None:
-                return error
-        return None
+        errors = (
+            rejection(status, self._own_id, self._responses[member_id].members, self._config)
+            for member_id, status in statuses.items()
+        )
+        return next(filter(None, errors), None)
 
     def _foreign(self) -> dict[int, Cluster]:
         """Returns the responses from members of other clusters."""

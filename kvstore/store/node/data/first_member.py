@@ -15,7 +15,6 @@ import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import ConfigurationError, NotAMemberError, how_to_replace
@@ -38,12 +37,8 @@ class ConflictMarker:
         self._host = host
         self._worker = worker
         self._member_id = member_id
-
-    @property
-    def path(self) -> Path:
-        """The path of the file. It includes the member ID, so it does not affect a replacement."""
-        layout = Layout(self._config.data_dir, self._config.wal_dir)
-        return layout.member / f"superseded-{self._member_id:x}"
+        self.path = Layout(config.data_dir).member / f"superseded-{member_id:x}"
+        """It includes the member ID, so that the file does not affect a replacement."""
 
     async def write(self) -> None:
         """Creates the file durably. A failure is only logged, because the member stops anyway."""
