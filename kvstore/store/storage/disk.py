@@ -373,7 +373,7 @@ class OsDisk:
 
     def free_bytes(self, path: Path) -> int:
         with _as_disk_error("querying free space", path):
-            stats = os.statvfs(path if path.exists() else path.parent)
+            stats = os.statvfs(path)
         return stats.f_bavail * stats.f_frsize
 
 

@@ -125,7 +125,12 @@ class MemberFiles:
     def fullest_dir(self) -> Path:
         """The data, snapshot or WAL directory, whichever has the least free space."""
         layout = self._layout
-        return min((layout.db, layout.snap, layout.wal), key=self.disk.free_bytes)
+        return min((layout.db, self._snapshot_volume, layout.wal), key=self.disk.free_bytes)
+
+    @property
+    def _snapshot_volume(self) -> Path:
+        """The snapshot directory or, until a snapshot recreates a deleted one, its parent."""
+        return self.snapshot_dir if self.disk.exists(self.snapshot_dir) else self._layout.member
 
     def free_bytes(self) -> int:
         """Returns the free space in `fullest_dir`."""
@@ -583,7 +588,7 @@ class MemberFiles:
     def require_snapshot_space(self, segments: int = 1) -> None:
         """Raises StorageError if a snapshot would leave no space for the next WAL segments."""
         needed = self.store_sizes().in_use_bytes
-        free = self.disk.free_bytes(self.snapshot_dir)
+        free = self.disk.free_bytes(self._snapshot_volume)
         if free < needed + segments * self._config.wal_segment_bytes:
             raise StorageError(
                 f"not enough disk space for a snapshot: it needs {needed >> 20} MiB, and "

@@ -334,7 +334,7 @@ class LmdbStore:
             return StoreFailedError(
                 self._path, action, f"{READERS_MAX} read transactions are already open"
             )
-        free_bytes = OsDisk().free_bytes(self._path)
+        free_bytes = OsDisk().free_bytes(self._path.parent)
         free = f"{free_bytes // 1024**2} MiB are free on its file system"
         if free_bytes < _LOW_SPACE_BYTES:
             return StoreFullError(self._path, f"{action}: {error}; {free}")

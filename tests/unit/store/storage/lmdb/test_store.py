@@ -242,7 +242,7 @@ def test_failed_commit_is_rolled_back_and_reports_free_space(
 
     with pytest.raises(StoreFailedError, match="MiB are free on its file system"):
         commit_beyond_the_limit()
-    monkeypatch.setattr(lmdb_store, "_free_bytes", lambda path: 1024)
+    monkeypatch.setattr(lmdb_store.OsDisk, "free_bytes", lambda *_: 1024)
     with pytest.raises(StoreFullError, match="0 MiB are free"):
         commit_beyond_the_limit()
     view = store.read()
