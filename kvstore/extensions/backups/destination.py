@@ -169,8 +169,7 @@ class Destination:
         try:
             if self._checksum(manifest, keys, check) != original.hash.digest():
                 raise CorruptBackupError(f"backup {manifest.name} differs from its snapshot")
-            encoded = manifest.encode()
-            self._objects.put(manifest.name + SUFFIX, [encoded])
+            self._objects.put(manifest.name + SUFFIX, [manifest.encode()])
             if self.manifest(manifest.name).sha256 != manifest.sha256:
                 raise CorruptBackupError(f"manifest {manifest.name} differs from what was written")
         except BaseException:

@@ -188,9 +188,8 @@ async def _bootstrap(
         files.write_snapshot(cluster_id)
         disk_point("bootstrap.snapshot_made", config.data_dir)
         wal = files.create_log(WalIdentity(cluster_id, member_id), GENESIS, hard_state)
-        voting = admission.votes_from_term
         start = RaftStartState(
-            hard_state, machine.conf_state(), GENESIS, [], votes_from_term=voting
+            hard_state, machine.conf_state(), GENESIS, [], votes_from_term=admission.votes_from_term
         )
         seeds = tuple(members.values())
         return OpenedMember(

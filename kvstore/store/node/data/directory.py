@@ -543,7 +543,6 @@ class MemberFiles:
         Raises StoreCorruptError if the store is corrupt, or CopyCanceledError. `awaited` disables
         I/O throttling, for a snapshot that a peer or client is waiting for.
         """
-        engine = self.store.engine
 
         def describe(txn: ReadTxn) -> snapshot.SnapshotHeader:
             state = load_state(txn)
@@ -552,7 +551,7 @@ class MemberFiles:
                 term=state.applied_term,
                 conf=conf_state(state.members.values()),
                 cluster_id=cluster_id,
-                engine=engine,
+                engine=self.store.engine,
             )
 
         def check(path: Path) -> None:

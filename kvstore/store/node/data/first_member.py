@@ -34,7 +34,7 @@ class ConflictMarker:
 
     def __init__(self, config: NodeConfig, host: Host, worker: Worker, member_id: int) -> None:
         self._config = config
-        self._host = host
+        self._disk = host.disk(sync=not config.unsafe_no_fsync)
         self._worker = worker
         self._member_id = member_id
         self.path = Layout(config.data_dir).member / f"superseded-{member_id:x}"
@@ -44,10 +44,9 @@ class ConflictMarker:
         """Creates the file durably. A failure is only logged, because the member stops anyway."""
 
         def create() -> None:
-            disk = self._host.disk(sync=not self._config.unsafe_no_fsync)
-            if not disk.exists(self.path):
-                disk.create(self.path).close()
-            disk.sync_dir(self.path.parent)
+            if not self._disk.exists(self.path):
+                self._disk.create(self.path).close()
+            self._disk.sync_dir(self.path.parent)
 
         try:
             await self._worker.run(create)
@@ -56,8 +55,7 @@ class ConflictMarker:
 
     async def check(self) -> None:
         """Raises NotAMember if the file exists."""
-        disk = self._host.disk(sync=not self._config.unsafe_no_fsync)
-        if await self._worker.run(lambda: disk.exists(self.path)):
+        if await self._worker.run(lambda: self._disk.exists(self.path)):
             raise NotAMemberError(
                 f"member {self._member_id:x} has run in this cluster before with different data "
                 f"than {self._config.data_dir} contains, as an earlier start detected. "

@@ -99,7 +99,8 @@ class LmdbStore:
         self._copies = 0
         self._copies_changed = threading.Condition()
         self._closed = False
-        self._long_thread: ThreadPoolExecutor | None = None
+        self._long_thread = ThreadPoolExecutor(1, "lmdb-commit")
+        """Begins and ends long transactions. Its thread starts on first use."""
 
         if map_bytes is None:
             map_bytes = max(MAP_QUOTA_FACTOR * quota_bytes, MAP_BYTES_MIN)
@@ -206,7 +207,7 @@ class LmdbStore:
 
     def write(self, *, long: bool = False) -> LmdbWriteTxn:
         assert not self._writing, "a write transaction is already open"
-        thread = self._long_writer() if long else None
+        thread = self._long_thread if long else None
         try:
             if thread is None:
                 raw = self._env.begin(write=True)
@@ -220,12 +221,6 @@ class LmdbStore:
         return LmdbLongTxn(
             raw, self._tables, self._fail, self._write_ended, self._time_commit, thread
         )
-
-    def _long_writer(self) -> ThreadPoolExecutor:
-        """Returns the thread that begins and ends long transactions, starting it on first use."""
-        if self._long_thread is None:
-            self._long_thread = ThreadPoolExecutor(1, "lmdb-commit")
-        return self._long_thread
 
     def size_bytes(self) -> int:
         if not self._size_bytes:
@@ -311,8 +306,7 @@ class LmdbStore:
             self._closed = True
             while self._copies:
                 self._copies_changed.wait()
-        if self._long_thread is not None:
-            self._long_thread.shutdown()
+        self._long_thread.shutdown()
         self._env.close()
         self._write_back.close()
 

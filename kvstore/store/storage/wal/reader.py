@@ -7,6 +7,7 @@ Callers must request only entries that are on disk.
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Final
 
 import google_crc32c
@@ -42,24 +43,21 @@ class LogReader:
                 break
             mark, until = found
             try:
-                file = self._disk.open(mark.path)
+                with closing(self._disk.open(mark.path)) as file:
+                    cursor = _RecordCursor(file, mark)
+                    while first <= min(last, until) and max_bytes > 0:
+                        record, record_last, payload = cursor.record_with(first)
+                        # A record may start before `first`. Entries after `until` were overwritten.
+                        begin, end = first - record.first, min(last, until) - record.first + 1
+                        entries += decode_entries(record, record_last, payload)[begin:end]
+                        max_bytes -= len(payload)
+                        first = entries[-1].index + 1
             except FileNotFoundError:
                 break  # The segment has just been released.
-            try:
-                cursor = _RecordCursor(file, mark)
-                while first <= min(last, until) and max_bytes > 0:
-                    record, record_last, payload = cursor.record_with(first)
-                    # A record may start before `first`, and entries after `until` were overwritten.
-                    begin, end = first - record.first, min(last, until) - record.first + 1
-                    entries += decode_entries(record, record_last, payload)[begin:end]
-                    max_bytes -= len(payload)
-                    first = entries[-1].index + 1
             except WalCorruptError:
                 if self._index.has(mark):
                     raise
                 break  # The segment was released during the read and is being truncated.
-            finally:
-                file.close()
             if cursor.passed:
                 self._index.refine(mark, cursor.passed)
         return entries
