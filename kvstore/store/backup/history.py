@@ -131,7 +131,7 @@ def keys_at(
         kv = decode_record(value, path)
         if not kv.key or not kv.key.startswith(prefix):
             continue
-        if _is_tombstone(stored):
+        if is_tombstone(stored):
             keys.pop(kv.key, None)
         else:
             keys[kv.key] = kv
@@ -143,12 +143,13 @@ def versions_at(file: BoltFile, path: Path, revision: int) -> set[int]:
     versions: dict[int, int] = {}
     for stored, value in records_up_to(file, revision):
         kv = decode_record(value, path)
-        is_live = kv.key and not _is_tombstone(stored)
+        is_live = kv.key and not is_tombstone(stored)
         versions[hash(kv.key)] = hash((kv.key, kv.mod_revision, kv.value)) if is_live else 0
     return set(versions.values()) - {0}
 
 
-def _is_tombstone(stored: bytes) -> bool:
+def is_tombstone(stored: bytes) -> bool:
+    """Checks the position too, because a sub-revision can end in the same byte as the mark."""
     return stored[buckets.LONGEST_REVISION - len(TOMBSTONE_MARK) :] == TOMBSTONE_MARK
 
 

@@ -9,8 +9,7 @@ from google_crc32c import extend
 
 from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile
-from kvstore.store.backup.history import compacted_revision, decode_record
-from kvstore.store.statemachine.tables import TOMBSTONE_MARK
+from kvstore.store.backup.history import compacted_revision, decode_record, is_tombstone
 from kvstore.store.storage.backup import verify_hash
 from kvstore.store.storage.disk import OsDisk
 
@@ -41,7 +40,7 @@ def summary(file: BoltFile, path: Path) -> Summary:
             parts += (key, value)
             if name == buckets.KEY:
                 revision = int.from_bytes(key[:8])
-                change = live_keys.discard if key.endswith(TOMBSTONE_MARK) else live_keys.add
+                change = live_keys.discard if is_tombstone(key) else live_keys.add
                 change(hash(decode_record(value, path).key))
             if len(parts) > 2 * _BATCH_RECORDS:
                 crc = extend(crc, b"".join(parts))

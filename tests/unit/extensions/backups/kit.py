@@ -26,6 +26,10 @@ def write_snapshot(path: Path, puts: int = 1, value_bytes: int = 8, compact: int
         bench.put(b"key%d" % number, rng.randbytes(value_bytes))
     if compact:
         bench.apply(CompactionRequest(revision=compact))
+    return export(bench, path)
+
+
+def export(bench: Bench, path: Path) -> Path:
     with closing(bench.store.read()) as txn:
         content = b"".join(BoltWriter(exported_buckets(txn)).chunks())
     path.write_bytes(content + hashlib.sha256(content).digest())

@@ -15,7 +15,11 @@ from click.testing import CliRunner
 from kvstore.cli.main import cli
 from kvstore.extensions.backups.destination import open_destination
 from kvstore.extensions.backups.manifest import Manifest
-from tests.unit.extensions.backups.kit import NOON, write_keys, write_snapshot
+from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from kvstore.store.statemachine import StateMachine
+from tests.support.memory_store import MemoryStore
+from tests.unit.extensions.backups.kit import NOON, export, write_keys, write_snapshot
+from tests.unit.store.statemachine.kit import Bench
 
 KEYS = "--encryption-key-file=keys"
 
@@ -74,6 +78,15 @@ def test_a_restore_into_the_directory_of_another_user_warns(monkeypatch) -> None
     else:
         monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert "chown -R USER: volume/data" in snapshot("restore db --data-dir=volume/data")
+
+
+def test_status_counts_every_key_of_a_large_transaction() -> None:
+    """The sub-revision 116 ends in the byte that marks a tombstone."""
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    puts = [RequestOp(request_put=PutRequest(key=b"%d" % number)) for number in range(120)]
+    bench.apply(TxnRequest(success=puts))
+    export(bench, Path("db"))
+    assert snapshot("status db").split(", ")[2] == "120"
 
 
 def test_an_unencrypted_backup_is_an_ordinary_compressed_snapshot() -> None:
