@@ -93,7 +93,6 @@ class DirectoryLock:
     """
 
     def __init__(self, path: Path) -> None:
-        self._fd = -1
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -391,25 +391,23 @@ def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
     """
     disk_point("rebuild.before", target)
     disk.unlink(target)
-    file = disk.create(target)
-    try:
-        frames = _frames(disk, path)
-        header = _header(path, next(frames))
-        position = synced = 0
-        for chunk in frames:
-            file.write_at(position, chunk)
-            position += len(chunk)
-            disk_point("rebuild.piece", target)
-            if position - synced >= SNAPSHOT_SYNC_BYTES:
-                file.datasync()
-                synced = position
-        file.datasync()
-        disk_point("rebuild.after", target)
-    except StorageError:
-        disk.unlink(target)
-        raise
-    finally:
-        file.close()
+    with closing(disk.create(target)) as file:
+        try:
+            frames = _frames(disk, path)
+            header = _header(path, next(frames))
+            position = synced = 0
+            for chunk in frames:
+                file.write_at(position, chunk)
+                position += len(chunk)
+                disk_point("rebuild.piece", target)
+                if position - synced >= SNAPSHOT_SYNC_BYTES:
+                    file.datasync()
+                    synced = position
+            file.datasync()
+            disk_point("rebuild.after", target)
+        except StorageError:
+            disk.unlink(target)
+            raise
     return header
 
 
