@@ -575,22 +575,19 @@ async def test_salvage_overwrites_nothing(tmp_path: Path, target: str) -> None:
 
 @pytest.mark.parametrize("garbage", [b"\x10", b"\x10\x10"])
 @on_loop
-async def test_only_member_ignores_one_altered_byte_after_its_log(tmp_path, garbage: bytes) -> None:
+async def test_one_altered_byte_after_the_log_needs_no_repair(tmp_path, garbage: bytes) -> None:
     async with running(tmp_path, "a") as nodes:
         node = await nodes.leader()
         await write(node)
-        await asyncio.sleep(0.2)  # The witness reaches the end of the log.
         await lose_power(node)
         nodes.by_name.clear()
         path = files(node, "wal/*.wal")[-1]
         with path.open("r+b") as file:
             file.seek(wal_scan.scan_log(OsDisk(), path.parent, keep_after=0).end + 100)
             file.write(garbage)
-        if len(garbage) == 1:
-            assert await count(await restart(nodes, node)) == WRITES
-        else:
-            with pytest.raises(DataDirUnusableError, match="snapshot salvage"):
-                await restart(nodes, node)
+        node = await restart(nodes, node)
+        assert await count(node) == WRITES
+        assert repairs(node) == ({} if len(garbage) == 1 else {"log": 1})
 
 
 @on_loop
