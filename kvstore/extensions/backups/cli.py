@@ -19,6 +19,7 @@ from kvstore.cli.interface import (
     IO,
     CleanUpCommand,
     CliError,
+    Decorator,
     Rows,
     Session,
     bad_args,
@@ -122,6 +123,11 @@ _ADDITIONS: Final[Mapping[str | None, tuple[Sequence[str], str, str]]] = {
     ),
 }
 """The options, the paragraph of help and the example that each command gains."""
+
+
+def backup_options(*names: str) -> Decorator:
+    """Returns a decorator that adds the options with the given names."""
+    return with_options(_OPTIONS[name] for name in names)
 
 
 @contextmanager
@@ -378,7 +384,7 @@ def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
 @click.command(
     "list", cls=CleanUpCommand, examples=("kvstore snapshot list s3://backups/prod -w table",)
 )
-@with_options(_OPTIONS[name] for name in ("cluster_id", "lineage", "s3_endpoint"))
+@backup_options("cluster_id", "lineage", "s3_endpoint")
 @takes_one_argument("DESTINATION", "snapshot list requires exactly one argument")
 @click.pass_obj
 def list_backups(session: Session, /, location: str, **options: Any) -> None:

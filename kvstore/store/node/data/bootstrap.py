@@ -234,9 +234,14 @@ async def _join(
         machine = StateMachine(files.open_store(), files.machine_config)
         disk_point("bootstrap.store_made", config.data_dir)
         identity = WalIdentity(cluster.cluster_id, member.id)
-        hard_state, voting = admission.hard_state, admission.votes_from_term
-        wal = files.create_log(identity, (0, 0), hard_state)
-        start = RaftStartState(hard_state, ConfState(()), (0, 0), [], votes_from_term=voting)
+        wal = files.create_log(identity, (0, 0), admission.hard_state)
+        start = RaftStartState(
+            admission.hard_state,
+            ConfState(()),
+            (0, 0),
+            [],
+            votes_from_term=admission.votes_from_term,
+        )
         return OpenedMember(
             files, cluster.cluster_id, member.id, wal, start, machine, cluster.members
         )
