@@ -51,7 +51,7 @@ def test_every_flipped_bit_gets_the_right_verdict(kind: str, step: int) -> None:
         else:
             assert disk.content(path) == whole, "the torn tail must be erased"
         seen["corrupt" if verdict.state is None else "torn"] += 1
-    assert seen["corrupt"] == len(range(0, min(log.batches[-1].end + 512, LOG_BYTES) * 8, step))
+    assert seen["corrupt"] == len(range(0, log.batches[-1].end * 8, step))
     counts.record(f"wal-flips-{kind}", flips=seen.total(), **seen)
 
 

@@ -122,9 +122,9 @@ class Log:
     def flipped(self, at: int) -> Verdict:
         """Returns the expected verdict with one bit flipped in the byte at `at`."""
         end = self.batches[-1].end
-        if at < end + SECTOR:
+        if at < end:
             return CORRUPT  # no batch sector has a single set bit, so a flip cannot zero one
-        # Data after an unwritten sector looks like a batch whose header was lost.
+        # A bit in or after an unwritten sector looks like a batch whose header was lost.
         return Verdict(self.states[-1], torn=end)
 
     def lost(self, at: int) -> Verdict:

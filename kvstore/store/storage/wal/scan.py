@@ -5,6 +5,7 @@ The first invalid batch in a segment is classified as follows:
 - It is *torn* if three conditions hold. It is in the last segment. It has an all-zero sector that
   was not written as zeros. And neither a later batch nor the witness records that this offset had
   been synced. Such a batch was being written during a crash and was never acknowledged.
+  In place of a batch header, a sector with a single nonzero byte also passes for all-zero.
 - Anything else is *corrupt*: a flipped bit, a misplaced record, a missing segment, or a segment of
   the wrong size. A log is also corrupt if it ends before a position known to have existed: that of
   its witness, the commit index in its own hard state, or the caller's last applied entry
