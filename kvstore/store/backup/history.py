@@ -123,7 +123,7 @@ def records_up_to(file: BoltFile, revision: int | None) -> Iterator[tuple[bytes,
 
 
 def keys_at(
-    file: BoltFile, path: Path, prefix: bytes | tuple[bytes, ...], revision: int
+    file: BoltFile, path: Path, prefix: bytes | tuple[bytes, ...], revision: int | None
 ) -> dict[bytes, KeyValue]:
     """Returns the keys with any of some prefixes as of a revision. Raises SnapshotCorruptError."""
     keys: dict[bytes, KeyValue] = {}
@@ -131,11 +131,26 @@ def keys_at(
         kv = decode_record(value, path)
         if not kv.key or not kv.key.startswith(prefix):
             continue
-        if stored[buckets.LONGEST_REVISION - len(TOMBSTONE_MARK) :] == TOMBSTONE_MARK:
+        if is_tombstone(stored):
             keys.pop(kv.key, None)
         else:
             keys[kv.key] = kv
     return keys
+
+
+def versions_at(file: BoltFile, path: Path, revision: int) -> set[int]:
+    """Like `keys_at`, but returns only a hash of each key's version, to save memory."""
+    versions: dict[int, int] = {}
+    for stored, value in records_up_to(file, revision):
+        kv = decode_record(value, path)
+        is_live = kv.key and not is_tombstone(stored)
+        versions[hash(kv.key)] = hash((kv.key, kv.mod_revision, kv.value)) if is_live else 0
+    return set(versions.values()) - {0}
+
+
+def is_tombstone(stored: bytes) -> bool:
+    """Checks the position too, because a sub-revision can end in the same byte as the mark."""
+    return stored[buckets.LONGEST_REVISION - len(TOMBSTONE_MARK) :] == TOMBSTONE_MARK
 
 
 def _main_revision(stored: bytes) -> int:

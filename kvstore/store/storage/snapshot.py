@@ -18,7 +18,7 @@ import re
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
@@ -299,6 +299,19 @@ def read_header(disk: Disk, path: Path) -> SnapshotHeader:
         return _header(path, next(_read_frames(file, path)))
 
 
+def describe_foreign(disk: Disk, directory: Path, cluster_id: int) -> str:
+    """Returns an error message if a snapshot is of another cluster than the log, or else ""."""
+    for path in snapshots(disk, directory):
+        with suppress(StorageError):
+            if (owner := read_header(disk, path).cluster_id) != cluster_id:
+                return (
+                    f"the log belongs to cluster {cluster_id:x}, but {path} to cluster {owner:x}; "
+                    "check --wal-dir, --data-dir and the mounts. A restored member needs the log "
+                    "that `snapshot restore` created."
+                )
+    return ""
+
+
 def quick_check(disk: Disk, path: Path) -> None:
     """Raises SnapshotCorruptError if the file is truncated or not a snapshot. Reads only its
     ends."""
@@ -378,25 +391,23 @@ def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
     """
     disk_point("rebuild.before", target)
     disk.unlink(target)
-    file = disk.create(target)
-    try:
-        frames = _frames(disk, path)
-        header = _header(path, next(frames))
-        position = synced = 0
-        for chunk in frames:
-            file.write_at(position, chunk)
-            position += len(chunk)
-            disk_point("rebuild.piece", target)
-            if position - synced >= SNAPSHOT_SYNC_BYTES:
-                file.datasync()
-                synced = position
-        file.datasync()
-        disk_point("rebuild.after", target)
-    except StorageError:
-        disk.unlink(target)
-        raise
-    finally:
-        file.close()
+    with closing(disk.create(target)) as file:
+        try:
+            frames = _frames(disk, path)
+            header = _header(path, next(frames))
+            position = synced = 0
+            for chunk in frames:
+                file.write_at(position, chunk)
+                position += len(chunk)
+                disk_point("rebuild.piece", target)
+                if position - synced >= SNAPSHOT_SYNC_BYTES:
+                    file.datasync()
+                    synced = position
+            file.datasync()
+            disk_point("rebuild.after", target)
+        except StorageError:
+            disk.unlink(target)
+            raise
     return header
 
 

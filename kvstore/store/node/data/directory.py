@@ -12,7 +12,7 @@ import re
 import shutil
 import sys
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +20,7 @@ from typing import NamedTuple
 from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
+from kvstore.store.node.errors import ForeignDataDirError
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.leases.deadlines import minimum_ttl_s
 from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX
@@ -83,6 +84,7 @@ class MemberFiles:
         self.snapshot_dir = layout.snap
         """The directory of local and received snapshot files."""
         self._next_store = layout.store.with_name("next.mdb")
+        self._aside = layout.store.with_name(f"{layout.store.name}.aside")
         self._lock = lock
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
@@ -123,7 +125,12 @@ class MemberFiles:
     def fullest_dir(self) -> Path:
         """The data, snapshot or WAL directory, whichever has the least free space."""
         layout = self._layout
-        return min((layout.db, layout.snap, layout.wal), key=self.disk.free_bytes)
+        return min((layout.db, self._snapshot_volume, layout.wal), key=self.disk.free_bytes)
+
+    @property
+    def _snapshot_volume(self) -> Path:
+        """The snapshot directory or, until a snapshot recreates a deleted one, its parent."""
+        return self.snapshot_dir if self.disk.exists(self.snapshot_dir) else self._layout.member
 
     def free_bytes(self) -> int:
         """Returns the free space in `fullest_dir`."""
@@ -311,19 +318,18 @@ class MemberFiles:
     def verify_store(self, stop: Callable[[], bool] | None = None, *, quick: bool = False) -> None:
         """Raises StoreCorruptError unless the store file is intact. See `Host.verify_content`."""
         # The transaction keeps an open store from reusing the pages that are being read.
-        txn = None if self._store is None else self._store.read()
-        try:
-            if quick:
-                self.is_verified = self._host.verify_for_start(
-                    self._layout.store, self._scan_log_early
-                )
-            else:
-                self._host.verify_content(self._layout.store, stop)
-        except FileNotFoundError:
-            raise StoreCorruptError(self._layout.store, "its directory", "it is missing") from None
-        finally:
-            if txn is not None:
-                txn.close()
+        with nullcontext() if self._store is None else closing(self._store.read()):
+            try:
+                if quick:
+                    self.is_verified = self._host.verify_for_start(
+                        self._layout.store, self._scan_log_early
+                    )
+                else:
+                    self._host.verify_content(self._layout.store, stop)
+            except FileNotFoundError:
+                raise StoreCorruptError(
+                    self._layout.store, "its directory", "it is missing"
+                ) from None
 
     def crashes(self) -> int:
         """Returns the number of crashes by a fatal signal since the last `forget_crashes`."""
@@ -458,6 +464,11 @@ class MemberFiles:
         """Returns all snapshot files, newest first, without verifying them."""
         return [_snapshot_file(path) for path in snapshot.snapshots(self.disk, self.snapshot_dir)]
 
+    def reject_foreign_snapshots(self, cluster_id: int) -> None:
+        """Raises ForeignDataDirError if a snapshot is not of the log's cluster."""
+        if problem := snapshot.describe_foreign(self.disk, self.snapshot_dir, cluster_id):
+            raise ForeignDataDirError(problem)
+
     def check_snapshot_headers(self) -> None:
         """Sets truncated or invalid snapshot files aside, without reading them in full."""
         for file in self.snapshots():
@@ -496,16 +507,31 @@ class MemberFiles:
             return True
         return False
 
-    def trim_damaged(self) -> None:
+    def free_space_for_rebuild(self, file: SnapshotFile) -> None:
+        """Removes corrupt files if a rebuild needs their space, but only for an intact snapshot.
+
+        No repair may be in progress. Raises StorageError.
+        """
+        # Replaying the log can grow the store to its former size.
+        needed = max(map(self._size_of, (file.path, self._aside))) + self._config.wal_segment_bytes
+        if self.disk.free_bytes(self._layout.db) < needed:
+            self.verify_snapshot(file)
+            self.trim_damaged(max_bytes=0)
+
+    def _size_of(self, path: Path) -> int:
+        with suppress(FileNotFoundError), closing(self.disk.open(path)) as file:
+            return file.size()
+        return 0
+
+    def trim_damaged(self, max_bytes: int = sys.maxsize) -> None:
         """Removes the corrupt files that exceed the size limit. No repair may be in progress."""
-        paths = [self._layout.store.with_name(f"{self._layout.store.name}.aside")]
+        paths = [self._aside]
         for directory in (self.snapshot_dir, self.log_dir):
             names = self.disk.list(directory)
             paths += (directory / name for name in names if name.endswith(DAMAGED_SUFFIX))
-        left_bytes = min(DAMAGED_BYTES_MAX, self.free_bytes() // 4)
+        left_bytes = min(max_bytes, DAMAGED_BYTES_MAX, self.free_bytes() // 4)
         for path in filter(self.disk.exists, reversed(paths)):
-            with closing(self.disk.open(path)) as file:
-                left_bytes -= file.size()
+            left_bytes -= self._size_of(path)
             if left_bytes < 0:
                 self.disk.unlink(path)
 
@@ -517,7 +543,6 @@ class MemberFiles:
         Raises StoreCorruptError if the store is corrupt, or CopyCanceledError. `awaited` disables
         I/O throttling, for a snapshot that a peer or client is waiting for.
         """
-        engine = self.store.engine
 
         def describe(txn: ReadTxn) -> snapshot.SnapshotHeader:
             state = load_state(txn)
@@ -526,7 +551,7 @@ class MemberFiles:
                 term=state.applied_term,
                 conf=conf_state(state.members.values()),
                 cluster_id=cluster_id,
-                engine=engine,
+                engine=self.store.engine,
             )
 
         def check(path: Path) -> None:
@@ -562,7 +587,7 @@ class MemberFiles:
     def require_snapshot_space(self, segments: int = 1) -> None:
         """Raises StorageError if a snapshot would leave no space for the next WAL segments."""
         needed = self.store_sizes().in_use_bytes
-        free = self.disk.free_bytes(self.snapshot_dir)
+        free = self.disk.free_bytes(self._snapshot_volume)
         if free < needed + segments * self._config.wal_segment_bytes:
             raise StorageError(
                 f"not enough disk space for a snapshot: it needs {needed >> 20} MiB, and "

@@ -13,6 +13,7 @@ settings.
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,7 +27,7 @@ import msgpack
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup.bbolt_reader import BoltFile, is_bolt
 from kvstore.store.backup.etcd_log import check_not_behind_wal, log_segments
-from kvstore.store.backup.history import NotCoveredError, Target, keys_at, read_history
+from kvstore.store.backup.history import NotCoveredError, Target, keys_at, read_history, versions_at
 from kvstore.store.backup.importing import import_file, last_entry
 from kvstore.store.backup.summary import summary
 from kvstore.store.backup.unpacking import UnpackError, unpack
@@ -46,7 +47,7 @@ from kvstore.store.storage.backup import is_wrapped, unwrap, verify_hash
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
 from kvstore.store.storage.lmdb.store import LmdbStore
-from kvstore.store.storage.snapshot import FORMAT, extract_to, raw_chunks
+from kvstore.store.storage.snapshot import FORMAT, extract_to
 from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal.log import WalIdentity
 from raft.types import NO_NODE, HardState
@@ -56,7 +57,6 @@ _BUMP_MAX: Final = 2**62
 _REVISION_MAX: Final = 2**63 - 2**56
 """The highest restored revision. The backup may have been bumped before."""
 
-_CHUNK_BYTES: Final = 1 << 20
 _NO_HASH: Final = (
     "has no SHA-256 at its end. If it is the database file of a stopped etcd, add "
     "--skip-hash-check to `snapshot restore`. If it is a backup, it is incomplete; take another "
@@ -129,14 +129,26 @@ def read_prefix(
     backup: Path | IO[bytes], prefix: bytes | tuple[bytes, ...], target: Target | None = None
 ) -> tuple[int, dict[bytes, KeyValue]]:
     """Returns a target's revision and the keys with a prefix at that time. Raises RestoreError."""
+    with _open_history(backup) as (file, path):
+        revision, _ = _resolve(file, path, target)
+        return revision, keys_at(file, path, prefix, revision)
+
+
+def read_versions(backup: Path | IO[bytes], revision: int) -> set[int]:
+    """Returns hashes of the keys at a revision, unless they were compacted. Raises RestoreError."""
+    with _open_history(backup) as (file, path):
+        return versions_at(file, path, revision)
+
+
+@contextmanager
+def _open_history(backup: Path | IO[bytes]) -> Iterator[tuple[BoltFile, Path]]:
     with _scratch_for(backup) as scratch, _unpacked(backup, scratch) as path:
         if not is_bolt(OsDisk(), path):
             unwrap(OsDisk(), path, scratch)  # reports a file that is not a backup at all
             raise RestoreError(f"{path} {_NO_HISTORY}")
         length, _ = verify_hash(OsDisk(), path)
         with BoltFile(path, length) as file:
-            revision, _ = _resolve(file, path, target)
-            return revision, keys_at(file, path, prefix, revision)
+            yield file, path
 
 
 def _resolve(file: BoltFile, path: Path, target: Target | None) -> tuple[int, int]:
@@ -181,7 +193,10 @@ def _unpacked(backup: Path | IO[bytes], scratch: Path) -> Iterator[Path]:
     try:
         yield path
     except SnapshotCorruptError as error:
-        raise _unusable(name, error) from None
+        where = f" (byte {error.offset:,})" if error.offset else ""
+        raise RestoreError(
+            f"{name} cannot be used: {error.reason}{where}; take another backup"
+        ) from None
     except TargetError:
         raise
     except (RestoreError, StorageError) as error:
@@ -230,6 +245,16 @@ def _log_warnings(backup: Path) -> tuple[str, ...]:
     disk = OsDisk()
     is_copy = is_bolt(disk, backup) and not is_wrapped(disk, backup) and not log_segments(backup)
     return (_NO_LOG,) if is_copy else ()
+
+
+def _owner_warnings(directories: Sequence[Path]) -> tuple[str, ...]:
+    """Returns a warning for each directory that seems to be meant for another user's member."""
+    return tuple(
+        f"the files in {each} belong to you, but it or its parent belongs to another user; if the "
+        f"member runs as that user, run `chown -R USER: {each}`"
+        for each in directories
+        if {each.stat().st_uid, each.parent.stat().st_uid} - {0, os.geteuid()}
+    )
 
 
 def restore(
@@ -288,7 +313,9 @@ def restore(
                         users=users,
                         target=target,
                     )
-                    restored = replace(restored, warnings=_log_warnings(path))
+                    restored = replace(
+                        restored, warnings=_log_warnings(path) + _owner_warnings(directories)
+                    )
             undo.pop_all()
     except (StartupError, StorageError) as error:
         raise RestoreError(str(error)) from None
@@ -421,16 +448,10 @@ def _fill_from_snapshot(
     snapshot, header = unwrap(disk, backup, files.snapshot_dir, check_hash=check_hash)
     if target is not None:
         raise RestoreError(f"{backup} {_NO_HISTORY}")
-    content = hashlib.sha256()
-    for chunk in raw_chunks(disk, snapshot, _CHUNK_BYTES):
-        content.update(chunk)
+    with snapshot.open("rb") as file:
+        content = hashlib.file_digest(file, "sha256")
     store = files.rebuild_store(header.index, header.term)
     return _Imported(store, (header.index, header.term), content.digest())
-
-
-def _unusable(backup: str, error: SnapshotCorruptError) -> RestoreError:
-    where = f" (byte {error.offset:,})" if error.offset else ""
-    return RestoreError(f"{backup} cannot be used: {error.reason}{where}; take another backup")
 
 
 def _state_digest(

@@ -8,13 +8,15 @@ may have had an unknown outcome.
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from kvstore.base.atomic_files import create_new, sync_file
 from kvstore.store.backup.bbolt_writer import BoltWriter
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.node.data.directory import DAMAGED_SUFFIX, apply_entries
@@ -52,14 +54,22 @@ class Salvaged(NamedTuple):
 
 
 def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
-    """Creates the backup `target`. Raises StorageError or OSError."""
+    """Creates the backup `target`, which must not exist. Raises StorageError or OSError."""
     layout, disk = Layout(data_dir, wal_dir), OsDisk()
+    if os.path.lexists(target):
+        raise StorageError(f"cannot save the backup: {target} exists; specify a new file")
+    own = (layout.member, layout.db, layout.snap, layout.wal)
+    if target.parent.resolve() in map(Path.resolve, own):
+        raise StorageError(
+            f"cannot save the backup: {target} is among the member's files; specify another "
+            "directory"
+        )
     if holder := DirectoryLock.holder(layout.lock_file):
         raise DirectoryLockedError(data_dir, holder)
     skipped: list[str] = []
     witness = read_witness(disk, layout.wal)
-    if witness:
-        _require_one_cluster(layout, witness.cluster_id)
+    if witness and (problem := snapshot.describe_foreign(disk, layout.snap, witness.cluster_id)):
+        raise StorageError(problem)
     end = witness and find_end(disk, layout.wal, witness)
     known = end or witness
     with tempfile.TemporaryDirectory(prefix=".kvstore-", dir=target.parent) as scratch:
@@ -81,24 +91,12 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
             for start in range(0, len(entries), 1000):
                 apply_entries(machine, entries[start : start + 1000])
             _write_backup(store, backup)
+        target.touch(exist_ok=False)  # Another process may have created it meanwhile.
         backup.replace(target)
     disk.sync_dir(target.parent)
     missing = _describe_missing(machine.applied_index, known, end)
     last = machine.applied_term, machine.applied_index
     return Salvaged(source, len(entries), machine.revision, last, missing, skipped)
-
-
-def _require_one_cluster(layout: Layout, cluster_id: int) -> None:
-    """Raises StorageError if a snapshot is of another cluster than the log."""
-    for path in snapshot.snapshots(OsDisk(), layout.snap):
-        owner = cluster_id
-        with suppress(StorageError):
-            owner = snapshot.read_header(OsDisk(), path).cluster_id
-        if owner != cluster_id:
-            raise StorageError(
-                f"the log in {layout.wal} belongs to cluster {cluster_id:x}, but {path} to cluster "
-                f"{owner:x}; check --wal-dir"
-            )
 
 
 def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[Path]:
@@ -122,14 +120,13 @@ def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[P
 
 
 def _write_backup(store: LmdbStore, path: Path) -> None:
-    digest, position = hashlib.sha256(), 0
-    with closing(store.read()) as txn, closing(OsDisk().create(path)) as file:
-        for chunk in BoltWriter(exported_buckets(txn, b"")).chunks():
+    digest = hashlib.sha256()
+    with closing(store.read()) as txn, create_new(path, 0o600) as file:
+        for chunk in BoltWriter(exported_buckets(txn)).chunks():
             digest.update(chunk)
-            file.write_at(position, chunk)
-            position += len(chunk)
-        file.write_at(position, digest.digest())
-        file.datasync()
+            file.write(chunk)
+        file.write(digest.digest())
+        sync_file(file)
 
 
 def _describe_missing(index: int, known: Witness | None, end: Witness | None) -> str:

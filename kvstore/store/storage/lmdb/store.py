@@ -20,6 +20,7 @@ from typing import Any, Final, NoReturn
 import lmdb
 
 from kvstore.base.atomic_files import create_new
+from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     CopyCanceledError,
     StorageError,
@@ -98,7 +99,8 @@ class LmdbStore:
         self._copies = 0
         self._copies_changed = threading.Condition()
         self._closed = False
-        self._long_thread: ThreadPoolExecutor | None = None
+        self._long_thread = ThreadPoolExecutor(1, "lmdb-commit")
+        """Begins and ends long transactions. Its thread starts on first use."""
 
         if map_bytes is None:
             map_bytes = max(MAP_QUOTA_FACTOR * quota_bytes, MAP_BYTES_MIN)
@@ -205,7 +207,7 @@ class LmdbStore:
 
     def write(self, *, long: bool = False) -> LmdbWriteTxn:
         assert not self._writing, "a write transaction is already open"
-        thread = self._long_writer() if long else None
+        thread = self._long_thread if long else None
         try:
             if thread is None:
                 raw = self._env.begin(write=True)
@@ -219,12 +221,6 @@ class LmdbStore:
         return LmdbLongTxn(
             raw, self._tables, self._fail, self._write_ended, self._time_commit, thread
         )
-
-    def _long_writer(self) -> ThreadPoolExecutor:
-        """Returns the thread that begins and ends long transactions, starting it on first use."""
-        if self._long_thread is None:
-            self._long_thread = ThreadPoolExecutor(1, "lmdb-commit")
-        return self._long_thread
 
     def size_bytes(self) -> int:
         if not self._size_bytes:
@@ -260,7 +256,8 @@ class LmdbStore:
                 contextlib.ExitStack() as undo,
             ):
                 undo.callback(path.unlink, missing_ok=True)
-                self.copy_into(txn, lambda chunk: _write_all(file.fileno(), chunk), stop=stop)
+                self.copy_into(txn, file.write, stop=stop)
+                file.flush()
                 os.fdatasync(file.fileno())
                 store_point("store.after_copy", path)
                 undo.pop_all()
@@ -284,7 +281,11 @@ class LmdbStore:
         try:
             # Once the kernel has evicted an unwritten page, reading it fails without a clear cause.
             self.check_written()
-            with contextlib.closing(self._open_image(txn)) as image:
+            with contextlib.closing(
+                LmdbImage(
+                    self._env, txn.raw, path=self._path, fail=self._fail, check=self.check_written
+                )
+            ) as image:
                 while chunk := image.read():
                     if stop():
                         raise CopyCanceledError(self._path)
@@ -305,19 +306,9 @@ class LmdbStore:
             self._closed = True
             while self._copies:
                 self._copies_changed.wait()
-        if self._long_thread is not None:
-            self._long_thread.shutdown()
+        self._long_thread.shutdown()
         self._env.close()
         self._write_back.close()
-
-    def _open_image(self, txn: LmdbReadTxn) -> LmdbImage:
-        return LmdbImage(
-            self._env,
-            txn.raw,
-            path=self._path,
-            fail=self._fail,
-            check=self.check_written,
-        )
 
     def _write_ended(self, large_bytes: int) -> None:
         self._writing = False
@@ -337,7 +328,7 @@ class LmdbStore:
             return StoreFailedError(
                 self._path, action, f"{READERS_MAX} read transactions are already open"
             )
-        free_bytes = _free_bytes(self._path)
+        free_bytes = OsDisk().free_bytes(self._path.parent)
         free = f"{free_bytes // 1024**2} MiB are free on its file system"
         if free_bytes < _LOW_SPACE_BYTES:
             return StoreFullError(self._path, f"{action}: {error}; {free}")
@@ -349,17 +340,6 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
     size_bytes = (int(env.info()["last_pgno"]) + 1) * env.stat()["psize"]
     actual_bytes = path.stat().st_size
     return f"the file has {actual_bytes} bytes of {size_bytes}" if actual_bytes < size_bytes else ""
-
-
-def _free_bytes(path: Path) -> int:
-    stats = os.statvfs(path if path.exists() else path.parent)
-    return stats.f_bavail * stats.f_frsize
-
-
-def _write_all(fd: int, data: bytes) -> None:
-    written = 0
-    while written < len(data):
-        written += os.write(fd, memoryview(data)[written:])
 
 
 # ---- preallocation ------------------------------------------------------------------------------

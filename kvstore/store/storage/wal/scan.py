@@ -5,6 +5,7 @@ The first invalid batch in a segment is classified as follows:
 - It is *torn* if three conditions hold. It is in the last segment. It has an all-zero sector that
   was not written as zeros. And neither a later batch nor the witness records that this offset had
   been synced. Such a batch was being written during a crash and was never acknowledged.
+  In place of a batch header, a sector with a single nonzero byte also passes for all-zero.
 - Anything else is *corrupt*: a flipped bit, a misplaced record, a missing segment, or a segment of
   the wrong size. A log is also corrupt if it ends before a position known to have existed: that of
   its witness, the commit index in its own hard state, or the caller's last applied entry
@@ -41,7 +42,6 @@ from kvstore.store.storage.wal.format import (
     HEADER_BYTES,
     RECORD,
     RECORD_OVERHEAD_BYTES,
-    ZERO_SECTOR,
     BatchHead,
     RecordKind,
     SegmentHeader,
@@ -327,7 +327,8 @@ class SegmentReader:
         while position < size:
             head = read_head(data, position, seed)
             if head is None:
-                if data[position : position + SECTOR_BYTES] != ZERO_SECTOR:
+                # One altered byte does not make an unwritten sector a batch.
+                if data.count(0, position, position + SECTOR_BYTES) < SECTOR_BYTES - 1:
                     self.stop = "invalid batch header"
                 break
             end = position + HEAD.size + head.length

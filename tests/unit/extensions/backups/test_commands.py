@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -14,7 +15,11 @@ from click.testing import CliRunner
 from kvstore.cli.main import cli
 from kvstore.extensions.backups.destination import open_destination
 from kvstore.extensions.backups.manifest import Manifest
-from tests.unit.extensions.backups.kit import NOON, write_keys, write_snapshot
+from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from kvstore.store.statemachine import StateMachine
+from tests.support.memory_store import MemoryStore
+from tests.unit.extensions.backups.kit import NOON, export, write_keys, write_snapshot
+from tests.unit.store.statemachine.kit import Bench
 
 KEYS = "--encryption-key-file=keys"
 
@@ -64,6 +69,26 @@ def test_every_way_to_name_a_backup_restores_the_same_cluster() -> None:
     assert len({output.split("new cluster ")[1].split()[0] for output in outputs}) == 1
 
 
+def test_a_restore_into_the_directory_of_another_user_warns(monkeypatch) -> None:
+    store(2)
+    Path("volume").mkdir()
+    assert "chown" not in snapshot("restore db --data-dir=volume/own")
+    if os.geteuid() == 0:
+        os.chown("volume", 65534, -1)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert "chown -R USER: volume/data" in snapshot("restore db --data-dir=volume/data")
+
+
+def test_status_counts_every_key_of_a_large_transaction() -> None:
+    """The sub-revision 116 ends in the byte that marks a tombstone."""
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    puts = [RequestOp(request_put=PutRequest(key=b"%d" % number)) for number in range(120)]
+    bench.apply(TxnRequest(success=puts))
+    export(bench, Path("db"))
+    assert snapshot("status db").split(", ")[2] == "120"
+
+
 def test_an_unencrypted_backup_is_an_ordinary_compressed_snapshot() -> None:
     assert snapshot(f"status d/{store(2).file_name}") == snapshot("status db")
 
@@ -81,6 +106,33 @@ def test_the_backup_of_a_cluster_that_was_recreated_empty_is_not_the_latest() ->
     output = snapshot("restore d --latest --data-dir=r", fails=True)
     assert f"{empty.name} has the latest time, but {full.name} has a higher revision" in output
     assert not Path("r").exists()
+
+
+@pytest.mark.parametrize("lineage", ["", "x"])
+@pytest.mark.parametrize(
+    ("latest", "agrees"),
+    [
+        ({"puts": 6}, True),
+        ({"puts": 6, "compact": 6}, True),
+        ({"puts": 3, "value_bytes": 9}, False),
+        ({"puts": 6, "value_bytes": 9, "compact": 6}, False),
+        ({"puts": 0}, False),
+    ],
+)
+def test_a_revision_is_not_restored_from_an_abandoned_history(latest, agrees, lineage) -> None:
+    first = store(4, lineage=lineage)
+    file = write_snapshot(Path("db"), **latest)
+    last = open_destination("d").store(file, cluster_id=0xA, time=NOON + 1, lineage=lineage)
+    output = snapshot("restore d --to-revision=3 --data-dir=r", fails=not agrees)
+    assert (f"Using backup {first.name}" if agrees else f"{last.name}, agree on") in output
+    assert Path("r").exists() == agrees
+
+
+def test_a_backup_must_be_named_if_the_latest_cannot_confirm_its_history() -> None:
+    first = store(4)
+    Path("d", store(5, 1).file_name).write_bytes(b"corrupt")
+    assert "name the backup" in snapshot("restore d --to-revision=3 --data-dir=r", fails=True)
+    snapshot(f"restore d/{first.name} --to-revision=3 --data-dir=r")
 
 
 def test_a_fast_clock_does_not_hide_the_backups_of_a_restored_cluster() -> None:
@@ -105,6 +157,7 @@ def test_mistakes_are_explained() -> None:
         f"status db {KEYS}": "not an encrypted backup",
         f"status empty/{encrypted.name}": "backup not found",
         "status d --latest --encryption-key-file=missing": "file missing does not exist",
+        "salvage --data-dir=d -": "cannot salvage to standard output",
         "list missing": "not an existing directory",
         f"save file.db {KEYS}": "require a destination",
     }.items():

@@ -22,6 +22,7 @@ from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError,
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.limits import HEALTHY_CONNECTION_S, SCRUB_FILES_EVERY, SCRUB_INTERVAL_S
 from kvstore.store.node.node import Node
+from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     CopyCanceledError,
@@ -438,12 +439,19 @@ async def test_a_start_covers_lost_segments_that_the_store_has_applied(tmp_path:
 
 
 @on_loop
-async def test_salvage_rejects_the_log_of_another_cluster(tmp_path: Path) -> None:
+async def test_the_log_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     for name in "ab":
         async with running(tmp_path, name):
             pass
     with pytest.raises(StorageError, match="check --wal-dir"):
         salvage(tmp_path / "a", tmp_path / "b/member/wal", tmp_path / "backup")
+    (problem,) = check_data_dir(tmp_path / "a", wal_dir=tmp_path / "b/member/wal").problems
+    assert "check --wal-dir" in problem.message
+    async with running(tmp_path) as nodes:
+        with pytest.raises(ForeignDataDirError, match="check --wal-dir"):
+            await nodes.start(
+                "b", nodes.urls("b"), data_dir=tmp_path / "a", wal_dir=tmp_path / "b/member/wal"
+            )
 
 
 @pytest.mark.parametrize(("names", "unreadable"), [("abc", ".wal"), ("a", ".mdb .kvs")])
@@ -502,3 +510,91 @@ async def test_corrupt_files_and_the_list_of_repairs_are_limited(tmp_path, monke
             directory.repairs.record("snapshot", number)
         await until_async(lambda: len(files(node, "snap/*.damaged")) == 2)
         assert [each.reason for each in directory.repairs.recent] == ["3", "4"]
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("is_full", "corrupt", "is_kept"),
+    [
+        (True, None, False),
+        (False, None, True),
+        (True, lambda node: flip(files(node, "snap/*.kvs")[-1], b"applied"), True),
+        (True, delete_log, True),
+    ],
+    ids=["full", "not full", "corrupt snapshot", "repair from peers"],
+)
+@on_loop
+async def test_a_rebuild_takes_the_space_of_the_discarded_store(
+    tmp_path: Path, is_full: bool, corrupt, is_kept: bool, monkeypatch
+) -> None:
+    """The store stays if it may have the only copy of an entry."""
+
+    def extract_store(self: MemberFiles, *arguments) -> None:
+        kept.append(aside.exists())
+        extract(self, *arguments)
+
+    async with running(tmp_path, *NAMES) as nodes:
+        await write(await nodes.leader())
+        *peers, node = nodes.by_name.values()
+        for each in (*peers, node):
+            await crash(each)
+        files(node, "db/store.mark")[0].unlink()
+        aside, kept = node.config.data_dir / "member/db/store.mdb.aside", []
+        if corrupt:
+            corrupt(node)
+        extract = MemberFiles.extract_store
+        with monkeypatch.context() as patch:
+            patch.setattr(MemberFiles, "extract_store", extract_store)
+            patch.setattr(
+                OsDisk, "free_bytes", lambda *_: 0 if is_full and aside.exists() else 2**40
+            )
+            await restart(nodes, node)
+        assert all([*kept, aside.exists()]) if is_kept else kept == [False]
+        for each in peers:
+            await restart(nodes, each)
+        assert await count(await nodes.leader()) == WRITES
+
+
+@pytest.mark.parametrize(
+    "target", ["backup", "a/member/db/store.mdb", "a/member/wal/new.wal", "link/new.kvs"]
+)
+@on_loop
+async def test_salvage_overwrites_nothing(tmp_path: Path, target: str) -> None:
+    def contents() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+
+    async with running(tmp_path, "a"):
+        pass
+    (tmp_path / "backup").write_text("of another member")
+    (tmp_path / "link").symlink_to("a/member/snap")
+    before = contents()
+    with pytest.raises(StorageError, match="cannot save the backup"):
+        salvage(tmp_path / "a", None, tmp_path / target)
+    assert contents() == before
+
+
+@pytest.mark.parametrize("garbage", [b"\x10", b"\x10\x10"])
+@on_loop
+async def test_one_altered_byte_after_the_log_needs_no_repair(tmp_path, garbage: bytes) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await lose_power(node)
+        nodes.by_name.clear()
+        path = files(node, "wal/*.wal")[-1]
+        with path.open("r+b") as file:
+            file.seek(wal_scan.scan_log(OsDisk(), path.parent, keep_after=0).end + 100)
+            file.write(garbage)
+        node = await restart(nodes, node)
+        assert await count(node) == WRITES
+        assert repairs(node) == ({} if len(garbage) == 1 else {"log": 1})
+
+
+@on_loop
+async def test_running_member_recreates_its_snapshot_directory(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        shutil.rmtree(files(node, "snap")[0])
+        await runtime_of(node).snapshots.make()
+        assert files(node, "snap/*.kvs")
