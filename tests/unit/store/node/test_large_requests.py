@@ -48,7 +48,7 @@ async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Pat
         assert first == result.revision + 1
         assert rpc_pb2.DeleteRangeResponse.FromString(result.body).deleted == KEYS
         assert (await get(node, b"k", range_end=b"l")).count == 0
-        assert runtime_of(node).opened.store._long_thread is not None  # type: ignore[attr-defined]
+        assert runtime_of(node).opened.store._long_thread._threads  # type: ignore[attr-defined]
         events: list[Any] = []
         while len(events) < KEYS:
             await asyncio.wait_for(woken.wait(), 5)
