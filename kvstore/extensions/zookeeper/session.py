@@ -188,8 +188,12 @@ class Session(Pipeline):
             self._take_over(lambda: None)
 
     def connection_lost(self) -> None:
-        """Discards the connection's requests and watches. The session lives until its timeout."""
+        """Discards the connection's requests and watches. The session lives until its timeout,
+        unless the client has sent closeSession."""
+        wants_close = any(type(request) is CloseSession for _, request, _, _ in self._queue)
         super().connection_lost()
+        if wants_close and self.epoch and not self.closing:
+            self._close_session()
         host = self._host
         self._run(host.watches.remove_watcher(self))
         host.connections.pop(self, None)

@@ -2,7 +2,8 @@
 
 Changes are published as they are applied, before any client gets a response. After a commit with
 too many changes for one time slice, or after a snapshot, they are replayed from the store's history
-instead. The tree is `behind` meanwhile, and sessions hold their responses.
+instead. The tree is `behind` meanwhile, and sessions hold their responses, so a replay speeds up
+with the member's other writes.
 """
 
 from __future__ import annotations
@@ -87,6 +88,11 @@ class Tree:
         self._tasks = TaskSet()
         self._catching_up = False
         """Whether `_catch_up` runs. It outlasts `behind`, and a second one would repeat events."""
+        self._behind_since = self._replay_after = 0.0
+        """After a replay, even large commits are published at once for as long as it took, so that
+        a series of them cannot starve the sessions."""
+        self._replay_credit = 0
+        """The changes that the replay may publish without yielding, in addition to its slice."""
         self._security_error = ""
         self._security_retry_at = float("-inf")
 
@@ -219,20 +225,24 @@ class Tree:
 
     def _changed(self, changes: Sequence[Change] | None) -> None:
         if self.behind:
+            # Twice, because a large range deletion can remove each key again without listing it.
+            self._replay_credit += 2 * len(changes or ())
             return
-        if changes is not None and self._publish(changes):
+        now = self.node.clock()
+        if changes is not None and self._publish(changes, may_defer=now >= self._replay_after):
             self.revision = changes[-1].revision
             return
-        self.behind = True
+        self.behind, self._behind_since, self._replay_credit = True, now, 0
         if not self._catching_up:
             self._catching_up = True
             self._tasks.spawn(self._catch_up())
 
-    def _publish(self, changes: Sequence[Change]) -> bool:
-        """Publishes changes. Does nothing and returns false if too many have a subscriber."""
+    def _publish(self, changes: Sequence[Change], *, may_defer: bool) -> bool:
+        """Publishes changes, or returns false if it `may_defer` and too many have a subscriber."""
+        limit = _WATCHED_CHANGES_MAX if may_defer else len(changes)
         prefix, filters = self.prefix, [each[1] for each in self._subscribers]
-        watched, of_sessions = select_changes(self._keys, changes, filters, _WATCHED_CHANGES_MAX)
-        if len(watched) > _WATCHED_CHANGES_MAX:
+        watched, of_sessions = select_changes(self._keys, changes, filters, limit)
+        if len(watched) > limit:
             return False
         for change in of_sessions:
             if session_id := changed_session(prefix, change):
@@ -267,8 +277,10 @@ class Tree:
             if view.compact_revision <= self.revision:
                 changes = view.changes(self.revision + 1, view.revision + 1)
                 while chunk := list(islice(changes, _REPLAY_SLICE_CHANGES)):
-                    self._publish(chunk)
-                    if len(chunk) == _REPLAY_SLICE_CHANGES:
+                    self._publish(chunk, may_defer=False)
+                    if self._replay_credit >= len(chunk):
+                        self._replay_credit -= len(chunk)
+                    elif len(chunk) == _REPLAY_SLICE_CHANGES:
                         yield
                 complete = True
         finally:
@@ -277,3 +289,5 @@ class Tree:
             if not complete:
                 self._notify(None)
         self.behind = self.revision < self.node.revision
+        now = self.node.clock()
+        self._replay_after = now + (now - self._behind_since)

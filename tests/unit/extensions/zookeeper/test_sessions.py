@@ -22,6 +22,7 @@ from kvstore.store.statemachine.znodes import (
     Create,
     CreateMode,
     Delete,
+    Keys,
     TreeView,
 )
 from kvstore.store.statemachine.znodes.payloads import encode_writes
@@ -256,6 +257,67 @@ async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
             await tree.write([Create(paths[0])])
             assert [event_of(each)[1] for each in await client.receive(3)] == paths
             assert (await client.call(zk.get_data(paths[-1]))).error == 0
+
+
+@pytest.mark.parametrize("key", [b"/other", Keys(PREFIX).node("/busy")])
+@pytest.mark.patches
+@on_loop
+async def test_steady_writes_do_not_keep_the_tree_behind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: bytes
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        tree, (watcher, reader) = server.tree, [await FakeClient(server).connect() for _ in "ab"]
+        await watcher.call(zk.add_persistent_watch("/", recursive=True))
+        monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+        monkeypatch.setattr("kvstore.extensions.zookeeper.tree._WATCHED_CHANGES_MAX", 2)
+        put, puts = rpc_pb2.PutRequest(key=key).SerializeToString(), 0
+        committed, applied = Mock(), Mock()
+        tree.node.kv.subscribe(committed)
+
+        multi = asyncio.create_task(tree.write([Create(f"/{n}") for n in range(20)]))
+        while not reader.frames:
+            assert committed.call_count < 100
+            while puts < applied.call_count + 16:
+                tree.node.write(CommandKind.PUT, put, applied)
+                puts += 1
+            if multi.done() and not reader.session.queued:
+                reader.pipeline(zk.get_data("/19"))
+            await asyncio.sleep(0)
+        assert (await reader.receive(1))[0].error == 0
+        events = await watcher.receive(20 if key == b"/other" else 20 + puts)
+        assert [each.zxid for each in events] == sorted(each.zxid for each in events)
+        assert not (await watcher.call(zk.get_data("/19"))).error
+
+
+@pytest.mark.patches
+@on_loop
+async def test_sessions_get_as_much_time_as_a_replay_took(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        tree, watcher = server.tree, await FakeClient(server).connect()
+        await watcher.call(zk.add_persistent_watch("/", recursive=True))
+        monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+        monkeypatch.setattr("kvstore.extensions.zookeeper.tree._WATCHED_CHANGES_MAX", 2)
+        for pause_s, is_replayed in ((0, True), (0.5, False), (1, True)):
+            await asyncio.sleep(pause_s)
+            await tree.write([Create("/", flags=CreateMode.PERSISTENT_SEQUENTIAL)] * 20)
+            assert tree.behind == is_replayed
+            tree._behind_since -= 1  # A replay takes no simulated time.
+            await watcher.receive(20)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+@on_loop
+async def test_a_queued_close_outlives_its_connection(tmp_path: Path, closes: bool) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect(40_000)
+        await client.call(zk.create("/lock", b"", zk.EPHEMERAL))
+        client.pipeline(zk.create("/a"), zk.CLOSE if closes else zk.PING)
+        client.session.connection_lost()
+        await asyncio.sleep(1)
+        lock, written = await server.tree.read(lambda view: (view.get("/lock"), view.get("/a")))
+        assert written and (lock is None) == closes
 
 
 @pytest.mark.parametrize("changed", [False, True])
