@@ -62,7 +62,7 @@ from kvstore.store.statemachine import (
 )
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import LEASE_CHECKPOINTS
-from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX
+from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX, ZNODE_MAGIC
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.watch.hub import WatchHub
 from raft.node import RaftNode
@@ -343,7 +343,8 @@ class Applier:
                     entry, self._is_cheap_read, machine.is_indexing, machine.is_cached
                 )
             changes += named
-            if not named or changes > HELD_BATCH_ENTRIES:
+            # A put of an encoded znode invalidates what `is_cached` reports for later entries.
+            if not named or changes > HELD_BATCH_ENTRIES or ZNODE_MAGIC in entry.data:
                 return False
         self._held_entries += changes + size_bytes // HELD_ENTRY_BYTES
         return True
