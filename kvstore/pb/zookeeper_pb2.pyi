@@ -30,7 +30,7 @@ class ImportNodesRequest(_message.Message):
     def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., overwrite: bool = ..., dry_run: bool = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("path", "data", "acl", "ctime_ms", "mtime_ms", "version", "aversion", "sequence", "container", "ttl_ms")
+    __slots__ = ("path", "data", "acl", "ctime_ms", "mtime_ms", "version", "aversion", "sequence", "container", "ttl_ms", "keep_type")
     PATH_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     ACL_FIELD_NUMBER: _ClassVar[int]
@@ -41,6 +41,7 @@ class Node(_message.Message):
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CONTAINER_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TYPE_FIELD_NUMBER: _ClassVar[int]
     path: str
     data: bytes
     acl: _containers.RepeatedCompositeFieldContainer[Acl]
@@ -51,7 +52,8 @@ class Node(_message.Message):
     sequence: int
     container: bool
     ttl_ms: int
-    def __init__(self, path: _Optional[str] = ..., data: _Optional[bytes] = ..., acl: _Optional[_Iterable[_Union[Acl, _Mapping]]] = ..., ctime_ms: _Optional[int] = ..., mtime_ms: _Optional[int] = ..., version: _Optional[int] = ..., aversion: _Optional[int] = ..., sequence: _Optional[int] = ..., container: bool = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    keep_type: bool
+    def __init__(self, path: _Optional[str] = ..., data: _Optional[bytes] = ..., acl: _Optional[_Iterable[_Union[Acl, _Mapping]]] = ..., ctime_ms: _Optional[int] = ..., mtime_ms: _Optional[int] = ..., version: _Optional[int] = ..., aversion: _Optional[int] = ..., sequence: _Optional[int] = ..., container: bool = ..., ttl_ms: _Optional[int] = ..., keep_type: bool = ...) -> None: ...
 
 class Acl(_message.Message):
     __slots__ = ("perms", "scheme", "id")

@@ -19,12 +19,14 @@ from kvstore.store.statemachine.znodes import (
     ACL_ENTRIES_MAX,
     GATED_SCHEMES,
     OPEN_ACL,
+    PUBLISHED_ACL,
     Acl,
     Code,
     CreateMode,
     Import,
     TreeView,
     ZnodeError,
+    int32,
     is_valid,
     parent_of,
     resolved,
@@ -53,9 +55,7 @@ async def import_nodes(
     if not tree.enabled:
         await tree.node.maintenance.features.demand(ZOOKEEPER)
     for _ in range(_ATTEMPTS):
-        plan = await tree.scan(
-            partial(_plan, request, settings.max_request_bytes), linearizable=True
-        )
+        plan = await tree.scan(partial(_plan, request, settings), linearizable=True)
         code: int = Code.OK
         if plan.operations and not request.dry_run:
             code = (await tree.write(plan.operations)).code
@@ -72,8 +72,10 @@ async def import_nodes(
     )
 
 
-def _plan(request: pb.ImportNodesRequest, max_bytes: int, tree: TreeView) -> Job[_Plan]:
-    plan = _Plan([], [])
+def _plan(
+    request: pb.ImportNodesRequest, settings: ZooKeeperSettings, tree: TreeView
+) -> Job[_Plan]:
+    plan, max_bytes = _Plan([], []), settings.max_request_bytes
     accepted: dict[str, bool] = {}
     for node in request.nodes:
         yield
@@ -86,8 +88,11 @@ def _plan(request: pb.ImportNodesRequest, max_bytes: int, tree: TreeView) -> Job
         elif (old := tree.export(node.path)) is None:
             result, operation = _Result(outcome=_Result.COPIED), new
         else:
+            if node.keep_type and new.flags == CreateMode.PERSISTENT:
+                new = new._replace(flags=old.flags, ttl_ms=old.ttl_ms)
             result, operation = _merge(old, new, request.overwrite)
             result.children.extend((yield from tree.children(node.path)))
+        result.reason = result.reason or _sasl_warning(new, settings)
         plan.results.append(result)
         if operation is not None:
             plan.operations.append(operation._replace(read_revision=tree.revision))
@@ -129,6 +134,13 @@ def _problem(node: Import, max_bytes: int) -> str:
     return ""
 
 
+def _sasl_warning(node: Import, settings: ZooKeeperSettings) -> str:
+    for _, scheme, user in node.acl:
+        if scheme == "sasl" and user not in settings.sasl_passwords:
+            return f"warning: unknown SASL user {user!r:.100}; add it to --zookeeper-jaas-file"
+    return ""
+
+
 def _conflict(path: str, tree: TreeView, accepted: dict[str, bool], dry_run: bool) -> str:
     """Returns why the tree has no place for a node, or ""."""
     if (existing := tree.get(path)) is not None:
@@ -144,9 +156,6 @@ def _conflict(path: str, tree: TreeView, accepted: dict[str, bool], dry_run: boo
 def _merge(old: Import, new: Import, overwrite: bool) -> tuple[pb.NodeResult, Import | None]:
     """Returns the result for a node that exists, and the operation that it needs, if any."""
     new = new._replace(sequence=max(old.sequence, new.sequence))
-    if new.flags == CreateMode.PERSISTENT:
-        # The source cannot tell a persistent node from a container or a TTL node.
-        new = new._replace(flags=old.flags, ttl_ms=old.ttl_ms)
     if (old.data, old.acl) == (new.data, new.acl):
         if new.version < old.version or new.aversion < old.aversion:
             # Lower versions would let a stale conditional write succeed.
@@ -159,5 +168,11 @@ def _merge(old: Import, new: Import, overwrite: bool) -> tuple[pb.NodeResult, Im
     parts = (("data", old.data != new.data), ("ACL", old.acl != new.acl))
     reason = "different " + " and ".join(name for name, differs in parts if differs)
     if overwrite:
+        # A stale conditional write must fail. A published node's version marks it as the bridge's.
+        if old.acl != PUBLISHED_ACL:
+            new = new._replace(
+                version=max(new.version, int32(old.version + (old.data != new.data))),
+                aversion=max(new.aversion, int32(old.aversion + (old.acl != new.acl))),
+            )
         return _Result(outcome=_Result.REPLACED, reason=reason), new
     return _Result(outcome=_Result.DIFFERS, reason=reason), None

@@ -145,6 +145,10 @@ def test_copy_equals_the_source(ensemble: Ensemble, member: Member, tmp_path: Pa
         assert "--overwrite" in errors and here.get("/apps/one/ann")[0] == b"changed here"
         here.delete(items[1])
         assert member.run(*copy, "--overwrite")[0] == {"/apps/one/ann": "replaced"}
+        assert here.exists("/apps/one/ann").version == 3
+        for _ in range(3):
+            source.set("/apps/one/ann", b"3")
+        assert member.run(*copy)[0] == {"/apps/one/ann": "updated"}
         assert dump(here, "/apps/one") == dump(source, "/apps/one")
         for parent in ("/apps", "/apps/one", "/apps/one/queue", "/apps/one/ann"):
             names = [each.create(f"{parent}/n-", sequence=True) for each in (source, here)]
@@ -162,7 +166,7 @@ def test_nodes_that_cannot_be_copied_are_reported(ensemble: Ensemble, member: Me
         source.create("/sasl/child")
         source.create("/ephemeral", ephemeral=True)
         source.create("/cache/a", makepath=True)
-        copy = ("import-zookeeper", ensemble.hosts, "--exclude=/cach?")
+        copy = ("import-zookeeper", ensemble.hosts, "--exclude=/cach*")
         outcomes, errors = member.run(*copy, "--exclude=/typo", code=1)
         assert outcomes == {
             "/": "updated",

@@ -91,6 +91,7 @@ class ZooKeeperClient:
             importlib.import_module("puresasl")
 
         self.ensemble = ensemble
+        self.has_certificate = bool(credentials.cert)
         self.changed = asyncio.Event()
         """Set when a watch fires or the connection is lost."""
         self._credentials, self._timeout_s = credentials, timeout_s

@@ -27,8 +27,7 @@ _READ, _ADMIN, _ALL = 1, 16, 31
 _LONGEST_TIMEOUT_S: Final = 24 * 3600
 _LONG_DIGEST: Final = re.compile(r"[^:]*:[A-Za-z0-9+/]{28,}=*")
 """An ID whose hash is longer than SHA-1's."""
-_SCHEME_FLAGS: Final = {"sasl": "zookeeper-jaas-file", "x509": "trusted-ca-file"}
-"""The flag without which no client has an identity in a scheme."""
+_SINCE_3_5: Final = "/zookeeper/config"
 _SKIP_ACL: Final = "ZooKeeper runs with skipACL, but kvstore would enforce this ACL; open the ACL"
 
 
@@ -51,16 +50,20 @@ class Preflight:
         self._source = source
         self._probe = source.without_login(_LONGEST_TIMEOUT_S)
         self._can_probe = False
-        self._missing_schemes: set[str] = set()
+        self._missing_flags: dict[str, str] = {}
+        """By scheme, what a member needs before a client can have an identity in it."""
         self._skips_acls: bool | None = None
         self._has_restricted_nodes = False
 
     async def check_settings(self, client: AsyncClient) -> None:
         """Prints warnings about the ensemble. Raises SourceError or EtcdError."""
         members = [each.flags for each in (await member_reports(client, "listen-zookeeper"))[0]]
-        self._missing_schemes = {
-            scheme for scheme, flag in _SCHEME_FLAGS.items() if any(flag not in x for x in members)
-        }
+        for flags in members:
+            if "zookeeper-jaas-file" not in flags:
+                self._missing_flags["sasl"] = "--zookeeper-jaas-file"
+            has_tls = re.search("(?i)(https|unixs):", flags["listen-zookeeper"])
+            if not (has_tls and "trusted-ca-file" in flags):
+                self._missing_flags["x509"] = "--trusted-ca-file and an https:// --listen-zookeeper"
         await self._source.connect()
         try:
             await self._probe.connect()
@@ -94,9 +97,8 @@ class Preflight:
                     f"the digest of {entry.id.partition(':')[0]} is not SHA-1, so no client would "
                     "match it; change the ACL to SASL or a SHA-1 digest"
                 )
-            if entry.scheme in self._missing_schemes:
-                flag = _SCHEME_FLAGS[entry.scheme]
-                return f"no client would match its {entry.scheme} ACL; give the members --{flag}"
+            if flags := self._missing_flags.get(entry.scheme):
+                return f"no client would match its {entry.scheme} ACL; give the members {flags}"
         if is_open(node.acl):
             return ""
         self._has_restricted_nodes = True
@@ -107,13 +109,17 @@ class Preflight:
     async def _ignores_acl(self, node: pb.Node) -> bool | None:
         """Returns whether a client without a login exceeds the ACL, or None if no read can tell."""
         perms = _granted(node.acl, "world", "ip", "x509")
+        # The certificate may be that of a super user.
+        exceeds = None if self._probe.has_certificate else True
         try:
             if not perms & _READ:
                 await self._probe.data(node.path)
-                return True
+                return exceeds
             if not perms & _ADMIN and _granted(node.acl, "digest"):
-                # ZooKeeper masks digests without ADMIN permission.
-                return not any(id_.endswith(":x") for *_, id_ in await self._probe.acl(node.path))
+                # ZooKeeper masks digests without ADMIN permission, but 3.4 mostly does not.
+                if any(id_.endswith(":x") for *_, id_ in await self._probe.acl(node.path)):
+                    return False
+                return exceeds if await self._probe.stat(_SINCE_3_5) else None
         except AccessDeniedError:
             return False
         except NodeMissingError:

@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.agent.importer.interface import limits
+from kvstore.agent.importer.interface import SourceError, limits
 from kvstore.client.aio import AsyncClient
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.extensions.zookeeper.importer.client import (
@@ -31,6 +31,7 @@ INCOMPLETE: Final = ("differs", "denied", "rejected", "left out")
 
 _SYSTEM: Final = "/zookeeper"
 """Describes the ensemble itself: its configuration and quotas."""
+_SYSTEM_CHILDREN: Final = ("config", "quota")
 
 
 class TreeOptions(NamedTuple):
@@ -90,6 +91,8 @@ class TreeCopier:
         await self._send([])  # fails early if the member cannot import
         await self._source.connect()
         root = self._source.ensemble.chroot or "/"
+        if f"{root}/".startswith(f"{_SYSTEM}/"):
+            raise SourceError(f"cannot copy {root}: {_SYSTEM} is reserved; move its nodes first")
         await check_chroot(self._source)
         if self._preflight:
             await self._preflight.check_settings(self._client)
@@ -97,6 +100,9 @@ class TreeCopier:
         for ancestor in _ancestors(root):
             node = await self._read(ancestor)
             if node is None and not self._accepts(ancestor):
+                return
+            if node is None and await self._is_missing(ancestor):
+                self._report("rejected", root, f"{ancestor} is missing here; create it first")
                 return
             # The root exists here too, so only its restrictions matter.
             if node and not (ancestor == "/" and is_open(node.message.acl)):
@@ -113,6 +119,12 @@ class TreeCopier:
         await self._set_node_types()
         await self._raise_revision()  # the ensemble may have elected a leader meanwhile
 
+    async def _is_missing(self, path: str) -> bool:
+        """Returns whether the store lacks a node, which a dry run would assume to exist."""
+        node = pb.Node(path=path, acl=[pb.Acl(scheme="world", id="anyone")])
+        (result,) = await self._send([node], dry_run=True)
+        return path != "/" and result.outcome == pb.NodeResult.COPIED
+
     async def _raise_revision(self) -> None:
         """Starts the next epoch, as a new leader would. Even an idle ensemble uses more zxids of
         its own epoch, because each session takes two."""
@@ -125,7 +137,7 @@ class TreeCopier:
 
     async def _read(self, path: str) -> _SourceNode | None:
         """Returns a node to copy. Otherwise reports why it is left out, with its descendants."""
-        if path == _SYSTEM or not self._rejected.isdisjoint(_ancestors(path)):
+        if not self._rejected.isdisjoint(_ancestors(path)):
             return None
         if self._matches(path, self._options.exclude):
             self._report("excluded", path, "")
@@ -138,7 +150,13 @@ class TreeCopier:
         except NodeMissingError:
             return None  # deleted since its parent was listed
         except AccessDeniedError:
-            self._report("denied", path, "no READ permission; its subtree is not copied")
+            if path != _SYSTEM:
+                self._report("denied", path, "no READ permission; its subtree is not copied")
+            return None
+        if path == _SYSTEM:
+            for child in (child_path(path, x) for x in children if x not in _SYSTEM_CHILDREN):
+                if not self._matches(child, self._options.exclude):
+                    self._report("rejected", child, f"{_SYSTEM} is reserved; move it elsewhere")
             return None
         if stat.ephemeralOwner:
             self._report("skipped", path, "ephemeral; move its owner and any contenders together")
@@ -157,6 +175,7 @@ class TreeCopier:
             aversion=stat.aversion,
             # ZooKeeper counts created children, and reports 2 * count - numChildren in 32 bits.
             sequence=(latest.cversion + latest.numChildren) % 2**32 // 2,
+            keep_type=self._matches(path, self._options.containers) | bool(self._ttl_ms(path)),
         )
         return _SourceNode(message, children)
 
@@ -164,7 +183,9 @@ class TreeCopier:
         matching = [
             pattern
             for pattern in patterns
-            if path != "/" and pattern.count("/") == path.count("/") and fnmatchcase(path, pattern)
+            if path != "/"
+            and pattern.count("/") == path.count("/")
+            and fnmatchcase(path, pattern.replace("[", "[[]").replace("?", "[?]"))
         ]
         self.unused_patterns.difference_update(matching)
         return bool(matching)
@@ -208,8 +229,8 @@ class TreeCopier:
             for node, result in zip(batch, results, strict=True):
                 self._record(node, result)
 
-    async def _send(self, nodes: list[pb.Node]) -> Sequence[pb.NodeResult]:
-        overwrite, dry_run = self._options.overwrite, self._options.dry_run
+    async def _send(self, nodes: list[pb.Node], dry_run: bool = False) -> Sequence[pb.NodeResult]:
+        overwrite, dry_run = self._options.overwrite, dry_run or self._options.dry_run
         request = pb.ImportNodesRequest(nodes=nodes, overwrite=overwrite, dry_run=dry_run)
         response = await self._client.call(Unary.of(request, Effect.REPEATABLE, as_is))
         self._max_node_bytes = response.max_node_bytes or limits.TREE_NODE_BYTES
@@ -233,11 +254,9 @@ class TreeCopier:
             first_outcome, first_reason = self._expiring.pop(path, (outcome, reason))
             if first_outcome != "unchanged" and outcome not in INCOMPLETE:
                 outcome, reason = first_outcome, first_reason
-        else:
-            expires = self._matches(path, self._options.containers) | bool(self._ttl_ms(path))
-            if expires and outcome not in INCOMPLETE:
-                self._expiring[path] = outcome, reason
-                return
+        elif node.message.keep_type and outcome not in INCOMPLETE:
+            self._expiring[path] = outcome, reason
+            return
         self._report(outcome, path, reason)
 
     async def _set_node_types(self) -> None:

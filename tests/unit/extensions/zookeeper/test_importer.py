@@ -19,6 +19,7 @@ from click.testing import CliRunner
 from kvstore.agent.importer.source import SourceError
 from kvstore.cli.main import cli
 from kvstore.client import AsyncClient
+from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
@@ -28,9 +29,11 @@ from kvstore.extensions.zookeeper.importer.client import (
     parse_ensemble,
 )
 from kvstore.extensions.zookeeper.importer.instances import ZooKeeperSource
+from kvstore.extensions.zookeeper.importer.preflight import Preflight
 from kvstore.extensions.zookeeper.importer.tree import TreeCopier, TreeOptions
 from kvstore.extensions.zookeeper.importing import import_nodes
 from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.pb import zookeeper_pb2 as pb
 from kvstore.store.statemachine.znodes import Create, CreateMode, SetData, Stat
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.in_process.apis import build_api
@@ -153,12 +156,95 @@ async def test_subtree_is_copied_only_below_the_acls_that_protect_it(tmp_path: P
     async with member(tmp_path) as (tree, address):
         assert await copy(source, address) == {"/": "denied"}
         assert (await copy(source, address, "/", dry_run=True))["/a/b"] == "copied"
+        source.nodes["/a"] = AccessDeniedError()
+        for dry_run in (True, False):
+            assert (await copy(source, address, "/", "/a", dry_run=dry_run))["/a/b"] == "rejected"
+        source.nodes["/a"] = b""
         source.nodes["/"] = b""
         await tree.write([Create("/a")])
         assert await copy(source, address) == {"/": "copied", "/a": "differs"}
         root, node = await tree.read(lambda view: (view.export("/"), view.export("/a/b")))
         assert root and list(root.acl) == restricted and node is None
         assert await copy(source, address, "/a") == {"/a": "differs", "/a/b": "copied"}
+        source.nodes["/a"] = AccessDeniedError()
+        assert await copy(source, address, "/a") == {"/a": "denied"}
+
+
+@in_real_time("uses grpcio")
+async def test_only_named_nodes_expire(tmp_path: Path) -> None:
+    paths = ("/equal", "/other", "/ttl", "/named")
+    source = Source({"/": b"", "/equal/a": b"", "/named/a": b""} | dict.fromkeys(paths, b""))
+    async with member(tmp_path) as (tree, address):
+        await copy(source, address, containers=paths[:2] + paths[3:], ttls_ms=[("/ttl", 10**6)])
+        await tree.write([SetData("/other", b"here")])
+        outcomes = await copy(source, address, overwrite=True, containers=["/named"])
+        assert outcomes == {"/equal": "updated", "/other": "replaced", "/ttl": "updated"}
+        nodes = await tree.read(lambda view: [view.export(path) for path in paths])
+        assert [each and each.flags for each in nodes] == [0, 0, 0, CreateMode.CONTAINER]
+
+
+@in_real_time("uses grpcio")
+async def test_overwriting_raises_the_versions_of_what_changes(tmp_path: Path) -> None:
+    source = Source({"/": b"", "/data": b"", "/acl": b""})
+    async with member(tmp_path) as (tree, address):
+        await copy(source, address)
+        source.nodes["/data"], source.acls["/acl"] = b"new", [(31, "ip", "10.0.0.1")]
+        await copy(source, address, overwrite=True)
+        nodes = await tree.read(lambda view: [view.export("/data"), view.export("/acl")])
+        assert [each and (each.version, each.aversion) for each in nodes] == [(4, 4), (3, 5)]
+        assert await copy(source, address) == {}
+
+
+@in_real_time("uses grpcio")
+async def test_nodes_are_not_omitted_silently(tmp_path: Path) -> None:
+    system = [f"/zookeeper{name}" for name in ("", "/config", "/quota", "/app", "/old")]
+    nodes = dict.fromkeys(("/", "/q[1]", "/q1", "/r?", "/r1", *system), b"")
+    async with member(tmp_path) as (_, address):
+        outcomes = await copy(Source(nodes), address, exclude=["/q[1]", "/r?", "/*/old"])
+        assert {path: outcome for path, outcome in outcomes.items() if path != "/"} == {
+            **dict.fromkeys(("/q[1]", "/r?"), "excluded"),
+            **dict.fromkeys(("/q1", "/r1"), "copied"),
+            "/zookeeper/app": "rejected",
+        }
+        for chroot in system:
+            with pytest.raises(SourceError, match="/zookeeper is reserved"):
+                await copy(Source(nodes, chroot), address)
+
+
+@in_real_time("uses grpcio")
+async def test_unknown_sasl_user_is_reported(tmp_path: Path) -> None:
+    users = ("bob", "kafka/h1@EXAMPLE.COM")
+    nodes = [
+        pb.Node(path=f"/{at}", acl=[pb.Acl(perms=31, scheme="sasl", id=user)])
+        for at, user in enumerate(users)
+    ]
+    async with member(tmp_path) as (tree, _):
+        settings = ZooKeeperSettings(sasl_passwords={"bob": "secret"})
+        response = await import_nodes(tree, pb.ImportNodesRequest(nodes=nodes), settings)
+        assert not response.results[0].reason and users[1] in response.results[1].reason
+
+
+@pytest.mark.parametrize(
+    ("has_certificate", "version", "perms", "is_left_out"),
+    [
+        (False, "3.8", 0, True),
+        (True, "3.8", 0, False),
+        (False, "3.8", 1, True),
+        (False, "3.4", 1, False),
+        (False, "3.4", 0, True),
+    ],
+)
+@on_loop
+async def test_skip_acl_is_reported_only_if_nothing_else_explains_the_access(
+    has_certificate: bool, version: str, perms: int, is_left_out: bool
+) -> None:
+    probe: Any = Source(dict.fromkeys(["/a"] if version == "3.4" else ["/a", "/zookeeper/config"]))
+    probe.acls["/a"] = acl = [(31, "digest", "ann:hash"), (perms, "world", "anyone")]
+    probe.has_certificate = has_certificate
+    preflight = Preflight(Mock(without_login=lambda _: probe))
+    preflight._can_probe = True
+    node = pb.Node(path="/a", acl=[pb.Acl(perms=p, scheme=s, id=id_) for p, s, id_ in acl])
+    assert ("skipACL" in await preflight.lockout(node)) == is_left_out
 
 
 @in_real_time("uses grpcio")
