@@ -19,7 +19,6 @@ from kvstore.base.audit_events import DENIED, LOGIN, OK, Actor
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.errors import AUTH_FAILED, NO_PASSWORD_USER, EtcdError, detach
 from kvstore.extensions.zookeeper import auditing
-from kvstore.extensions.zookeeper.auditing import API
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.messages import Request
 from kvstore.extensions.zookeeper.session import MAX_CREDENTIAL_BYTES, MAX_IDENTITIES
@@ -46,8 +45,7 @@ class AccessPolicy:
         self.node = node
         self.authenticator = api.authenticator
         self.slow_requests = api.table.slow_requests
-        self.prefix = settings.prefix
-        self.required_schemes = settings.required_schemes
+        self.settings = settings
         self.default = Principal(AuthMethod.CERTIFICATE, settings.user) if settings.user else None
         self._end = prefix_end(settings.prefix)
         self.logins = Logins(api)
@@ -74,8 +72,8 @@ class AccessPolicy:
             return False, False
         if granted is None:
             return True, True
-        read = granted.readable.covers(self.prefix, self._end)
-        return read, read and granted.writable.covers(self.prefix, self._end)
+        read = granted.readable.covers(self.settings.prefix, self._end)
+        return read, read and granted.writable.covers(self.settings.prefix, self._end)
 
     def warn(self, address: str, principal: Principal | None) -> None:
         """Logs why a client is denied, which ZooKeeper's error codes cannot express."""
@@ -90,7 +88,7 @@ class AccessPolicy:
                 "name, or set --zookeeper-user"
             )
         else:
-            prefix = self.prefix.decode(errors="replace")
+            prefix = self.settings.prefix.decode(errors="replace")
             reason = (
                 f"user {principal.user!r} does not exist, must log in again, or lacks permission "
                 f"for the whole prefix {prefix}"
@@ -122,7 +120,7 @@ class ConnectionAccess:
     @property
     def admitted(self) -> bool:
         """Whether the client has satisfied --zookeeper-require-auth."""
-        schemes = self._policy.required_schemes
+        schemes = self._policy.settings.required_schemes
         identities = {"sasl": self._sasl_user, "x509": self.has_subject}
         return not schemes or any(identities[scheme] for scheme in schemes)
 
@@ -150,7 +148,11 @@ class ConnectionAccess:
             self._sasl_user = Principal(AuthMethod.CERTIFICATE, user)
         if (log := self._policy.authenticator.audit_log) is not None:
             log.record(
-                LOGIN, (API, self._peer, user, "sasl"), "sasl", OK if accepted else DENIED, {}
+                LOGIN,
+                (auditing.API, self._peer, user, "sasl"),
+                "sasl",
+                OK if accepted else DENIED,
+                {},
             )
 
     def add_credentials(self, credentials: bytes) -> None:
@@ -205,7 +207,9 @@ class ConnectionAccess:
         """Adds a write or a denial to the audit log. `paths` are those of the results."""
         policy = self._policy
         if (log := policy.authenticator.audit_log) is not None:
-            auditing.record(log, self.actor, policy.prefix, request, code, zxid, paths, session_id)
+            auditing.record(
+                log, self.actor, policy.settings.prefix, request, code, zxid, paths, session_id
+            )
 
     @property
     def actor(self) -> Actor:
@@ -294,7 +298,7 @@ class Logins:
     def audit(self, principal: Principal, peer: str, result: str) -> None:
         """Records a login that the Authenticate RPC has not recorded."""
         if (log := self._authenticator.audit_log) is not None:
-            log.record(LOGIN, actor_of(API, peer, principal), _OPERATION, result, {})
+            log.record(LOGIN, actor_of(auditing.API, peer, principal), _OPERATION, result, {})
 
     def _clear(self) -> None:
         self._verified.clear()
@@ -309,7 +313,7 @@ class Logins:
         return True
 
     async def _verify(self, name: str, password: str, peer: str) -> Principal | None:
-        CURRENT.set(AuditedRequest(API, peer, _OPERATION, LOGIN))
+        CURRENT.set(AuditedRequest(auditing.API, peer, _OPERATION, LOGIN))
         request = rpc_pb2.AuthenticateRequest(name=name, password=password)
         try:
             response = await self._calls.call(_AUTHENTICATE, request, CallerInfo({}, peer, None))

@@ -29,7 +29,6 @@ _RESULTS: Final[dict[int, str]] = {
     Code.NO_AUTH: DENIED,
     Code.SESSION_CLOSED_REQUIRE_SASL: DENIED,
     Code.CONNECTION_LOSS: UNKNOWN,
-    Code.OPERATION_TIMEOUT: UNKNOWN,
 }
 
 

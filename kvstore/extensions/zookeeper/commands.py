@@ -11,7 +11,6 @@ from typing import Final
 
 from kvstore import __version__
 from kvstore.extensions.zookeeper.connection import Listener
-from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.store.node.interface import Node
 
 _VERSION: Final = f"3.9.0-kvstore-{__version__}, built on 01/01/1970 00:00 UTC"
@@ -24,10 +23,9 @@ _COUNTING_SHARE: Final = 100
 class FourLetterCommands:
     """Runs the commands of one listener."""
 
-    def __init__(self, node: Node, listener: Listener, settings: ZooKeeperSettings) -> None:
+    def __init__(self, node: Node, listener: Listener) -> None:
         self._node = node
         self._listener = listener
-        self._settings = settings
         self._started = monotonic()
         self._counting: asyncio.Task[int] | None = None
         self._count_valid_until = 0.0
@@ -112,7 +110,7 @@ class FourLetterCommands:
         return values
 
     def _configuration(self) -> dict[str, int]:
-        settings, ports = self._settings, self._listener.ports
+        settings, ports = self._listener.server.settings, self._listener.ports
         return {
             "clientPort": ports.get(False, -1),
             "secureClientPort": ports.get(True, -1),

@@ -207,13 +207,7 @@ async def _serving(
 
     node = context.node
     async with contextlib.AsyncExitStack() as stack:
-        server = ZooKeeperServer(
-            node,
-            settings.prefix,
-            settings.min_timeout_ms,
-            settings.max_timeout_ms,
-            settings=settings,
-        )
+        server = ZooKeeperServer(node, settings.prefix, settings)
         server.start()
         stack.push_async_callback(server.stop)
         if settings.services_path:
@@ -224,7 +218,7 @@ async def _serving(
             server.write_policy = bridge.ownership
             await stack.enter_async_context(bridge.running())
         imports.importer = partial(import_nodes, server.tree, settings=settings)
-        listener = ZooKeeperListener(node, context.api, server, settings)
+        listener = ZooKeeperListener(node, context.api, server)
         stack.push_async_callback(listener.stop)
         context.metrics.registry.register(listener.metrics)
         tls = context.tls_acceptor("zookeeper")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from time import monotonic
 from typing import Any, Final, Protocol, cast
 
@@ -30,9 +30,6 @@ _CREDENTIALS_GAP_S: Final = 0.5
 _FLUSH_BYTES: Final = 64 * 1024
 _FRAMES_PER_SLICE: Final = 512
 _BYTES_PER_SLICE: Final = 64 * 1024
-_REMEDIES: Final[dict[int, str]] = {
-    OpCode.RECONFIG: "reconfig is not supported; use `kvstore member add` and `member remove`",
-}
 
 
 class Listener(Protocol):
@@ -43,14 +40,14 @@ class Listener(Protocol):
     metrics: ZooKeeperMetrics
     connections: dict[Connection, None]
     ports: dict[bool, int]
+    run_command: Callable[[str], Awaitable[str]]
+    """Returns the output of a four-letter command."""
 
     def add(self, connection: Connection) -> None: ...
 
     def flush_soon(self, connection: Connection) -> None: ...
 
     def warn(self, address: str, message: str) -> None: ...
-
-    async def run_command(self, name: str) -> str: ...
 
 
 class Connection(asyncio.Protocol):
@@ -251,8 +248,8 @@ class Connection(asyncio.Protocol):
         if type(request) is AddAuth and request.scheme == "digest":
             self._access.add_credentials(request[1])
             self._credentials_at = monotonic()
-        if type(request) is Unsupported and request.opcode in _REMEDIES:
-            self.warn(_REMEDIES[request.opcode])
+        if type(request) is Unsupported and request.opcode == OpCode.RECONFIG:
+            self.warn("reconfig is not supported; use `kvstore member add` and `member remove`")
         elif not self._sampled_xid and xid > 0:
             self._sampled_xid, self._sampled_at = frame[:4], monotonic()
         self._session.request(xid, request, len(frame))

@@ -6,10 +6,9 @@ ZooKeeper's own protocol cannot set a node's versions, times or sequence counter
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvstore import errors
-from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.interface import ValidationError
@@ -17,6 +16,7 @@ from kvstore.pb import zookeeper_pb2 as pb
 from kvstore.store.statemachine import ZOOKEEPER, Job
 from kvstore.store.statemachine.znodes import (
     ACL_ENTRIES_MAX,
+    CONFLICTS,
     GATED_SCHEMES,
     OPEN_ACL,
     PUBLISHED_ACL,
@@ -33,40 +33,32 @@ from kvstore.store.statemachine.znodes import (
 )
 
 _NODES_MAX: Final = 128
-_DEFAULTS: Final = ZooKeeperSettings()
 _ENTRY_OVERHEAD_BYTES: Final = 256
 _ATTEMPTS: Final = 3
-_CONFLICTS: Final = (Code.BAD_VERSION, Code.NO_NODE, Code.NODE_EXISTS)
 _Result: Final = pb.NodeResult
 
 
-class _Plan(NamedTuple):
-    results: list[pb.NodeResult]
-    operations: list[Import]
-
-
 async def import_nodes(
-    tree: Tree, request: pb.ImportNodesRequest, settings: ZooKeeperSettings = _DEFAULTS
+    tree: Tree, request: pb.ImportNodesRequest, settings: ZooKeeperSettings
 ) -> pb.ImportNodesResponse:
     """Compares the nodes with the tree, and writes the differences unless it has changed."""
     count = len(request.nodes)
     if count > _NODES_MAX or len({node.path for node in request.nodes}) < count:
         raise ValidationError(f"got {count} nodes: send at most {_NODES_MAX}, each path once")
-    if not tree.enabled:
-        await tree.node.maintenance.features.demand(ZOOKEEPER)
+    await tree.node.maintenance.features.demand(ZOOKEEPER)
     for _ in range(_ATTEMPTS):
-        plan = await tree.scan(partial(_plan, request, settings), linearizable=True)
+        results, operations = await tree.scan(partial(_plan, request, settings), linearizable=True)
         code: int = Code.OK
-        if plan.operations and not request.dry_run:
-            code = (await tree.write(plan.operations)).code
+        if operations and not request.dry_run:
+            code = (await tree.write(operations)).code
         if code == Code.OK:
             limit = tree.node.config.max_request_bytes - len(tree.prefix) - _ENTRY_OVERHEAD_BYTES
-            return pb.ImportNodesResponse(results=plan.results, max_node_bytes=limit)
+            return pb.ImportNodesResponse(results=results, max_node_bytes=limit)
         if code == Code.QUOTA_EXCEEDED:
             raise errors.NO_SPACE
-        if code not in _CONFLICTS:
+        if code not in CONFLICTS:
             raise ValidationError(f"cannot import nodes: {Code(code).name}")
-    raise EtcdError(
+    raise errors.EtcdError(
         errors.Code.ABORTED,
         "kvstore: cannot import nodes that keep changing; stop their writers and retry",
     )
@@ -74,13 +66,16 @@ async def import_nodes(
 
 def _plan(
     request: pb.ImportNodesRequest, settings: ZooKeeperSettings, tree: TreeView
-) -> Job[_Plan]:
-    plan, max_bytes = _Plan([], []), settings.max_request_bytes
+) -> Job[tuple[list[pb.NodeResult], list[Import]]]:
+    results: list[pb.NodeResult] = []
+    operations: list[Import] = []
     accepted: dict[str, bool] = {}
     for node in request.nodes:
         yield
         new = _operation(node)
-        problem = _problem(new, max_bytes) or _conflict(node.path, tree, accepted, request.dry_run)
+        problem = _problem(new, settings.max_request_bytes) or _conflict(
+            node.path, tree, accepted, request.dry_run
+        )
         accepted[node.path] = not problem
         operation: Import | None = None
         if problem:
@@ -93,10 +88,10 @@ def _plan(
             result, operation = _merge(old, new, request.overwrite)
             result.children.extend((yield from tree.children(node.path)))
         result.reason = result.reason or _sasl_warning(new, settings)
-        plan.results.append(result)
+        results.append(result)
         if operation is not None:
-            plan.operations.append(operation._replace(read_revision=tree.revision))
-    return plan
+            operations.append(operation._replace(read_revision=tree.revision))
+    return results, operations
 
 
 def _operation(node: pb.Node) -> Import:

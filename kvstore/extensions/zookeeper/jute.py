@@ -82,8 +82,9 @@ class _SliceEndedError(Exception):
     """The reader has stopped in a list, and can resume there."""
 
 
-class _Reader:
-    """Reads the fields of one frame. Raises struct.error or JuteError at its end."""
+class RequestDecoder:
+    """Decodes one frame, in slices if it has long lists. The methods that read a field raise
+    struct.error or JuteError at its end."""
 
     __slots__ = ("_lists", "_slice_end", "at", "frame")
 
@@ -94,7 +95,19 @@ class _Reader:
         self._lists: dict[int, tuple[list[Any], int]] = {}
         """By the offset of each list, the items that have been read and the offset after them."""
 
-    def items(self, count: int, read: Callable[[_Reader], Any]) -> tuple[Any, ...]:
+    def step(self) -> tuple[int, Request] | None:
+        """Returns the xid and the request, or None if it must be called again. Raises JuteError."""
+        self.at = _REQUEST_HEADER.size
+        try:
+            xid, opcode = _REQUEST_HEADER.unpack_from(self.frame)
+            decode = _REQUESTS.get(opcode)
+            return xid, Unsupported(opcode) if decode is None else decode(self)
+        except struct.error:
+            raise JuteError("frame ends before its last field") from None
+        except _SliceEndedError:
+            return None
+
+    def items(self, count: int, read: Callable[[RequestDecoder], Any]) -> tuple[Any, ...]:
         """Reads `count` items, or until `read` returns None. Skips what earlier slices read."""
         start = self.at
         found, self.at = self._lists.get(start, ([], start))
@@ -138,7 +151,7 @@ class _Reader:
         return (self.buffer() or b"").decode("utf-8", "replace")
 
     def strings(self) -> tuple[str, ...]:
-        return self.items(self.integer(), _Reader.string)
+        return self.items(self.integer(), RequestDecoder.string)
 
     def acl(self) -> tuple[Acl, ...]:
         if self.frame.startswith(_OPEN_ACL, self.at):
@@ -151,18 +164,18 @@ class _Reader:
         return entries
 
 
-def _acl_entry(r: _Reader) -> Acl:
+def _acl_entry(r: RequestDecoder) -> Acl:
     return Acl(r.integer(), r.string(), r.string())
 
 
 # ---- requests ----------------------------------------------------------------------------
 
 
-def _create(r: _Reader) -> Create:
+def _create(r: RequestDecoder) -> Create:
     return cast("Create", new_tuple(Create, (r.string(), r.buffer(), r.acl(), r.integer(), -1)))
 
 
-_OPERATIONS: Final[dict[int, Callable[[_Reader], Operation]]] = {
+_OPERATIONS: Final[dict[int, Callable[[RequestDecoder], Operation]]] = {
     OpCode.CREATE: _create,
     OpCode.CREATE2: _create,
     OpCode.CREATE_CONTAINER: _create,
@@ -174,14 +187,14 @@ _OPERATIONS: Final[dict[int, Callable[[_Reader], Operation]]] = {
 """The operations that a multi can contain."""
 
 
-def _next_opcode(r: _Reader) -> int | None:
+def _next_opcode(r: RequestDecoder) -> int | None:
     """Reads the header of the next operation in a multi. Returns None after the last one."""
     opcode, done, _ = _MULTI_HEADER.unpack_from(r.frame, r.at)
     r.at += _MULTI_HEADER.size
     return None if done else int(opcode)
 
 
-def _next_write(r: _Reader) -> tuple[int, Operation] | None:
+def _next_write(r: RequestDecoder) -> tuple[int, Operation] | None:
     if (opcode := _next_opcode(r)) is None:
         return None
     if opcode not in _OPERATIONS:
@@ -189,13 +202,13 @@ def _next_write(r: _Reader) -> tuple[int, Operation] | None:
     return opcode, _OPERATIONS[opcode](r)
 
 
-def _multi(r: _Reader) -> Multi:
+def _multi(r: RequestDecoder) -> Multi:
     writes = r.items(len(r.frame), _next_write)
     fields = tuple([each[0] for each in writes]), tuple([each[1] for each in writes])
     return cast("Multi", new_tuple(Multi, fields))
 
 
-def _next_read(r: _Reader) -> GetData | GetChildren | None:
+def _next_read(r: RequestDecoder) -> GetData | GetChildren | None:
     if (opcode := _next_opcode(r)) is None:
         return None
     if opcode not in (OpCode.GET_DATA, OpCode.GET_CHILDREN):
@@ -204,17 +217,17 @@ def _next_read(r: _Reader) -> GetData | GetChildren | None:
     return kind(r.string(), r.boolean())
 
 
-def _add_auth(r: _Reader) -> AddAuth:
+def _add_auth(r: RequestDecoder) -> AddAuth:
     r.integer()  # an unused type
     return AddAuth(r.string(), r.buffer() or b"")
 
 
-def _write(opcode: int) -> Callable[[_Reader], Write]:
+def _write(opcode: int) -> Callable[[RequestDecoder], Write]:
     decode = _OPERATIONS[opcode]
     return lambda r: new_tuple(Write, (opcode, decode(r)))
 
 
-_REQUESTS: Final[dict[int, Callable[[_Reader], Request]]] = {
+_REQUESTS: Final[dict[int, Callable[[RequestDecoder], Request]]] = {
     **{opcode: _write(opcode) for opcode in _OPERATIONS if opcode != OpCode.CHECK},
     OpCode.SET_ACL: lambda r: Write(OpCode.SET_ACL, SetAcl(r.string(), r.acl(), r.integer())),
     OpCode.MULTI: _multi,
@@ -244,30 +257,12 @@ def decode_connect(frame: bytes) -> ConnectRequest:
     """Decodes the first frame of a connection. Raises JuteError."""
     try:
         _, last_zxid, timeout_ms, session_id = _CONNECT_REQUEST.unpack_from(frame)
-        reader = _Reader(frame, _CONNECT_REQUEST.size)
+        reader = RequestDecoder(frame, _CONNECT_REQUEST.size)
         password = reader.buffer() or b""
     except struct.error:
         raise JuteError("connect request ends before its last field") from None
     read_only = reader.boolean() if reader.at < len(frame) else None
     return ConnectRequest(last_zxid, timeout_ms, session_id, password, read_only)
-
-
-class RequestDecoder(_Reader):
-    """Decodes any later frame, in slices if it has long lists."""
-
-    __slots__ = ()
-
-    def step(self) -> tuple[int, Request] | None:
-        """Returns the xid and the request, or None if it must be called again. Raises JuteError."""
-        self.at = _REQUEST_HEADER.size
-        try:
-            xid, opcode = _REQUEST_HEADER.unpack_from(self.frame)
-            decode = _REQUESTS.get(opcode)
-            return xid, Unsupported(opcode) if decode is None else decode(self)
-        except struct.error:
-            raise JuteError("frame ends before its last field") from None
-        except _SliceEndedError:
-            return None
 
 
 # ---- frames ------------------------------------------------------------------------------
@@ -277,8 +272,8 @@ def connect_response(
     request: ConnectRequest, timeout_ms: int, session_id: int, password: bytes
 ) -> bytes:
     """Encodes the response to `request`. A timeout of 0 means that the session has expired."""
-    body = struct.pack(">iiq", 0, timeout_ms, session_id) + _buffer(password)
-    return _buffer(body if request.read_only is None else body + b"\x00")
+    body = struct.pack(">iiq", 0, timeout_ms, session_id) + buffer_body(password)
+    return buffer_body(body if request.read_only is None else body + b"\x00")
 
 
 def response(xid: int, zxid: int, code: int = 0, body: bytes = b"") -> bytes:
@@ -295,7 +290,8 @@ def event(kind: int, path: str, zxid: int = -1) -> bytes:
 # ---- response bodies ---------------------------------------------------------------------
 
 
-def _buffer(data: bytes | None) -> bytes:
+def buffer_body(data: bytes | None) -> bytes:
+    """For SASL, also if it fails: Java's client ignores the code, and fails on a null token."""
     return _NULL if data is None else _INT.pack(len(data)) + data
 
 
@@ -310,11 +306,6 @@ def string_body(text: str) -> bytes:
     return _INT.pack(len(data)) + data
 
 
-def token_body(token: bytes | None) -> bytes:
-    """For SASL, also if it fails: Java's client ignores the code, and fails on a null token."""
-    return _buffer(token)
-
-
 def stat_body(stat: Stat) -> bytes:
     """For exists."""
     return _STAT.pack(*stat)
@@ -322,7 +313,7 @@ def stat_body(stat: Stat) -> bytes:
 
 def data_body(data: bytes | None, stat: Stat) -> bytes:
     """For getData."""
-    return _buffer(data) + _STAT.pack(*stat)
+    return buffer_body(data) + _STAT.pack(*stat)
 
 
 def children_body(names: Sequence[str]) -> bytes:

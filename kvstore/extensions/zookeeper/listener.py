@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Final
 
@@ -13,7 +13,6 @@ from kvstore.base.async_interface import ConnectionListener, MakeProtocol
 from kvstore.extensions.zookeeper.access import AccessPolicy
 from kvstore.extensions.zookeeper.commands import FourLetterCommands
 from kvstore.extensions.zookeeper.connection import Connection
-from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.frontends.grpc.interface import GrpcApi
@@ -27,13 +26,11 @@ _WARNING_INTERVAL_S: Final = 10.0
 class ZooKeeperListener:
     """Connects sockets to a `ZooKeeperServer`."""
 
-    def __init__(
-        self, node: Node, api: GrpcApi, server: ZooKeeperServer, settings: ZooKeeperSettings
-    ) -> None:
+    def __init__(self, node: Node, api: GrpcApi, server: ZooKeeperServer) -> None:
         self.server = server
-        self.policy = AccessPolicy(node, api, settings)
+        self.policy = AccessPolicy(node, api, server.settings)
         self.metrics = ZooKeeperMetrics(server)
-        self._commands = FourLetterCommands(node, self, settings)
+        self.run_command: Callable[[str], Awaitable[str]] = FourLetterCommands(node, self).run
         self.connections: dict[Connection, None] = {}
         self.ports: dict[bool, int] = {}
         """The first plaintext (False) and TLS (True) port."""
@@ -44,7 +41,7 @@ class ZooKeeperListener:
         self._stopped = False
         self._sweep_timer = self._loop.call_later(_SWEEP_S, self._sweep)
         api.authenticator.subscribers.append(self._on_auth_change)
-        if settings.required_schemes and not self.policy.enabled:
+        if server.settings.required_schemes and not self.policy.enabled:
             _LOG.warning(
                 "ZooKeeper clients must authenticate, but the etcd API gives its clients the same "
                 "nodes while authentication is disabled; run `kvstore auth enable`"
@@ -81,10 +78,6 @@ class ZooKeeperListener:
             connection.abort()
         # The transports need one event loop iteration to finish closing.
         await asyncio.sleep(0)
-
-    async def run_command(self, name: str) -> str:
-        """Returns the output of a four-letter command."""
-        return await self._commands.run(name)
 
     def flush_soon(self, connection: Connection) -> None:
         """Flushes a connection after the current callback, together with all others."""

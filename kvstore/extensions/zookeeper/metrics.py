@@ -28,8 +28,7 @@ class ZooKeeperMetrics(Collector):
         """Adds the latency of one request."""
         if latency_s < self._latency_min_s or not self._samples:
             self._latency_min_s = latency_s
-        if latency_s > self._latency_max_s:
-            self._latency_max_s = latency_s
+        self._latency_max_s = max(self._latency_max_s, latency_s)
         self._samples += 1
         self._latency_sum_s += latency_s
 

@@ -43,7 +43,6 @@ _PAYLOAD_OPTION: Final = "zookeeper-payload"
 _DUBBO_METADATA: Final = ("application", "release", "dubbo.tag")
 """The URL parameters that become metadata. Others differ by interface, or can be secrets."""
 _NODE_NAME: Final = re.compile(r"(?!\.\.?$)[ -.0-~\xa0-\ud7ff\uf900-\uffef]{1,512}")
-_NO_MAPPING: Final[Mapping[str, Any]] = {}
 
 
 def from_node(
@@ -245,7 +244,7 @@ def _original(instance: Instance) -> Mapping[str, Any]:
 
 
 def _mapping(value: Any) -> Mapping[str, Any]:
-    return value if isinstance(value, Mapping) else _NO_MAPPING
+    return value if isinstance(value, Mapping) else {}
 
 
 def _has_metadata(payload: Any) -> bool:

@@ -42,12 +42,11 @@ def _with_ephemerals(session_ids: set[int], tree: TreeView) -> Job[list[int]]:
 class Reaper:
     """Cleans up after sessions as they end, and scans the tree periodically."""
 
-    def __init__(self, tree: Tree, interval_s: float = SCAN_INTERVAL_S) -> None:
+    def __init__(self, tree: Tree) -> None:
         self._tree = tree
-        self._interval_s = interval_s
         self._ended: set[int] = set()
         self._scan_at = 0.0
-        self._ages = Ages(tree.node, trusted_s=2 * interval_s)
+        self._ages = Ages(tree.node, trusted_s=2 * SCAN_INTERVAL_S)
         self._started_at = tree.node.clock()
         self._wake = asyncio.Event()
 
@@ -96,7 +95,7 @@ class Reaper:
         ended, self._ended = self._ended, set()
         try:
             if node.clock() >= self._scan_at:
-                self._scan_at = node.clock() + self._interval_s
+                self._scan_at = node.clock() + SCAN_INTERVAL_S
                 await self._close(await self._tree.scan(TreeView.orphaned_sessions))
             else:
                 await self.close_sessions(ended)
@@ -107,7 +106,7 @@ class Reaper:
     async def _reap_nodes(self) -> None:
         tree = self._tree
         await self._yield_to_leader()
-        next_at = tree.node.clock() + self._interval_s
+        next_at = tree.node.clock() + SCAN_INTERVAL_S
         async with self._ages.sweeping():
             due = await tree.scan(lambda view: view.reapable(self._age_s), linearizable=True)
         for start in range(0, len(due), _CONCURRENT_COMMANDS):

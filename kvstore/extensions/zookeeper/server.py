@@ -18,7 +18,7 @@ from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.pipeline import Client
-from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S, Reaper
+from kvstore.extensions.zookeeper.reaper import Reaper
 from kvstore.extensions.zookeeper.session import Session, WritePolicy
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import WatchTable
@@ -34,19 +34,11 @@ class ZooKeeperServer:
     """Serves ZooKeeper sessions from a running member."""
 
     def __init__(
-        self,
-        node: Node,
-        prefix: bytes,
-        min_timeout_ms: int = 4000,
-        max_timeout_ms: int = 40000,
-        scan_interval_s: float = SCAN_INTERVAL_S,
-        settings: ZooKeeperSettings | None = None,
+        self, node: Node, prefix: bytes, settings: ZooKeeperSettings | None = None
     ) -> None:
         self.settings = settings or ZooKeeperSettings()
-        self.min_timeout_ms = min_timeout_ms
-        self.max_timeout_ms = max_timeout_ms
         self.tree = Tree(node, prefix)
-        self.reaper = Reaper(self.tree, scan_interval_s)
+        self.reaper = Reaper(self.tree)
         self.write_policy: WritePolicy | None = None
         self.watches: WatchTable[Session] = WatchTable()
         self.connections: dict[Session, None] = {}
@@ -147,7 +139,7 @@ class ZooKeeperServer:
     async def _run(self) -> None:
         while True:
             self._tick()
-            await asyncio.sleep(min(_TICK_S, self.min_timeout_ms / 10_000))
+            await asyncio.sleep(min(_TICK_S, self.settings.min_timeout_ms / 10_000))
 
     def _tick(self) -> None:
         now = self._node.clock()

@@ -22,8 +22,15 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
-from kvstore import errors
-from kvstore.errors import EtcdError
+from kvstore.errors import (
+    DISK_SPACE_LOW,
+    NO_SPACE,
+    PERMISSION_DENIED,
+    REQUEST_TOO_LARGE,
+    USER_EMPTY,
+    EtcdError,
+    detach,
+)
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import SaslError, SaslExchange, digest_id
@@ -91,11 +98,11 @@ _RENEWAL_DELAY_S: Final = 0.5
 """The time that a request may take to renew the lease, by which the TTL exceeds the timeout."""
 
 _REJECTIONS: Final = {
-    errors.NO_SPACE.message: Code.QUOTA_EXCEEDED,
-    errors.DISK_SPACE_LOW.message: Code.QUOTA_EXCEEDED,
-    errors.REQUEST_TOO_LARGE.message: Code.BAD_ARGUMENTS,
-    errors.PERMISSION_DENIED.message: Code.NO_AUTH,
-    errors.USER_EMPTY.message: Code.NO_AUTH,
+    NO_SPACE.message: Code.QUOTA_EXCEEDED,
+    DISK_SPACE_LOW.message: Code.QUOTA_EXCEEDED,
+    REQUEST_TOO_LARGE.message: Code.BAD_ARGUMENTS,
+    PERMISSION_DENIED.message: Code.NO_AUTH,
+    USER_EMPTY.message: Code.NO_AUTH,
 }
 """The store's errors that a client receives as a response. Any other closes the connection."""
 
@@ -119,8 +126,6 @@ class SessionHost(Protocol):
     connections: dict[Session, None]
     sessions: dict[int, Session]
     disconnected: list[Session]
-    min_timeout_ms: int
-    max_timeout_ms: int
 
     @property
     def serving(self) -> bool: ...
@@ -222,12 +227,12 @@ class Session(Pipeline):
     # ---- the handshake ---------------------------------------------------------------------
 
     async def _handshake(self, request: ConnectRequest) -> None:
-        host, node, tree = self._host, self._node, self._tree
+        settings, node, tree = self._host.settings, self._node, self._tree
         subject = self.client.certificate_name
         if subject and not await self._add_identity(Identity("x509", subject)):
             self.close("authentication failed")
             return
-        timeout_ms = min(max(request.timeout_ms, host.min_timeout_ms), host.max_timeout_ms)
+        timeout_ms = min(max(request.timeout_ms, settings.min_timeout_ms), settings.max_timeout_ms)
         ttl_s = max(
             math.ceil(timeout_ms / 1000 + _RENEWAL_DELAY_S), node.machine.config.min_lease_ttl_s
         )
@@ -243,7 +248,7 @@ class Session(Pipeline):
                 return
             if record is None:
                 # The client's next session must not find this one's ephemeral nodes.
-                await host.reaper.close_sessions({request.session_id})
+                await self._host.reaper.close_sessions({request.session_id})
             if record is None or not hmac.compare_digest(record.secret, _secret(request.password)):
                 self.client.send(jute.connect_response(request, 0, 0, bytes(_PASSWORD_BYTES)))
                 self.close("the session has expired, or its password is wrong")
@@ -605,7 +610,7 @@ class Session(Pipeline):
         try:
             return self._node.maintenance.over_quota(cost)
         except EtcdError as error:
-            errors.detach(error)
+            detach(error)
             return True
 
     def _respond_to_write(self, code: int, body: bytes, zxid: int) -> None:
@@ -671,9 +676,9 @@ class Session(Pipeline):
                 self.client.sasl_finished(sasl.user, False)
                 is_required = "sasl" in self._host.settings.required_schemes
                 code = Code.SESSION_CLOSED_REQUIRE_SASL if is_required else Code.AUTH_FAILED
-                self._fail_auth(code, jute.token_body(None))
+                self._fail_auth(code, jute.buffer_body(None))
                 return
-            self._respond(0, jute.token_body(response), 0)
+            self._respond(0, jute.buffer_body(response), 0)
             if sasl.complete:
                 self.client.sasl_finished(sasl.user, True)
                 self.logged_in()

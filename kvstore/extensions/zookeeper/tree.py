@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Final, TypeVar
 
-from kvstore import errors
 from kvstore.base.async_interface import TaskSet, cancel_and_wait
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import NO_SPACE, Code, EtcdError, detach
 from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import (
     MEMBER,
@@ -30,7 +29,6 @@ from kvstore.store.statemachine import (
 from kvstore.store.statemachine.znodes import (
     GATED_SCHEMES,
     SUPER,
-    Acl,
     Keys,
     NodeEvent,
     Operation,
@@ -129,20 +127,11 @@ class Tree:
                 features = self.node.maintenance.features
                 await features.demand(ZOOKEEPER_SECURITY, _QUERY_TIMEOUT_S)
             except EtcdError as error:
-                if error.code != errors.Code.FAILED_PRECONDITION:
+                if error.code != Code.FAILED_PRECONDITION:
                     raise
                 self._security_error = error.message
                 self._security_retry_at = began + _QUERYING_SHARE * (self.node.clock() - began)
         return "" if self.security_enabled else self._security_error
-
-    async def demand_schemes(self, acl: Iterable[Acl]) -> None:
-        """Enables the feature that these ACL entries require, if any.
-
-        Raises FAILED_PRECONDITION, naming a member that does not support it.
-        """
-        is_gated = any(entry.scheme in GATED_SCHEMES for entry in acl)
-        if is_gated and (problem := await self.enable_security()):
-            raise EtcdError(errors.Code.FAILED_PRECONDITION, problem)
 
     async def _enable(self, with_security: bool) -> None:
         await self._await_feature(ZOOKEEPER, "ZooKeeper clients")
@@ -193,12 +182,14 @@ class Tree:
         self, operations: Sequence[Operation], session: int = 0, time_ms: int = 0
     ) -> Outcome:
         """Applies operations atomically, by default at the current time. Raises EtcdError if the
-        cluster cannot replicate them."""
+        cluster cannot replicate them, or a member does not support their ACLs."""
         node = self.node
-        await self.demand_schemes(acl_of(operations))
+        is_gated = any(entry.scheme in GATED_SCHEMES for entry in acl_of(operations))
+        if is_gated and (problem := await self.enable_security()):
+            raise EtcdError(Code.FAILED_PRECONDITION, problem)
         cost = write_cost(operations)
         if cost and node.maintenance.over_quota(cost):
-            raise errors.NO_SPACE
+            raise NO_SPACE
         payload = write_payload(self.prefix, time_ms or node.wall_ms(), session, SUPER, operations)
         return read_outcome((await node.write_async(CommandKind.ZNODES, payload, MEMBER)).body)
 

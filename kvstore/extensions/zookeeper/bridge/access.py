@@ -6,14 +6,9 @@ The bridge therefore has only the permissions that all users of the tree have in
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from kvstore.model.interface import InstanceName, ServiceName, instance_key, service_prefix
 from kvstore.registry.interface import may_read
-from kvstore.store.statemachine import AuthMethod, Principal, UserPermissions
-
-if TYPE_CHECKING:
-    from kvstore.store.statemachine import AuthState
+from kvstore.store.statemachine import AuthMethod, AuthState, Principal, UserPermissions
 
 
 class BridgeAccess:

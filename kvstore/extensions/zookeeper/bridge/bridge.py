@@ -11,9 +11,9 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvstore.base.async_interface import wait_event
+from kvstore.base.async_interface import cancel_and_wait, wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
 from kvstore.extensions.zookeeper.bridge.nodes import BridgeContext
@@ -21,13 +21,10 @@ from kvstore.extensions.zookeeper.bridge.ownership import Ownership
 from kvstore.extensions.zookeeper.bridge.publisher import Publisher
 from kvstore.extensions.zookeeper.bridge.registrar import Registrar
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
-
-if TYPE_CHECKING:
-    from kvstore.extensions.zookeeper.tree import Tree
-    from kvstore.registry.interface import Catalog, Delta
-    from kvstore.store.node.interface import Node
-    from kvstore.store.statemachine.znodes import NodeEvent
-
+from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.registry.interface import Catalog, Delta
+from kvstore.store.node.interface import Node
+from kvstore.store.statemachine.znodes import NodeEvent
 
 _LOG = logging.getLogger(__name__)
 _FOLLOWER_DELAY_S: Final = 0.5
@@ -44,7 +41,7 @@ class Bridge:
         self._context = BridgeContext(node, catalog, tree, services_path, self._current_access)
         registrar = Registrar(self._context)
         self.ownership = Ownership(self._context, registrar.owns)
-        self._publisher = Publisher(self._context, registrar.owns, self.ownership)
+        self._publisher = Publisher(self._context, self.ownership)
         self._reconcilers = (registrar, self._publisher)
 
     @asynccontextmanager
@@ -59,9 +56,7 @@ class Bridge:
         finally:
             unsubscribe()
             subscription.close()
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
+            await cancel_and_wait(*tasks)
 
     def _reload(self) -> None:
         for reconciler in self._reconcilers:
@@ -75,16 +70,16 @@ class Bridge:
     def _nodes_changed(self, events: Sequence[NodeEvent] | None) -> None:
         if events is None:
             self._reload()
-            return
-        for reconciler in self._reconcilers:
-            reconciler.nodes_changed(events)
+        else:
+            for reconciler in self._reconcilers:
+                reconciler.nodes_changed(events)
 
     def _instances_changed(self, deltas: Sequence[Delta] | None) -> None:
         if deltas is None:
             self._reload()
-            return
-        for reconciler in self._reconcilers:
-            reconciler.instances_changed(deltas)
+        else:
+            for reconciler in self._reconcilers:
+                reconciler.instances_changed(deltas)
 
     def _current_access(self) -> BridgeAccess:
         if self._access.update(self._context.node.users.state):

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from kvstore.errors import EtcdError
+from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
+from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.model.interface import InstanceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
-from kvstore.store.statemachine import MEMBER, CommandKind
+from kvstore.registry.interface import Catalog, CatalogEntry
+from kvstore.store.node.interface import Node
+from kvstore.store.statemachine import MEMBER, CommandKind, Job
 from kvstore.store.statemachine.znodes import (
     PUBLISHED_ACL,
     PUBLISHED_VERSION,
@@ -17,15 +22,6 @@ from kvstore.store.statemachine.znodes import (
     TreeView,
     Znode,
 )
-
-if TYPE_CHECKING:
-    from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
-    from kvstore.extensions.zookeeper.tree import Tree
-    from kvstore.model.interface import InstanceName
-    from kvstore.registry.interface import Catalog, CatalogEntry
-    from kvstore.store.node.interface import Node
-    from kvstore.store.statemachine import Job
-
 
 T = TypeVar("T")
 

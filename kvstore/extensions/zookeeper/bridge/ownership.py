@@ -11,26 +11,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.extensions.zookeeper.bridge.nodes import BridgeContext, is_imported
 from kvstore.extensions.zookeeper.model import curator_names
 from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName, ServiceName, id_of, label_of
+from kvstore.registry.interface import CatalogEntry
 from kvstore.store.statemachine.znodes import (
     Create,
     CreateMode,
     Delete,
+    Operation,
     Perm,
     SetAcl,
     SetData,
     permits,
 )
-
-if TYPE_CHECKING:
-    from kvstore.model.instances import Instance
-    from kvstore.registry.interface import CatalogEntry
-    from kvstore.store.statemachine.znodes import Operation
-
 
 _DIRECTORY_MODES: Final = (CreateMode.PERSISTENT, CreateMode.CONTAINER)
 
@@ -42,7 +38,7 @@ class Ownership:
         """`has_node` identifies the instances that were registered from nodes."""
         self._catalog = context.catalog
         self._access = context.access
-        self._has_node = has_node
+        self.has_node = has_node
         self._base = context.services_path.rstrip("/") + "/"
 
     def namespaced(self, directory: str) -> ServiceName | None:
@@ -121,12 +117,8 @@ class Ownership:
 
         An imported copy does not count, because its application must be able to take over.
         """
-        if entry is None or entry.instance is None or self._has_node(entry):
+        if entry is None or entry.instance is None or self.has_node(entry):
             return None
         if entry.name.namespace == DEFAULT_NAMESPACE and is_imported(entry):
             return None
-        return self.names(entry.instance)[0]
-
-    def names(self, instance: Instance) -> tuple[str, str]:
-        """Returns the names of the directory and the node in which an instance is published."""
-        return curator_names(instance, self.namespaced)
+        return curator_names(entry.instance, self.namespaced)[0]

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from kvstore.errors import NO_SPACE, EtcdError
 from kvstore.extensions.zookeeper.bridge.nodes import (
@@ -30,7 +29,9 @@ from kvstore.model.interface import (
     ServiceName,
     StandbyRule,
 )
+from kvstore.registry.interface import Delta
 from kvstore.store.statemachine.znodes import (
+    CONFLICTS,
     PUBLISHED_ACL,
     Code,
     Create,
@@ -44,12 +45,7 @@ from kvstore.store.statemachine.znodes import (
     parent_of,
 )
 
-if TYPE_CHECKING:
-    from kvstore.registry.interface import CatalogEntry, Delta
-
-
 _LOG = logging.getLogger(__name__)
-_CONFLICTS = (Code.NO_NODE, Code.NODE_EXISTS, Code.BAD_VERSION)
 
 
 class _HealthyInstances:
@@ -84,16 +80,9 @@ class _HealthyInstances:
 class Publisher(Reconciler):
     """Makes the nodes under the services path match the registry."""
 
-    def __init__(
-        self,
-        context: BridgeContext,
-        has_node: Callable[[CatalogEntry], bool],
-        ownership: Ownership | None = None,
-    ) -> None:
-        """`has_node` identifies the instances that were registered from nodes."""
+    def __init__(self, context: BridgeContext, ownership: Ownership) -> None:
         super().__init__(context)
-        self._has_node = has_node
-        self._ownership = ownership or Ownership(context, has_node)
+        self._ownership = ownership
         self._base = context.services_path.rstrip("/") + "/"
         self._dirty_directories: set[str] = set()
         """The directories that have changed or come into use, whose nodes must be checked."""
@@ -193,12 +182,14 @@ class Publisher(Reconciler):
                 del self._desired[path]
         if entry is None or instance is None or not healthy.is_visible(instance):
             return
-        if self._has_node(entry) or self._is_denied(name.of, healthy):
+        if self._ownership.has_node(entry) or self._is_denied(name.of, healthy):
             return
         if name.namespace == DEFAULT_NAMESPACE and "." in (wanted := curator_names(instance)[0]):
             owners = self._dotted_names.setdefault(name.of, {})
             owners.setdefault(wanted, self._ownership.namespaced(wanted))
-        path = self._paths[name] = self._base + "/".join(self._ownership.names(instance))
+        path = self._paths[name] = self._base + "/".join(
+            curator_names(instance, self._ownership.namespaced)
+        )
         self._desired.setdefault(path, {})[name] = instance
         self._dirty_paths.add(path)
 
@@ -237,7 +228,7 @@ class Publisher(Reconciler):
             data = None
             if desired := self._desired.get(path):
                 instance = desired[min(desired)]
-                data = to_curator(instance, self._ownership.names(instance))
+                data = to_curator(instance, curator_names(instance, self._ownership.namespaced))
             changes = await self._evictions(path, nodes, data)
             if changes and changes[0] in operations:
                 continue  # Several instances are blocked by one directory.
@@ -261,7 +252,7 @@ class Publisher(Reconciler):
             return
         if outcome.code == Code.QUOTA_EXCEEDED:
             raise NO_SPACE
-        if outcome.code in _CONFLICTS:
+        if outcome.code in CONFLICTS:
             self._retry(paths)
             return
         failed = sources[[each.code for each in outcome.results].index(outcome.code)]

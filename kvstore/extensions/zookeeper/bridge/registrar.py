@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.errors import NO_SPACE, EtcdError
 from kvstore.extensions.zookeeper.bridge.nodes import (
@@ -24,13 +24,15 @@ from kvstore.extensions.zookeeper.bridge.nodes import (
 from kvstore.extensions.zookeeper.model import DUBBO_PATH, from_node, is_instance_path
 from kvstore.model.instances import Instance, encode, ports_in_order
 from kvstore.model.interface import InstanceName, ValidationError, instance_key
-from kvstore.registry.interface import WRITE_BATCH_ITEMS, after_register, deregistered
+from kvstore.registry.interface import (
+    WRITE_BATCH_ITEMS,
+    CatalogEntry,
+    Delta,
+    after_register,
+    deregistered,
+)
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
 from kvstore.store.statemachine.znodes import EventType, NodeEvent, Znode
-
-if TYPE_CHECKING:
-    from kvstore.registry.interface import CatalogEntry, Delta
-
 
 _LOG = logging.getLogger(__name__)
 _FIELD: Final = "zookeeper_tree"

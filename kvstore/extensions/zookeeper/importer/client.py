@@ -191,15 +191,14 @@ class ZooKeeperClient:
             kazoo.stop()
             kazoo.close()
 
-    async def data(self, path: str, *, watch: bool = False) -> tuple[bytes | None, Any]:
+    async def data(self, path: str, *, watch: bool = False) -> Any:
         """Returns a node's data and Stat."""
-        data, stat = await self._request(self._kazoo.get_async, path, self._watcher(watch))
-        return data, stat
+        return await self._request(self._kazoo.get_async, path, self._notify if watch else None)
 
     async def children(self, path: str, *, watch: bool = False) -> tuple[list[str], Any]:
         """Returns the sorted names of a node's children, and its Stat."""
         method = self._kazoo.get_children_async
-        names, stat = await self._request(method, path, self._watcher(watch), True)
+        names, stat = await self._request(method, path, self._notify if watch else None, True)
         return sorted(names), stat
 
     async def acl(self, path: str) -> list[tuple[int, str, str]]:
@@ -209,10 +208,7 @@ class ZooKeeperClient:
 
     async def stat(self, path: str, *, watch: bool = False) -> Any:
         """Returns a node's Stat, or None. A watch also reports the creation of the node."""
-        return await self._request(self._kazoo.exists_async, path, self._watcher(watch))
-
-    def _watcher(self, watch: bool) -> Callable[[object], None] | None:
-        return self._notify if watch else None
+        return await self._request(self._kazoo.exists_async, path, self._notify if watch else None)
 
     def _notify(self, _event: object) -> None:
         """Runs in one of kazoo's threads."""

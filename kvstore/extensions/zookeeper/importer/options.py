@@ -28,20 +28,29 @@ if TYPE_CHECKING:
 
 
 _PATH: Final = re.compile(r"/|(/(?!\.\.?(/|$))[^/]+)+/?")
-_FILE_OPTIONS = {
-    "--source-digests": "ZooKeeper digest credentials, one NAME:PASSWORD per line.",
-    "--source-cert": "Client certificate (PEM) for ZooKeeper. Turns on TLS.",
-    "--source-key": "Private key (PEM) for --source-cert.",
-}
 _CREDENTIAL_OPTIONS: Final = [
     click.option(
         "--source-sasl",
         is_flag=True,
         help="Log in to ZooKeeper as --source-user with SASL (DIGEST-MD5) instead of a digest.",
     ),
-    *(
-        click.option(name, default="", metavar="FILE", help=text)
-        for name, text in _FILE_OPTIONS.items()
+    click.option(
+        "--source-digests",
+        default="",
+        metavar="FILE",
+        help="ZooKeeper digest credentials, one NAME:PASSWORD per line.",
+    ),
+    click.option(
+        "--source-cert",
+        default="",
+        metavar="FILE",
+        help="Client certificate (PEM) for ZooKeeper. Turns on TLS.",
+    ),
+    click.option(
+        "--source-key",
+        default="",
+        metavar="FILE",
+        help="Private key (PEM) for --source-cert.",
     ),
 ]
 credential_options: Final = with_options(_CREDENTIAL_OPTIONS)

@@ -61,8 +61,8 @@ class TreeCopier:
         client: AsyncClient,
         options: TreeOptions,
         report: Callable[[str, str, str], None],
-        preflight: Preflight | None = None,
-        accepts: Callable[[str], bool] = lambda _: False,
+        preflight: Preflight,
+        accepts: Callable[[str], bool],
     ) -> None:
         """`report` receives the outcome, the path and a reason for each node. `accepts` returns
         whether the operator wants a path copied although that changes who has access."""
@@ -94,8 +94,7 @@ class TreeCopier:
         if f"{root}/".startswith(f"{_SYSTEM}/"):
             raise SourceError(f"cannot copy {root}: {_SYSTEM} is reserved; move its nodes first")
         await check_chroot(self._source)
-        if self._preflight:
-            await self._preflight.check_settings(self._client)
+        await self._preflight.check_settings(self._client)
         await self._raise_revision()  # first, so that no node gets a lower zxid than it had
         for ancestor in _ancestors(root):
             node = await self._read(ancestor)
@@ -195,9 +194,8 @@ class TreeCopier:
         return ttls[0] if ttls else 0
 
     def _set_type(self, node: pb.Node) -> None:
-        ttl_ms = self._ttl_ms(node.path)
         node.container = self._matches(node.path, self._options.containers)
-        node.ttl_ms = 0 if node.container else ttl_ms
+        node.ttl_ms = 0 if node.container else self._ttl_ms(node.path)
 
     async def _add(self, node: _SourceNode) -> None:
         path, size = node.message.path, node.message.ByteSize()
@@ -211,7 +209,7 @@ class TreeCopier:
             await self._flush()
         if not self._rejected.isdisjoint(ancestors):
             return
-        reason = await self._preflight.lockout(node.message) if self._preflight else ""
+        reason = await self._preflight.lockout(node.message)
         if reason and not self._accepts(path):
             self._rejected.add(path)
             self._report("left out", path, f"{reason}, or use --accept; its subtree is not copied")

@@ -44,6 +44,7 @@ from kvstore.store.statemachine.znodes.records import (
 )
 from kvstore.store.statemachine.znodes.types import (
     ANY_VERSION,
+    CONFLICTS,
     OPEN_ACL,
     PUBLISHED_ACL,
     PUBLISHED_VERSION,
@@ -117,6 +118,7 @@ __all__ = (
     "writes_payload",
     "ACL_ENTRIES_MAX",
     "Counters",
+    "CONFLICTS",
     "EPHEMERAL",
     "GATED_SCHEMES",
     "Keys",

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.store.statemachine.auth.principal import Principal
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.reads.folder_cache import set_name, unframed
 from kvstore.store.statemachine.reads.view import StateView
@@ -124,13 +123,6 @@ class TreeView:
     def revision(self) -> int:
         """The revision of the view."""
         return self._view.revision
-
-    def permit(self, principal: Principal | None) -> None:
-        """Raises EtcdError unless `principal` may read the whole prefix."""
-        auth, prefix = self._view.auth, self._keys.prefix
-        permissions = auth.permissions(principal) if auth.enabled else None
-        if permissions is not None:
-            permissions.read(prefix, range_end_of(prefix))
 
     def get(self, path: str) -> Znode | None:
         """Returns a node, or None. It checks no ACL."""

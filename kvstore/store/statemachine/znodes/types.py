@@ -9,15 +9,13 @@ ANY_VERSION: Final = -1
 
 
 class Code(IntEnum):
-    """ZooKeeper's error codes."""
+    """ZooKeeper's error codes, as far as kvstore uses them."""
 
     OK = 0
-    SYSTEM_ERROR = -1
     RUNTIME_INCONSISTENCY = -2
     CONNECTION_LOSS = -4
     MARSHALLING_ERROR = -5
     UNIMPLEMENTED = -6
-    OPERATION_TIMEOUT = -7
     BAD_ARGUMENTS = -8
     NO_NODE = -101
     NO_AUTH = -102
@@ -29,12 +27,14 @@ class Code(IntEnum):
     INVALID_ACL = -114
     AUTH_FAILED = -115
     SESSION_MOVED = -118
-    NOT_READ_ONLY = -119
     NO_WATCHER = -121
     RECONFIG_DISABLED = -123
     SESSION_CLOSED_REQUIRE_SASL = -124
     QUOTA_EXCEEDED = -125
-    THROTTLED = -127
+
+
+CONFLICTS: Final = (Code.NO_NODE, Code.NODE_EXISTS, Code.BAD_VERSION)
+"""The errors of a write whose nodes have changed since they were read."""
 
 
 class ZnodeError(Exception):

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from urllib.parse import quote_plus
 
 import pytest
@@ -89,7 +89,9 @@ async def member(directory: Path) -> AsyncIterator[tuple[Tree, str]]:
     async with registry_cluster(directory, "a") as cluster:
         node = cluster.registries["a"].node
         api, tree = build_api(node), Tree(node, b"/zookeeper/")
-        api.parts.get(ZooKeeperService).importer = partial(import_nodes, tree)
+        api.parts.get(ZooKeeperService).importer = partial(
+            import_nodes, tree, settings=ZooKeeperSettings()
+        )
         front = transport(api.table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()
@@ -108,7 +110,8 @@ async def copy(source: Any, address: str, *accepted: str, **options: Any) -> dic
 
     async with AsyncClient(address) as client:
         tree = TreeOptions(**options)
-        await TreeCopier(source, client, tree, report, accepts=accepted.__contains__).run()
+        preflight = AsyncMock(lockout=AsyncMock(return_value=""))
+        await TreeCopier(source, client, tree, report, preflight, accepted.__contains__).run()
     return {path: outcome for path, outcome in outcomes.items() if outcome != "unchanged"}
 
 

@@ -421,18 +421,12 @@ def test_permissions_must_cover_the_whole_prefix() -> None:
             znodes.open_session_payload(PREFIX, session, 4000, 4, b""),
             znodes.write_payload(PREFIX, 0, 0, znodes.SUPER, [SetData("/", b"")]),
         )
-        found = [bench.apply(payload, CommandKind.ZNODES).error for payload in payloads]
-        with bench.tree() as tree:
-            try:
-                tree.permit(bench.principal)
-            except EtcdError as error:
-                return [*found, error]
-        return [*found, None]
+        return [bench.apply(payload, CommandKind.ZNODES).error for payload in payloads]
 
-    assert errors("writer", 1) == [None] * 3
-    assert errors("reader", 2) == [None, PERMISSION_DENIED, None]
-    assert errors("partial", 3) == [PERMISSION_DENIED] * 3
-    assert errors(None, 4) == [USER_EMPTY] * 3
+    assert errors("writer", 1) == [None] * 2
+    assert errors("reader", 2) == [None, PERMISSION_DENIED]
+    assert errors("partial", 3) == [PERMISSION_DENIED] * 2
+    assert errors(None, 4) == [USER_EMPTY] * 2
 
 
 def test_corruption_alarm_rejects_writes() -> None:

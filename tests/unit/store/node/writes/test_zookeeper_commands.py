@@ -12,7 +12,6 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.statemachine import CommandKind, znodes
 from kvstore.store.statemachine.features import ZOOKEEPER, ZOOKEEPER_DISABLED
 from kvstore.store.statemachine.znodes import Code, Create
-from kvstore.store.statemachine.znodes.payloads import writes_payload
 from tests.support.event_loops import on_loop
 from tests.unit.store.node.nodes import running
 from tests.unit.store.statemachine.znode_kit import PREFIX
@@ -39,7 +38,7 @@ async def test_batch_that_puts_an_encoded_node_is_not_held(tmp_path: Path, is_no
     value = znodes.node_value(znodes.NodeRecord(b"", acl, 0, 0), 0) if is_node else b"data"
     put = PutRequest(key=znodes.Keys(PREFIX).node("/a"), value=value).SerializeToString()
     create = znodes.write_payload(PREFIX, 0, 0, (), [Create("/a")])
-    checks = writes_payload(PREFIX, 0, 0, (), [[znodes.Check("/a", -1)]] * 10)
+    checks = znodes.writes_payload(PREFIX, 0, 0, (), [[znodes.Check("/a", -1)]] * 10)
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await node.maintenance.features.demand(ZOOKEEPER)
