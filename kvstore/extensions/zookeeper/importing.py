@@ -6,10 +6,9 @@ ZooKeeper's own protocol cannot set a node's versions, times or sequence counter
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvstore import errors
-from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.interface import ValidationError
@@ -17,68 +16,66 @@ from kvstore.pb import zookeeper_pb2 as pb
 from kvstore.store.statemachine import ZOOKEEPER, Job
 from kvstore.store.statemachine.znodes import (
     ACL_ENTRIES_MAX,
+    CONFLICTS,
     GATED_SCHEMES,
     OPEN_ACL,
+    PUBLISHED_ACL,
     Acl,
     Code,
     CreateMode,
     Import,
     TreeView,
     ZnodeError,
+    int32,
     is_valid,
     parent_of,
     resolved,
 )
 
 _NODES_MAX: Final = 128
-_DEFAULTS: Final = ZooKeeperSettings()
 _ENTRY_OVERHEAD_BYTES: Final = 256
 _ATTEMPTS: Final = 3
-_CONFLICTS: Final = (Code.BAD_VERSION, Code.NO_NODE, Code.NODE_EXISTS)
 _Result: Final = pb.NodeResult
 
 
-class _Plan(NamedTuple):
-    results: list[pb.NodeResult]
-    operations: list[Import]
-
-
 async def import_nodes(
-    tree: Tree, request: pb.ImportNodesRequest, settings: ZooKeeperSettings = _DEFAULTS
+    tree: Tree, request: pb.ImportNodesRequest, settings: ZooKeeperSettings
 ) -> pb.ImportNodesResponse:
     """Compares the nodes with the tree, and writes the differences unless it has changed."""
     count = len(request.nodes)
     if count > _NODES_MAX or len({node.path for node in request.nodes}) < count:
         raise ValidationError(f"got {count} nodes: send at most {_NODES_MAX}, each path once")
-    if not tree.enabled:
-        await tree.node.maintenance.features.demand(ZOOKEEPER)
+    await tree.node.maintenance.features.demand(ZOOKEEPER)
     for _ in range(_ATTEMPTS):
-        plan = await tree.scan(
-            partial(_plan, request, settings.max_request_bytes), linearizable=True
-        )
+        results, operations = await tree.scan(partial(_plan, request, settings), linearizable=True)
         code: int = Code.OK
-        if plan.operations and not request.dry_run:
-            code = (await tree.write(plan.operations)).code
+        if operations and not request.dry_run:
+            code = (await tree.write(operations)).code
         if code == Code.OK:
             limit = tree.node.config.max_request_bytes - len(tree.prefix) - _ENTRY_OVERHEAD_BYTES
-            return pb.ImportNodesResponse(results=plan.results, max_node_bytes=limit)
+            return pb.ImportNodesResponse(results=results, max_node_bytes=limit)
         if code == Code.QUOTA_EXCEEDED:
             raise errors.NO_SPACE
-        if code not in _CONFLICTS:
+        if code not in CONFLICTS:
             raise ValidationError(f"cannot import nodes: {Code(code).name}")
-    raise EtcdError(
+    raise errors.EtcdError(
         errors.Code.ABORTED,
         "kvstore: cannot import nodes that keep changing; stop their writers and retry",
     )
 
 
-def _plan(request: pb.ImportNodesRequest, max_bytes: int, tree: TreeView) -> Job[_Plan]:
-    plan = _Plan([], [])
+def _plan(
+    request: pb.ImportNodesRequest, settings: ZooKeeperSettings, tree: TreeView
+) -> Job[tuple[list[pb.NodeResult], list[Import]]]:
+    results: list[pb.NodeResult] = []
+    operations: list[Import] = []
     accepted: dict[str, bool] = {}
     for node in request.nodes:
         yield
         new = _operation(node)
-        problem = _problem(new, max_bytes) or _conflict(node.path, tree, accepted, request.dry_run)
+        problem = _problem(new, settings.max_request_bytes) or _conflict(
+            node.path, tree, accepted, request.dry_run
+        )
         accepted[node.path] = not problem
         operation: Import | None = None
         if problem:
@@ -86,12 +83,15 @@ def _plan(request: pb.ImportNodesRequest, max_bytes: int, tree: TreeView) -> Job
         elif (old := tree.export(node.path)) is None:
             result, operation = _Result(outcome=_Result.COPIED), new
         else:
+            if node.keep_type and new.flags == CreateMode.PERSISTENT:
+                new = new._replace(flags=old.flags, ttl_ms=old.ttl_ms)
             result, operation = _merge(old, new, request.overwrite)
             result.children.extend((yield from tree.children(node.path)))
-        plan.results.append(result)
+        result.reason = result.reason or _sasl_warning(new, settings)
+        results.append(result)
         if operation is not None:
-            plan.operations.append(operation._replace(read_revision=tree.revision))
-    return plan
+            operations.append(operation._replace(read_revision=tree.revision))
+    return results, operations
 
 
 def _operation(node: pb.Node) -> Import:
@@ -129,6 +129,13 @@ def _problem(node: Import, max_bytes: int) -> str:
     return ""
 
 
+def _sasl_warning(node: Import, settings: ZooKeeperSettings) -> str:
+    for _, scheme, user in node.acl:
+        if scheme == "sasl" and user not in settings.sasl_passwords:
+            return f"warning: unknown SASL user {user!r:.100}; add it to --zookeeper-jaas-file"
+    return ""
+
+
 def _conflict(path: str, tree: TreeView, accepted: dict[str, bool], dry_run: bool) -> str:
     """Returns why the tree has no place for a node, or ""."""
     if (existing := tree.get(path)) is not None:
@@ -144,9 +151,6 @@ def _conflict(path: str, tree: TreeView, accepted: dict[str, bool], dry_run: boo
 def _merge(old: Import, new: Import, overwrite: bool) -> tuple[pb.NodeResult, Import | None]:
     """Returns the result for a node that exists, and the operation that it needs, if any."""
     new = new._replace(sequence=max(old.sequence, new.sequence))
-    if new.flags == CreateMode.PERSISTENT:
-        # The source cannot tell a persistent node from a container or a TTL node.
-        new = new._replace(flags=old.flags, ttl_ms=old.ttl_ms)
     if (old.data, old.acl) == (new.data, new.acl):
         if new.version < old.version or new.aversion < old.aversion:
             # Lower versions would let a stale conditional write succeed.
@@ -159,5 +163,11 @@ def _merge(old: Import, new: Import, overwrite: bool) -> tuple[pb.NodeResult, Im
     parts = (("data", old.data != new.data), ("ACL", old.acl != new.acl))
     reason = "different " + " and ".join(name for name, differs in parts if differs)
     if overwrite:
+        # A stale conditional write must fail. A published node's version marks it as the bridge's.
+        if old.acl != PUBLISHED_ACL:
+            new = new._replace(
+                version=max(new.version, int32(old.version + (old.data != new.data))),
+                aversion=max(new.aversion, int32(old.aversion + (old.acl != new.acl))),
+            )
         return _Result(outcome=_Result.REPLACED, reason=reason), new
     return _Result(outcome=_Result.DIFFERS, reason=reason), None

@@ -2,20 +2,20 @@
 
 Changes are published as they are applied, before any client gets a response. After a commit with
 too many changes for one time slice, or after a snapshot, they are replayed from the store's history
-instead. The tree is `behind` meanwhile, and sessions hold their responses.
+instead. The tree is `behind` meanwhile, and sessions hold their responses, so a replay speeds up
+with the member's other writes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Final, TypeVar
 
-from kvstore import errors
 from kvstore.base.async_interface import TaskSet, cancel_and_wait
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import NO_SPACE, Code, EtcdError, detach
 from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import (
     MEMBER,
@@ -29,7 +29,6 @@ from kvstore.store.statemachine import (
 from kvstore.store.statemachine.znodes import (
     GATED_SCHEMES,
     SUPER,
-    Acl,
     Keys,
     NodeEvent,
     Operation,
@@ -87,6 +86,11 @@ class Tree:
         self._tasks = TaskSet()
         self._catching_up = False
         """Whether `_catch_up` runs. It outlasts `behind`, and a second one would repeat events."""
+        self._behind_since = self._replay_after = 0.0
+        """After a replay, even large commits are published at once for as long as it took, so that
+        a series of them cannot starve the sessions."""
+        self._replay_credit = 0
+        """The changes that the replay may publish without yielding, in addition to its slice."""
         self._security_error = ""
         self._security_retry_at = float("-inf")
 
@@ -123,20 +127,11 @@ class Tree:
                 features = self.node.maintenance.features
                 await features.demand(ZOOKEEPER_SECURITY, _QUERY_TIMEOUT_S)
             except EtcdError as error:
-                if error.code != errors.Code.FAILED_PRECONDITION:
+                if error.code != Code.FAILED_PRECONDITION:
                     raise
                 self._security_error = error.message
                 self._security_retry_at = began + _QUERYING_SHARE * (self.node.clock() - began)
         return "" if self.security_enabled else self._security_error
-
-    async def demand_schemes(self, acl: Iterable[Acl]) -> None:
-        """Enables the feature that these ACL entries require, if any.
-
-        Raises FAILED_PRECONDITION, naming a member that does not support it.
-        """
-        is_gated = any(entry.scheme in GATED_SCHEMES for entry in acl)
-        if is_gated and (problem := await self.enable_security()):
-            raise EtcdError(errors.Code.FAILED_PRECONDITION, problem)
 
     async def _enable(self, with_security: bool) -> None:
         await self._await_feature(ZOOKEEPER, "ZooKeeper clients")
@@ -187,12 +182,14 @@ class Tree:
         self, operations: Sequence[Operation], session: int = 0, time_ms: int = 0
     ) -> Outcome:
         """Applies operations atomically, by default at the current time. Raises EtcdError if the
-        cluster cannot replicate them."""
+        cluster cannot replicate them, or a member does not support their ACLs."""
         node = self.node
-        await self.demand_schemes(acl_of(operations))
+        is_gated = any(entry.scheme in GATED_SCHEMES for entry in acl_of(operations))
+        if is_gated and (problem := await self.enable_security()):
+            raise EtcdError(Code.FAILED_PRECONDITION, problem)
         cost = write_cost(operations)
         if cost and node.maintenance.over_quota(cost):
-            raise errors.NO_SPACE
+            raise NO_SPACE
         payload = write_payload(self.prefix, time_ms or node.wall_ms(), session, SUPER, operations)
         return read_outcome((await node.write_async(CommandKind.ZNODES, payload, MEMBER)).body)
 
@@ -219,20 +216,24 @@ class Tree:
 
     def _changed(self, changes: Sequence[Change] | None) -> None:
         if self.behind:
+            # Twice, because a large range deletion can remove each key again without listing it.
+            self._replay_credit += 2 * len(changes or ())
             return
-        if changes is not None and self._publish(changes):
+        now = self.node.clock()
+        if changes is not None and self._publish(changes, may_defer=now >= self._replay_after):
             self.revision = changes[-1].revision
             return
-        self.behind = True
+        self.behind, self._behind_since, self._replay_credit = True, now, 0
         if not self._catching_up:
             self._catching_up = True
             self._tasks.spawn(self._catch_up())
 
-    def _publish(self, changes: Sequence[Change]) -> bool:
-        """Publishes changes. Does nothing and returns false if too many have a subscriber."""
+    def _publish(self, changes: Sequence[Change], *, may_defer: bool) -> bool:
+        """Publishes changes, or returns false if it `may_defer` and too many have a subscriber."""
+        limit = _WATCHED_CHANGES_MAX if may_defer else len(changes)
         prefix, filters = self.prefix, [each[1] for each in self._subscribers]
-        watched, of_sessions = select_changes(self._keys, changes, filters, _WATCHED_CHANGES_MAX)
-        if len(watched) > _WATCHED_CHANGES_MAX:
+        watched, of_sessions = select_changes(self._keys, changes, filters, limit)
+        if len(watched) > limit:
             return False
         for change in of_sessions:
             if session_id := changed_session(prefix, change):
@@ -267,8 +268,10 @@ class Tree:
             if view.compact_revision <= self.revision:
                 changes = view.changes(self.revision + 1, view.revision + 1)
                 while chunk := list(islice(changes, _REPLAY_SLICE_CHANGES)):
-                    self._publish(chunk)
-                    if len(chunk) == _REPLAY_SLICE_CHANGES:
+                    self._publish(chunk, may_defer=False)
+                    if self._replay_credit >= len(chunk):
+                        self._replay_credit -= len(chunk)
+                    elif len(chunk) == _REPLAY_SLICE_CHANGES:
                         yield
                 complete = True
         finally:
@@ -277,3 +280,5 @@ class Tree:
             if not complete:
                 self._notify(None)
         self.behind = self.revision < self.node.revision
+        now = self.node.clock()
+        self._replay_after = now + (now - self._behind_since)
