@@ -19,6 +19,7 @@ from kvstore.registry.history import HistoryEvent
 from kvstore.registry.lifecycle import CRITICAL_TOO_LONG, after_override, after_report, deregistered
 from kvstore.registry.limits import WRITE_BATCH_ITEMS
 from kvstore.registry.lookups import LookupResult
+from kvstore.registry.ownership import with_token
 from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, CacheSection
 from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 from kvstore.registry.service import RegistryService, address_and_ports
@@ -71,4 +72,5 @@ __all__ = (
     "note_key",
     "permit_key",
     "put_in_reserve",
+    "with_token",
 )

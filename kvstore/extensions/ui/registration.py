@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from aiohttp import web
 
 from kvstore.base.audit_notes import note_kind
-from kvstore.errors import Code, EtcdError
 from kvstore.extensions.ui import representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, respond
@@ -18,7 +17,7 @@ from kvstore.model.checks.interface import BadAddressError, split_address
 from kvstore.model.instances import Instance, Status, ValidationError, decode
 from kvstore.model.interface import DEFAULT_GRACE_S, InstanceName, check_instance_id, instance_key
 from kvstore.pb import registry_pb2 as pb
-from kvstore.registry.interface import PRINCIPAL, CatalogEntry, permit_key
+from kvstore.registry.interface import PRINCIPAL, CatalogEntry, permit_key, with_token
 
 _HEARTBEAT: Final = "/kvstore.registry.v1.Registry/Heartbeat"
 _OUTPUT_ONLY: Final = frozenset(
@@ -37,7 +36,7 @@ _OUTPUT_ONLY: Final = frozenset(
         "why",
     )
 )
-"""Output-only fields. They are ignored in an instance that a client has read and sends back."""
+"""Output-only fields, which a client may send back with an instance that it has read."""
 _NOT_SETTINGS: Final = {
     "check": "Use `checks` to define health checks.",
     "lease": "Use `ttl_s` or `lasting`.",
@@ -45,6 +44,8 @@ _NOT_SETTINGS: Final = {
 }
 """The output-only fields that look like settings, with remedies. A new instance must not have
 them."""
+_ZERO_TIMES: Final = (None, "", "0001-01-01T00:00:00Z")
+"""What clients send for a time that is not set."""
 
 
 class RegistrationHandlers(HandlerGroup):
@@ -54,37 +55,44 @@ class RegistrationHandlers(HandlerGroup):
         """POST /services/{service}/instances"""
         service = req.service()
         body = await req.json()
-        persistent = _pop_persistent(body)
+        persistent = body.pop("lasting", False)
+        if type(persistent) is not bool:
+            reject("`lasting` must be true or false")
         id_ = body.get("id") or ""
         if not isinstance(id_, str):
             reject("id must be a string")
         name = InstanceName(*service, check_instance_id(id_) if id_ else "")
         requested = read_instance(body, name)
         if id_ and _was_read(body):
-            entry, created = await self._edit(requested, body.get("revision"), persistent)
+            entry, created = await self._register_copy(requested, body, persistent)
         else:
             entry, created = await self._registry.register(requested, persistent=persistent)
         status = HTTPStatus.CREATED if created else HTTPStatus.OK
         return respond({"created": created, "instance": representations.entry(entry)}, status)
 
-    async def _edit(
-        self, requested: Instance, read_at: object, persistent: bool
+    async def _register_copy(
+        self, requested: Instance, body: Mapping[str, Any], persistent: bool
     ) -> tuple[CatalogEntry, bool]:
-        """Registers an instance that was read at revision `read_at`. Returns its entry, and whether
-        it is new."""
+        """Registers an instance that the client has read, unless that would lose something. Returns
+        its entry, and whether it is new."""
         registry, name = self._registry, requested.name
 
         async def attempt() -> tuple[CatalogEntry, bool]:
-            extra = _retained_extra(requested, registry.catalog.entry(name), read_at)
+            entry = registry.catalog.entry(name)
+            stored = entry.instance if entry is not None else None
+            if body.get("revision"):
+                _check_copy(requested, body, entry, persistent)
+            if not persistent and body.get("ttl_s", stored.ttl_s if stored else None) == 0:
+                reject(
+                    "invalid ttl_s 0: must be at least 1",
+                    'For no heartbeats, send "lasting": true.',
+                )
+            revision = registry.catalog.revision_of(name)
             return await registry.register(
-                requested._replace(extra=extra),
-                persistent=persistent,
-                portless=bool(extra),
-                caught_up=True,
-                only_at=registry.catalog.revision_of(name),
+                requested, persistent=persistent, caught_up=True, only_at=revision
             )
 
-        with registry.keeping_alive((), (name,), PRINCIPAL.get(), requested.reported is Status.UP):
+        with registry.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
             await registry.catch_up()
             permit_key(self._node, instance_key(name))
             return await registry.writes.run((instance_key(name),), attempt)
@@ -144,41 +152,50 @@ def _status(text: str, allowed: Any) -> Status:
 
 def _was_read(body: Mapping[str, Any]) -> bool:
     """Returns whether a registration is an instance that the client has read and sends back."""
-    return "revision" in body or "registered_at" in body
+    return bool(body.get("revision")) or body.get("registered_at") not in _ZERO_TIMES
 
 
-def _pop_persistent(body: dict[str, Any]) -> bool:
-    """Removes `lasting` from a registration, and returns whether the instance is persistent.
-
-    Responses have no `lasting`: a persistent instance has a TTL of 0 and no lease. In a new
-    instance, 0 selects the default TTL, as in gRPC.
-    """
-    has_no_ttl = body.get("ttl_s") == 0 and _was_read(body)
-    persistent = body.pop("lasting", has_no_ttl and not body.get("lease"))
-    if type(persistent) is not bool:
-        reject("`lasting` must be true or false")
-    if has_no_ttl and not persistent:
-        reject("invalid ttl_s 0: must be at least 1", 'For no heartbeats, send "lasting": true.')
-    return persistent
+def _conflict(name: InstanceName, cause: str, remedy: str) -> NoReturn:
+    raise UiApiError(HTTPStatus.CONFLICT, "conflict", f"cannot register {name}: {cause}", remedy)
 
 
-def _retained_extra(
-    requested: Instance, entry: CatalogEntry | None, read_at: object
-) -> Mapping[str, Any]:
-    """Returns what other APIs have stored in an edited instance, which responses omit. It describes
-    one endpoint, so it is obsolete if the address or ports change."""
-    if entry is None or (stored := entry.instance) is None:
-        return {}
-    if (stored.address, stored.ports) != (requested.address, requested.ports):
-        return {}
-    if stored.extra and stored.reported is not requested.reported and read_at != entry.revision:
-        # The other API would not report the status again until it changes.
-        raise EtcdError(
-            Code.FAILED_PRECONDITION,
-            f"cannot update {stored.name}: it has changed and now reports {stored.reported}; read "
-            "it again",
+def _check_copy(
+    requested: Instance, body: Mapping[str, Any], entry: CatalogEntry | None, persistent: bool
+) -> None:
+    """Raises if replacing `entry` with a copy would lose stored data or an edit of the copy, or
+    revive an instance that has failed or was removed."""
+    name = requested.name
+    if body.get("silent") or body.get("stale"):
+        _conflict(
+            name,
+            "it had missed its heartbeats when it was read, and registering counts as one",
+            "Read it again after it has recovered, or remove `revision` if it is running.",
         )
-    return stored.extra
+    if entry is None or (stored := entry.instance) is None:
+        if persistent or body.get("check"):
+            _conflict(name, "it is no longer registered", "Remove `revision` to create it.")
+        # After a heartbeat returns 404, a client may send the response to its last registration.
+        return
+    if with_token(stored, "").extra or (entry.lease and not entry.owned):
+        _conflict(
+            name,
+            "it would lose the fields, checks or lease that it has from another API",
+            "Change it through the API that registered it, or remove `revision` to replace it.",
+        )
+    is_current = body["revision"] == entry.revision
+    # The results of unchanged cluster-run checks take precedence over `reported`.
+    is_checked = bool(stored.checks) and stored.checks == requested.checks
+    overwrites_status = requested.reported is not stored.reported and not is_checked
+    if overwrites_status and not (is_current and "reported" in body):
+        _conflict(name, f"it now reports {stored.reported}", "Read it again, and send `reported`.")
+    if is_current and (
+        body.get("status") not in (None, "", stored.status, requested.reported)
+        or (body.get("override", stored.override) or None) != stored.override
+    ):
+        reject(
+            "status and override cannot be changed in a registration",
+            "Use `reported`, or the instance's /status endpoint.",
+        )
 
 
 def read_instance(body: dict[str, Any], name: InstanceName) -> Instance:
@@ -188,8 +205,9 @@ def read_instance(body: dict[str, Any], name: InstanceName) -> Instance:
         for field, remedy in _NOT_SETTINGS.items():
             if body.get(field):
                 reject(f"{field} cannot be set in a registration", remedy)
-        if body.get("status") and fields.setdefault("reported", body["status"]) != body["status"]:
-            reject("status and reported differ", "Send only `reported`.")
+        status = body.get("status")
+        if status and str(status).upper() != (body.get("reported") or Status.UP):
+            reject(f"status {status!r:.60} cannot be set in a registration", "Use `reported`.")
     fields.setdefault("grace_s", DEFAULT_GRACE_S)
     address, ports = fields.get("address"), fields.get("ports")
     if isinstance(address, str) and not (ports or "port" in fields):

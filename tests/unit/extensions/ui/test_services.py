@@ -7,7 +7,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from kvstore.model.instances import Instance, Status
+from kvstore.model.instances import Instance
+from kvstore.registry.ownership import Owner
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, HttpResponse
 from tests.support.ui.site import site
@@ -181,45 +182,84 @@ async def read(opened: Frontends, id_: str) -> Any:
 @on_loop
 async def test_instance_that_is_sent_back_keeps_its_lifetime(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
-        await register(opened, "persistent", lasting=True)
-        await register(opened, "expiring", ttl_s=2, grace_s=0)
-        for id_ in ("persistent", "expiring"):
-            await register(opened, id_, 200, **{**await read(opened, id_), "tags": ["edited"]})
+        await register(opened, "p1", lasting=True)
+        edited = {**await read(opened, "p1"), "tags": ["edited"]}
+        without_ttl = {key: value for key, value in edited.items() if key != "ttl_s"}
+        for body in (edited, without_ttl, {**edited, "lasting": False}, {**edited, "revision": 0}):
+            assert "invalid ttl_s 0" in (await register(opened, "p1", 400, **body))["message"]
+        await register(opened, "p1", 200, **edited, lasting=True)
         await asyncio.sleep(20)
-        (remaining,) = (await fetch_json(opened, "GET", PAYMENT))["instances"]
-        assert (remaining["id"], remaining["tags"]) == ("persistent", ["edited"])
+        assert (await read(opened, "p1"))["tags"] == ["edited"]
 
-        # An instance on a client's own lease also has no TTL, but must not become persistent.
-        for fields in ({"lease": "7"}, {"lasting": False}):
-            error = await register(opened, "persistent", 400, **remaining, **fields)
-            assert "invalid ttl_s 0" in error["message"]
+        await fetch_json(opened, "DELETE", f"{PAYMENT}/instances/p1")
+        await register(opened, "p1", 400, **edited)
+        error = await register(opened, "p1", 409, **edited, lasting=True)
+        assert "no longer registered" in error["message"]
+        await register(opened, "p1", **{**edited, "revision": 0}, lasting=True)
+
+
+@on_loop
+async def test_zero_values_do_not_mark_an_instance_as_sent_back(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        for id_, time in (("p1", ""), ("p2", "0001-01-01T00:00:00Z")):
+            zeros: dict[str, Any] = {"ttl_s": 0, "revision": 0, "registered_at": time}
+            await register(opened, id_, 400, **zeros, override="DRAINING")
+            assert (await register(opened, id_, **zeros))["instance"]["ttl_s"] == 10
+            await register(opened, id_, 200, **zeros, lasting=False)
+
+
+@on_loop
+async def test_only_a_copy_from_before_a_failure_revives_an_instance(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        own = (await register(opened, "p1", ttl_s=2, grace_s=10))["instance"]
+        await asyncio.sleep(5)
+        error = await register(opened, "p1", 409, **await read(opened, "p1"))
+        assert "missed its heartbeats" in error["message"]
+        await asyncio.sleep(0.5)
+        assert (await read(opened, "p1"))["status"] == "DOWN"
+        assert (await register(opened, "p1", 200, **own))["instance"]["status"] == "UP"
+
+        await asyncio.sleep(20)
+        await fetch_json(opened, "PUT", f"{PAYMENT}/instances/p1/heartbeat", 404)
+        await register(opened, "p1", 409, **own, check={"results": {}})
+        await register(opened, "p1", 201, **own)
 
 
 @on_loop
 async def test_instance_that_is_sent_back_keeps_the_data_of_other_apis(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         registry = opened.world.registries["a"].service
-        extra = {"eureka": {"hostName": "pay.example.org"}}
-        instance = Instance("default", "payment", "p1", "10.0.0.1", {"http": 80}, extra=extra)
-        await registry.register(instance, persistent=True)
+        instance = Instance("default", "payment", "p1", "10.0.0.1", {"http": 80})
+        await registry.register(instance, owner=Owner("token", "10.0.0.1", 80))
+        await register(opened, "p1", 200, **{**await read(opened, "p1"), "tags": ["native"]})
 
-        def stored() -> Instance:
-            entry = registry.catalog.entry(instance.name)
-            assert entry is not None
-            return entry.valid_instance
+        await registry.register(instance._replace(extra={"eureka": {"hostName": "example.org"}}))
+        before = await read(opened, "p1")
+        for edit in ({"tags": ["edited"]}, {"address": "10.0.0.2"}):
+            error = await register(opened, "p1", 409, **{**before, **edit})
+            assert "another API" in error["message"]
+        assert await read(opened, "p1") == before
+        await register(opened, "p1", 200, **{**before, "revision": 0})
 
-        edited = {**await read(opened, "p1"), "tags": ["edited"]}
-        for _ in range(2):
-            await register(opened, "p1", 200, **edited)
-            assert (stored().tags, stored().extra) == (("edited",), extra)
 
-        await registry.report(instance.name, Status.DOWN)
-        assert "now reports DOWN" in (await register(opened, "p1", 409, **edited))["message"]
-        await register(opened, "p1", 200, **{**await read(opened, "p1"), "reported": "UP"})
-        assert (stored().status, stored().extra) == (Status.UP, extra)
+@on_loop
+async def test_instance_that_is_sent_back_loses_no_status(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        old = (await register(opened, "p1"))["instance"]
+        for edit in ({"status": "OUT_OF_SERVICE"}, {"override": "DRAINING"}):
+            await register(opened, "p1", 400, **{**old, **edit})
+        for _ in range(2):  # a retry has an old revision
+            await register(opened, "p1", 200, **{**old, "reported": "DOWN"})
+        assert "now reports DOWN" in (await register(opened, "p1", 409, **old))["message"]
 
-        await register(opened, "p1", 200, **{**edited, "address": "10.0.0.2"})
-        assert not stored().extra, "the host name belongs to the old address"
+        path = f"{PAYMENT}/instances/p1/status"
+        await fetch_json(opened, "POST", path, json={"status": "DRAINING"})
+        drained = await read(opened, "p1")
+        del drained["reported"]
+        await register(opened, "p1", 409, **drained)
+        await register(opened, "p1", 400, **{**drained, "override": None}, reported="DOWN")
+        instance = (await register(opened, "p1", 200, **drained, reported="UP"))["instance"]
+        assert (instance["status"], instance["reported"]) == ("DRAINING", "UP")
 
 
 @on_loop
@@ -229,10 +269,11 @@ async def test_settings_in_a_registration_are_applied_or_rejected(tmp_path: Path
             {"check": {"tcp": "h:1"}},
             {"override": "DRAINING"},
             {"lease": "7"},
-            {"status": "DOWN", "reported": "UP"},
+            {"status": "OUT_OF_SERVICE"},
+            {"status": "UP", "reported": "DOWN"},
         )
         for fields in rejected:
             assert next(iter(fields)) in (await register(opened, "p1", 400, **fields))["message"]
-        assert (await register(opened, "p0", ttl_s=0))["instance"]["ttl_s"] == 10
-        body = await register(opened, "p1", status="STARTING", ttl_s=0, lasting=True)
+        assert (await register(opened, "p0", ttl_s=0, status="up"))["instance"]["ttl_s"] == 10
+        body = await register(opened, "p1", status="STARTING", reported="STARTING")
         assert body["instance"]["status"] == "STARTING"
