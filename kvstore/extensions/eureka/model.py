@@ -69,7 +69,7 @@ def from_eureka(raw: Mapping[str, Any]) -> Instance:
     renewal interval later. Within that interval, all instances affected by the same outage have
     missed a heartbeat, so self-preservation can engage first.
 
-    The result's `override` is the record's `overriddenStatus`, which the registry does not store.
+    The result's `override` is for importers; registering does not apply it.
 
     Raises `MalformedRecordError`, `MissingFieldError`, or another `ValidationError` for values that
     the registry cannot store.

@@ -46,8 +46,6 @@ class WriteEndpoints:
         host = requested.extra["eureka"].get("hostName", "")  # Eureka clients connect to this
         if is_wildcard(host):
             raise ApiError(HTTPStatus.BAD_REQUEST, wildcard_message(host))
-        if requested.override is not None and requested.reported is Status.UP:
-            requested = requested._replace(reported=requested.override)
         name = requested.name
 
         async def attempt() -> None:

@@ -278,15 +278,11 @@ async def test_metadata_updates_the_version_and_zone(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_overridden_status_in_a_registration_replaces_only_up(tmp_path: Path) -> None:
+async def test_overridden_status_in_a_registration_is_ignored(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
-        for status, overridden, listed in (
-            ("UP", "OUT_OF_SERVICE", "OUT_OF_SERVICE"),
-            ("DOWN", "UP", "DOWN"),
-            ("UP", "UNKNOWN", "UP"),
-        ):
+        for status, overridden in (("UP", "OUT_OF_SERVICE"), ("DOWN", "UP"), ("UP", "UNKNOWN")):
             await client.post(record(status=status, overriddenStatus=overridden))
-            assert (await client.instance("PAY/h1"))["status"] == listed
+            assert (await client.instance("PAY/h1"))["status"] == status
 
 
 @on_loop
