@@ -116,7 +116,7 @@ def service_of(instance: Instance) -> dict[str, Any]:
         "ID": service_id_of(instance),
         "Service": service_name_of(instance),
         "Tags": tags_of(instance),
-        "Meta": meta
+        "Meta": {**meta, **instance.metadata}  # another API may have changed the metadata
         if isinstance(meta, dict) and _are_strings(meta.values())
         else _meta_of(instance, own="node" in data),
         "Port": instance.port,

@@ -90,3 +90,11 @@ def test_worst_check_determines_status() -> None:
     assert status_of([]) is Status.UP
     assert status_of(["passing", "warning"]) is Status.DEGRADED
     assert status_of(["critical", "warning"]) is Status.DOWN
+
+
+def test_metadata_from_another_api_appears_in_oversized_meta() -> None:
+    meta = {f"k{number}": "v" * 500 for number in range(40)}
+    instance = instance_of({"Service": "web", "Meta": meta}, "n1")
+    assert instance.metadata != meta
+    edited = instance._replace(metadata={**instance.metadata, "k0": "new"})
+    assert service_of(edited)["Meta"] == {**meta, "k0": "new"}
