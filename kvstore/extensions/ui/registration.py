@@ -81,7 +81,7 @@ class RegistrationHandlers(HandlerGroup):
             entry = registry.catalog.entry(name)
             stored = entry.instance if entry is not None else None
             if body.get("revision"):
-                _check_copy(requested, body, entry, persistent)
+                _check_copy(requested, body, entry)
             if not persistent and body.get("ttl_s", stored.ttl_s if stored else None) == 0:
                 reject(
                     "invalid ttl_s 0: must be at least 1",
@@ -159,11 +159,9 @@ def _conflict(name: InstanceName, cause: str, remedy: str) -> NoReturn:
     raise UiApiError(HTTPStatus.CONFLICT, "conflict", f"cannot register {name}: {cause}", remedy)
 
 
-def _check_copy(
-    requested: Instance, body: Mapping[str, Any], entry: CatalogEntry | None, persistent: bool
-) -> None:
+def _check_copy(requested: Instance, body: Mapping[str, Any], entry: CatalogEntry | None) -> None:
     """Raises if replacing `entry` with a copy would lose stored data or an edit of the copy, or
-    revive an instance that has failed or was removed."""
+    revive an instance that has failed."""
     name = requested.name
     if body.get("silent") or body.get("stale"):
         _conflict(
@@ -172,9 +170,9 @@ def _check_copy(
             "Read it again after it has recovered, or remove `revision` if it is running.",
         )
     if entry is None or (stored := entry.instance) is None:
-        if persistent or body.get("check"):
+        if body.get("check") and not requested.checks:
             _conflict(name, "it is no longer registered", "Remove `revision` to create it.")
-        # After a heartbeat returns 404, a client may send the response to its last registration.
+        # A client may restore or clone an instance, or send its last response after a 404.
         return
     if with_token(stored, "").extra or (entry.lease and not entry.owned):
         _conflict(

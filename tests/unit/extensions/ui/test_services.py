@@ -193,9 +193,7 @@ async def test_instance_that_is_sent_back_keeps_its_lifetime(tmp_path: Path) -> 
 
         await fetch_json(opened, "DELETE", f"{PAYMENT}/instances/p1")
         await register(opened, "p1", 400, **edited)
-        error = await register(opened, "p1", 409, **edited, lasting=True)
-        assert "no longer registered" in error["message"]
-        await register(opened, "p1", **{**edited, "revision": 0}, lasting=True)
+        await register(opened, "p1", 201, **edited, lasting=True)
 
 
 @on_loop
