@@ -8,7 +8,8 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from kvstore.errors import CANCELED, COMPACTED, LEASE_NOT_FOUND, Code, EtcdError
+from kvstore.base.tasks import TaskSet
+from kvstore.errors import CANCELED, COMPACTED, LEASE_NOT_FOUND, Code, EtcdError, detach
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.validation import check_quota, put_cost
@@ -24,7 +25,9 @@ SESSION_TTL_S = 60
 renewed."""
 
 UNDO_RETRY_S = 1.0
-"""Delay before an undo transaction is submitted again."""
+"""Delay before each attempt of a late undo."""
+
+_LATE_UNDOS = TaskSet()
 
 M = TypeVar("M", bound=Message)
 
@@ -151,32 +154,23 @@ class AsyncKV:
                 return
             request.key = response.kvs[-1].key + b"\0"
 
-    def prepare_undo(self) -> None:
-        """Starts to track the members' versions, which `submit_undo` needs."""
-        self._node.maintenance.features.track_versions()
+    def submit_undo(self, request: rpc_pb2.TxnRequest, *, is_late: bool = False) -> None:
+        """Submits an idempotent transaction until it is applied. A late one, which includes every
+        retry, is dropped if a member reports version 1.0.0 (see `services.queue`).
 
-    def submit_undo(self, request: rpc_pb2.TxnRequest, fallback: rpc_pb2.TxnRequest) -> None:
-        """Submits an idempotent transaction until it is applied, or `fallback` if a member runs
-        1.0.0. Does not wait for the result, so it also works in a canceled task. It runs as the
-        member, because the calling user may no longer exist."""
+        Does not wait for the result, so it also works in a canceled task. It runs as the member,
+        because the calling user may no longer exist.
+        """
         node = self._node
-        has_old_member = node.maintenance.features.has_member_before_1_1()
-        if has_old_member:
-            request = fallback  # also in retries, because what that member did outlasts its upgrade
-
-        def retry() -> None:
-            if not node.stopped:
-                loop = asyncio.get_running_loop()
-                loop.call_later(UNDO_RETRY_S, self.submit_undo, request, fallback)
 
         def done(_result: Response | None, error: EtcdError | None) -> None:
             if error is not None:
-                retry()
+                self.submit_undo(request, is_late=True)
 
-        if has_old_member is None:
-            retry()
-        else:
+        if not is_late:
             node.write(CommandKind.TXN, serialize(request), done, MEMBER)
+        elif not node.stopped:
+            _LATE_UNDOS.spawn(_undo_late(node, serialize(request)))
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
@@ -221,3 +215,14 @@ class AsyncKV:
                     await woken.wait()
         finally:
             stream.close()
+
+
+async def _undo_late(node: Node, payload: bytes) -> None:
+    while not node.stopped:
+        await asyncio.sleep(UNDO_RETRY_S)
+        try:
+            if not await node.maintenance.features.has_member_before_1_1():
+                await node.write_async(CommandKind.TXN, payload, MEMBER)
+            return
+        except EtcdError as error:
+            detach(error)

@@ -5,14 +5,30 @@ queue by writing such keys directly, so the key format and ordering must not cha
 
 **A key belongs to the call that wrote it last.** A call that fails deletes its key, which would
 otherwise block the queue. That undo can be applied long after the client has retried on another
-member, so a call takes over a key that another has written before it relies on it.
+member, so it spares a key that another call has written, and a call takes over a key that another
+has written before it relies on it.
+
+A member of 1.0.0 grants a retry without a takeover, but it also submits its own undo only once, as
+the call fails. An undo that does the same therefore ignores versions. A *late* undo, after "no
+leader" or a failed attempt, has no equivalent in 1.0.0. It waits for a quorum, queries the members,
+and is dropped if one reports 1.0.0. A member that does not respond does not hold it up.
+
+Outside this rule:
+
+- The key stays until it is unlocked or its lease expires if the member stops before the undo is
+  applied, the call's write times out in the server, the call is canceled as it takes over the first
+  key, or a late undo is dropped. It also stays if the client has put it, except for the one case
+  in `QueuePosition._undo`.
+- During an upgrade, a retry with the same lease can lose its key as it can in 1.0.0: to a first
+  attempt on a paused member. It can also lose it to a late undo, if by then no member of 1.0.0
+  responds because all are unreachable or upgraded.
 """
 
 from __future__ import annotations
 
 from contextlib import aclosing
 
-from kvstore.errors import COMPACTED, MUTEX_SESSION_EXPIRED, EtcdError
+from kvstore.errors import COMPACTED, MUTEX_SESSION_EXPIRED, NO_LEADER, EtcdError
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, prefix_end, unchanged
 from kvstore.frontends.grpc.leadership import LeaderMonitor, until_lost
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -101,7 +117,6 @@ class QueuePosition:
                 self._is_first = kvs[0].create_revision == self.revision
             elif not created:
                 self.revision = kvs[0].create_revision
-                self._value = self._value if self._is_candidate else kvs[0].value
             return response.succeeded
 
         def abandoned(late: rpc_pb2.TxnResponse) -> None:
@@ -128,43 +143,38 @@ class QueuePosition:
         try:
             await wait_until_first(self._store, self._prefix, self.revision, monitor)
             own = await self._store.range(rpc_pb2.RangeRequest(key=self.key))
-            if own.kvs and own.kvs[0].mod_revision == self.header.revision:
-                return own.header
-            if own.kvs and await self.take_over(keep_value=True):
-                return self.header
-        except BaseException:
-            self._undo()
+        except BaseException as error:
+            self._undo(is_late=error == NO_LEADER)
             raise
+        if own.kvs and own.kvs[0].mod_revision == self.header.revision:
+            return own.header
+        # The key is another call's until this write, so a failure leaves nothing to undo.
+        if own.kvs and await self.take_over(keep_value=True):
+            return self.header
         raise MUTEX_SESSION_EXPIRED
 
-    def _undo(self) -> None:
+    def _undo(self, *, is_late: bool = False) -> None:
         """Deletes the key unless another call has taken it over."""
-        key, compare = self.key, rpc_pb2.Compare
-        is_first = compare(
-            key=self._prefix,
-            range_end=prefix_end(self._prefix),
-            target=compare.CREATE,
-            result=compare.GREATER,
-            create_revision=self.revision - 1,
-        )
-        # A retry leaves the value as it is, so another value is the client's own put.
-        has_other_value = compare(
-            key=key, target=compare.VALUE, result=compare.NOT_EQUAL, value=self._value
-        )
-        if_unchanged = _delete_if(key, unchanged(key, self.header.revision))
-        if_put = _delete_if(key, created_at(key, self.revision), has_other_value)
-        unless_first = rpc_pb2.TxnRequest(compare=[is_first], failure=[if_unchanged, if_put])
-        anywhere = rpc_pb2.TxnRequest(
-            compare=[is_first], success=[if_unchanged], failure=[if_unchanged, if_put]
-        )
-        # 1.0.0 takes no key over. Its Lock checks the key after waiting, but not its Campaign.
-        fallback = rpc_pb2.TxnRequest() if self._is_candidate else unless_first
-        self._store.submit_undo(anywhere, fallback)
-
-
-def _delete_if(key: bytes, *compares: rpc_pb2.Compare) -> rpc_pb2.RequestOp:
-    request = rpc_pb2.TxnRequest(compare=compares, success=[delete_op(key)])
-    return rpc_pb2.RequestOp(request_txn=request)
+        key, compare, delete = self.key, rpc_pb2.Compare, [delete_op(self.key)]
+        request = rpc_pb2.TxnRequest(compare=[unchanged(key, self.header.revision)], success=delete)
+        if not self._is_candidate:
+            # Lock sets no value, so a second version that has one is the client's own put. It could
+            # also be a Campaign's takeover, so the first key is spared.
+            is_put = [
+                created_at(key, self.revision),
+                compare(key=key, target=compare.VERSION, version=2),
+                compare(key=key, target=compare.VALUE, result=compare.NOT_EQUAL, value=b""),
+            ]
+            unless_first = request.failure.add().request_txn
+            unless_first.compare.add(
+                key=self._prefix,
+                range_end=prefix_end(self._prefix),
+                target=compare.CREATE,
+                result=compare.GREATER,
+                create_revision=self.revision - 1,
+            )
+            unless_first.failure.add(request_txn=rpc_pb2.TxnRequest(compare=is_put, success=delete))
+        self._store.submit_undo(request, is_late=is_late)
 
 
 async def enqueue(
@@ -175,7 +185,6 @@ async def enqueue(
     The takeover is a second transaction, so that a call that is canceled during the first leaves
     the key to the earlier call and its undo.
     """
-    store.prepare_undo()
     while True:
         position = QueuePosition(store, name, lease_id, value)
         if await position.create() or await position.take_over(keep_value=value is None):

@@ -14,7 +14,6 @@ from typing import Any, Final
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import PEER_CALL_TIMEOUT_S
-from kvstore.store.node.peer_rpc import integer_of
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import (
     HEALTH_RESERVE,
@@ -29,10 +28,9 @@ from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "features"
 """The peer RPC that lists supported features. Older versions reject it as unknown."""
-_RELAY_METHOD: Final = "features_of"
-"""The peer RPC that queries the features of a member that the caller cannot reach."""
 _WARNING_INTERVAL_S: Final = 60.0
 _RETRY_S: Final = 1.0
+_QUERY_ATTEMPTS: Final = 5
 _FIRST_WARNING_S: Final = 5.0
 """The time that the other members get to start."""
 
@@ -45,18 +43,10 @@ class FeatureNegotiator:
         self._warned_at: float | None = None
         self.has_instances: Callable[[], bool] = lambda: False
         """Set by the registry, whose catalog is also readable while the store is swapped."""
-        self._is_before_1_1 = {node.member_id: False}
-        """What each member last reported to `track_versions`."""
-        self._tracker: asyncio.Task[None] | None = None
         node.cluster.register_rpc(_METHOD, self._list_supported)
-        node.cluster.register_rpc(_RELAY_METHOD, self._relay_query)
 
     async def _list_supported(self, _request: Any) -> list[str]:
         return list(KNOWN)
-
-    async def _relay_query(self, request: Any) -> Collection[str]:
-        await self._node.linearize()  # without a quorum, this member may be the unreachable one
-        return await self._fetch_supported(integer_of(request), _RETRY_S)
 
     async def decide(self) -> None:
         """Queries all members, including learners, and enables the features that all support."""
@@ -127,43 +117,21 @@ class FeatureNegotiator:
             await self._enable({name: KNOWN[name]}, members)
             machine = self._node.machine
 
-    def track_versions(self) -> None:
-        """Starts to poll the members for `has_member_before_1_1`, unless it has already."""
-        self._tracker = self._tracker or asyncio.create_task(self._poll_versions())
+    async def has_member_before_1_1(self) -> bool:
+        """Returns whether a member reports a version before 1.1.0. Raises without a quorum.
 
-    def has_member_before_1_1(self) -> bool | None:
-        """Returns whether a member ran a version before 1.1.0 when it last responded, or None until
-        every member has been polled."""
-        if self._requires_1_1:
-            return False
-        reports = {self._is_before_1_1.get(each) for each in self._node.machine.members}
-        if True in reports:
-            return True
-        return None if None in reports else False
-
-    @property
-    def _requires_1_1(self) -> bool:
-        return any(KNOWN.get(name) == KNOWN[LOCK_DELAYS] for name in self._node.machine.features)
-
-    async def _poll_versions(self) -> None:
-        """Keeps polling upgraded members too, because they can be rolled back."""
-        while not self._node.stopped and not self._requires_1_1:
-            await asyncio.gather(*map(self._poll_version, self._node.machine.members))
+        Members get a few attempts, because connections return one by one after a partition.
+        """
+        for _ in range(_QUERY_ATTEMPTS):
+            await self._node.linearize()
+            queries = (self._fetch_supported(each, _RETRY_S) for each in self._node.machine.members)
+            reports = await asyncio.gather(*queries)
+            if any(report and LOCK_DELAYS not in report for report in reports):
+                return True
+            if all(reports):
+                break
             await asyncio.sleep(_RETRY_S)
-
-    async def _poll_version(self, member_id: int) -> None:
-        """A member that has responded neither to this one nor to the leader has served no client
-        meanwhile, so its version does not matter."""
-        supported = await self._fetch_supported(member_id, _RETRY_S)
-        if not supported:
-            node = self._node
-            supported = await node.peer_rpc.try_call(
-                node.leader_id, _RELAY_METHOD, member_id, 2 * _RETRY_S
-            )
-        if supported == []:
-            self._is_before_1_1.setdefault(member_id, False)
-        elif type(supported) is list:
-            self._is_before_1_1[member_id] = LOCK_DELAYS not in supported
+        return False
 
     async def _fetch_supported(
         self, member_id: int, timeout_s: float = PEER_CALL_TIMEOUT_S

@@ -159,8 +159,7 @@ class LocalNode:
         self.users = LocalUsers(self)
         self.features = SimpleNamespace(
             demand=self.users._allow,
-            track_versions=lambda: None,
-            has_member_before_1_1=lambda: False,
+            has_member_before_1_1=AsyncMock(return_value=False),
         )
         self.renewals = SimpleNamespace(
             keeping_alive=lambda _leases, _principal: nullcontext(),

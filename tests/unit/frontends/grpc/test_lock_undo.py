@@ -37,10 +37,10 @@ def start_call(node, path, lease_id, value=b""):
     return asyncio.create_task(call.result(build_api(node).table.get(path).handler))
 
 
-async def start_waiter(node, path, lease_id=None):
+async def start_waiter(node, path, lease_id=None, value=b""):
     """Queues a call behind the key `l/holder`."""
     await put(node, b"l/holder")
-    waiter = start_call(node, path, lease_id or await grant(node, 600))
+    waiter = start_call(node, path, lease_id or await grant(node, 600), value)
     await asyncio.sleep(1)
     assert await count(node) == 2
     return waiter
@@ -76,50 +76,66 @@ async def release(node):
     await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
 
 
-@pytest.mark.parametrize(
-    ("path", "other", "is_first", "keys_left"),
-    [
-        (LOCK, "old", True, 1),
-        (CAMPAIGN, "old", True, 1),
-        (LOCK, "old, then stopped", True, 1),
-        (LOCK, "old, then upgraded", True, 0),
-        (LOCK, "old, behind the leader", True, 1),
-        (LOCK, "rolled back", True, 1),
-        (LOCK, "stopped", True, 0),
-        (LOCK, "new, then stopped", True, 0),
-        (LOCK, "new", True, 0),
-        (LOCK, "old", False, 0),
-        (CAMPAIGN, "old", False, 1),
-        (CAMPAIGN, "stopped", False, 0),
-    ],
-)
+async def follower_alongside(nodes, other):
+    """Returns the leader and a follower. The third member is as `other` describes."""
+    leader = await nodes.leader_of_all()
+    member, third = (node for node in nodes.by_name.values() if node is not leader)
+    if other == "old":
+        third.cluster.register_rpc("features", features_of_1_0)
+    elif other == "stopped":
+        await third.stop()
+    return leader, member, third
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@pytest.mark.parametrize("other", ["old", "new", "stopped"])
+@pytest.mark.parametrize("is_first", [False, True])
 @on_loop
-async def test_delayed_undo(tmp_path, path, other, is_first, keys_left):
+async def test_prompt_undo_ignores_versions(tmp_path, path, other, is_first):
     async with running(tmp_path, "a", "b", "c") as nodes:
-        leader = await nodes.leader_of_all()
-        member, third = (node for node in nodes.by_name.values() if node is not leader)
-        if other.startswith("old"):
-            third.cluster.register_rpc("features", features_of_1_0)
-        if other == "stopped":
-            await third.stop()
-        elif other.endswith("behind the leader"):
-            nodes.network.cuts.add(frozenset((member.member_id, third.member_id)))
+        leader, member, _ = await follower_alongside(nodes, other)
+        member.maintenance.features._fetch_supported = None  # no query is needed
         waiter = await start_waiter(member, path)
-        if other.endswith("then stopped"):
-            await third.stop()
-        elif other.endswith("then upgraded"):
-            third.cluster.register_rpc("features", third.maintenance.features._list_supported)
-        elif other == "rolled back":
-            third.cluster.register_rpc("features", features_of_1_0)
-        await asyncio.sleep(5)
         undo = await held_write(member, waiter.cancel)
         if is_first:
             await release(leader)
         member.write(*undo)
-        await asyncio.sleep(1)
-        if not is_first:
-            await release(leader)
-        await asyncio.sleep(10)
+        await asyncio.sleep(0.5)
+        assert await count(leader) == (0 if is_first else 1)
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@pytest.mark.parametrize(("other", "keys_left"), [("old", 1), ("new", 0), ("stopped", 0)])
+@on_loop
+async def test_retried_undo_is_dropped_alongside_1_0(tmp_path, path, other, keys_left):
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, member, _ = await follower_alongside(nodes, other)
+        waiter = await start_waiter(member, path)
+        _, _, done, _ = await held_write(member, waiter.cancel)
+        await release(leader)
+        done(None, TOO_MANY_REQUESTS)
+        await asyncio.sleep(15)
+        assert await count(leader) == keys_left
+
+
+@pytest.mark.parametrize(("other", "keys_left"), [("old", 1), ("new", 0)])
+@pytest.mark.parametrize("partition_s", [0, 30])
+@on_loop
+async def test_undo_after_no_leader_is_late(tmp_path, other, keys_left, partition_s):
+    """The connection to the third member returns after the one to the leader."""
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, member, third = await follower_alongside(nodes, other)
+        waiter = await start_waiter(member, LOCK)
+        nodes.network.isolate(member.member_id)
+        with pytest.raises(EtcdError, match="no leader"):
+            await waiter
+        await release(leader)
+        await asyncio.sleep(partition_s)
+        nodes.network.cuts.clear()
+        nodes.network.cuts.add(frozenset((member.member_id, third.member_id)))
+        await asyncio.sleep(3)
+        nodes.network.cuts.clear()
+        await asyncio.sleep(15)
         assert await count(leader) == keys_left
 
 
@@ -216,6 +232,42 @@ async def test_waiting_retry_survives_the_undo(tmp_path, path, undo_is_first):
         await asyncio.sleep(1)
         await release(node)
         await calls[0]
+        assert await count(node) == 1
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@on_loop
+async def test_call_that_expires_as_it_takes_the_key_back_spares_it(tmp_path, path):
+    """The call is canceled after the result of its write has arrived, but before it resumes."""
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id, releases = await grant(node, 600), []
+        first, retry = [await start_waiter(node, path, lease_id) for _ in range(2)]
+        kind, payload, done, principal = await held_write(
+            node, lambda: releases.append(asyncio.create_task(release(node))), 1
+        )
+        await asyncio.gather(retry, *releases)
+        done(await node.write_async(kind, payload, principal), None)
+        first.cancel()
+        await asyncio.sleep(1)
+        assert first.cancelled()
+        assert await count(node) == 1
+
+
+@pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
+@on_loop
+async def test_waiting_retry_with_another_value_survives_the_undo(tmp_path, path):
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        lease_id = await grant(node, 600)
+        first = await start_waiter(node, path, lease_id)
+        if path == LOCK:
+            await put(node, b"l/%x" % lease_id, b"host", lease_id)
+        retry = await start_waiter(node, path, lease_id, b"host")
+        first.cancel()
+        await asyncio.sleep(1)
+        await release(node)
+        await retry
         assert await count(node) == 1
 
 
