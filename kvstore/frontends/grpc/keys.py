@@ -25,9 +25,9 @@ SESSION_TTL_S = 60
 renewed."""
 
 UNDO_RETRY_S = 1.0
-"""Delay before each attempt of a late undo."""
+"""Delay before an undo transaction is submitted again."""
 
-_LATE_UNDOS = TaskSet()
+_UNDOS = TaskSet()
 
 M = TypeVar("M", bound=Message)
 
@@ -154,23 +154,22 @@ class AsyncKV:
                 return
             request.key = response.kvs[-1].key + b"\0"
 
-    def submit_undo(self, request: rpc_pb2.TxnRequest, *, is_late: bool = False) -> None:
-        """Submits an idempotent transaction until it is applied. A late one, which includes every
-        retry, is dropped if a member reports version 1.0.0 (see `services.queue`).
+    def submit_undo(self, request: rpc_pb2.TxnRequest, is_first: rpc_pb2.Compare) -> None:
+        """Submits an idempotent transaction until it is applied. If `is_first` holds by then, or an
+        attempt fails, it is dropped if a member reports version 1.0.0 (see `services.queue`).
 
         Does not wait for the result, so it also works in a canceled task. It runs as the member,
         because the calling user may no longer exist.
         """
         node = self._node
 
-        def done(_result: Response | None, error: EtcdError | None) -> None:
-            if error is not None:
-                self.submit_undo(request, is_late=True)
+        def done(result: Response | None, _error: EtcdError | None) -> None:
+            if result is None or rpc_pb2.TxnResponse.FromString(result.body).succeeded:
+                _UNDOS.spawn(_undo_unless_old_member(node, serialize(request)))
 
-        if not is_late:
-            node.write(CommandKind.TXN, serialize(request), done, MEMBER)
-        elif not node.stopped:
-            _LATE_UNDOS.spawn(_undo_late(node, serialize(request)))
+        undo = rpc_pb2.RequestOp(request_txn=request)
+        unless_first = rpc_pb2.TxnRequest(compare=[is_first], failure=[undo])
+        node.write(CommandKind.TXN, serialize(unless_first), done, MEMBER)
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
@@ -217,12 +216,12 @@ class AsyncKV:
             stream.close()
 
 
-async def _undo_late(node: Node, payload: bytes) -> None:
+async def _undo_unless_old_member(node: Node, payload: bytes) -> None:
     while not node.stopped:
-        await asyncio.sleep(UNDO_RETRY_S)
         try:
             if not await node.maintenance.features.has_member_before_1_1():
                 await node.write_async(CommandKind.TXN, payload, MEMBER)
             return
         except EtcdError as error:
             detach(error)
+        await asyncio.sleep(UNDO_RETRY_S)

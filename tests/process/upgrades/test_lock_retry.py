@@ -1,4 +1,4 @@
-"""Tests a Lock call that fails on a partitioned member and is retried during an upgrade."""
+"""Tests a Lock call that fails on a partitioned member and is retried on a member of 1.0.0."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def lock(channel, lease_id):
     return method.future(request, timeout=within_s(20))
 
 
-@pytest.mark.parametrize(("cut", "retry_on_old"), [(Cut.SWALLOW, True), (Cut.HOLD, False)])
-def test_returning_member_leaves_the_lock_to_the_retry(tmp_path, cut, retry_on_old):
+@pytest.mark.parametrize("cut", [Cut.SWALLOW, Cut.HOLD])
+def test_returning_member_leaves_the_lock_to_the_retry(tmp_path, cut):
     cluster = FaultCluster(tmp_path, size=3, seed=0)
     victim, new, old = cluster.servers
     old.variables = {"PYTHONPATH": str(commits.require("631d81da", tmp_path / "old"))}
@@ -32,7 +32,7 @@ def test_returning_member_leaves_the_lock_to_the_retry(tmp_path, cut, retry_on_o
         cluster,
         Client([new.endpoint, old.endpoint], timeout=within_s(20)) as client,
         grpc.insecure_channel(victim.endpoint) as first,
-        grpc.insecure_channel((old if retry_on_old else new).endpoint) as second,
+        grpc.insecure_channel(old.endpoint) as second,
     ):
         holder, lease_id = client.lock("l").acquire(), client.lease(600).id
         waiting = lock(first, lease_id)

@@ -8,27 +8,26 @@ otherwise block the queue. That undo can be applied long after the client has re
 member, so it spares a key that another call has written, and a call takes over a key that another
 has written before it relies on it.
 
-A member of 1.0.0 grants a retry without a takeover, but it also submits its own undo only once, as
-the call fails. An undo that does the same therefore ignores versions. A *late* undo, after "no
-leader" or a failed attempt, has no equivalent in 1.0.0. It waits for a quorum, queries the members,
-and is dropped if one reports 1.0.0. A member that does not respond does not hold it up.
+A member of 1.0.0 grants a retry without a takeover, so alongside one, the first key may be in use
+although it is unchanged. Before it deletes the first key, the undo therefore waits for a quorum and
+queries the members, and it is dropped if one reports 1.0.0. A member that does not respond delays
+it by several seconds.
 
 Outside this rule:
 
 - The key stays until it is unlocked or its lease expires if the member stops before the undo is
   applied, the call's write times out in the server, the call is canceled as it takes over the first
-  key, or a late undo is dropped. It also stays if the client has put it, except for the one case
-  in `QueuePosition._undo`.
-- During an upgrade, a retry with the same lease can lose its key as it can in 1.0.0: to a first
-  attempt on a paused member. It can also lose it to a late undo, if by then no member of 1.0.0
-  responds because all are unreachable or upgraded.
+  key, or the undo is dropped. It also stays if the client has put it, except for the one case in
+  `QueuePosition._undo`.
+- During an upgrade, a retry with the same lease can lose its key: if 1.0.0 served the first attempt
+  or a waiting Campaign, or if no member of 1.0.0 responds because all are unreachable or upgraded.
 """
 
 from __future__ import annotations
 
 from contextlib import aclosing
 
-from kvstore.errors import COMPACTED, MUTEX_SESSION_EXPIRED, NO_LEADER, EtcdError
+from kvstore.errors import COMPACTED, MUTEX_SESSION_EXPIRED, EtcdError
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, prefix_end, unchanged
 from kvstore.frontends.grpc.leadership import LeaderMonitor, until_lost
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -143,8 +142,8 @@ class QueuePosition:
         try:
             await wait_until_first(self._store, self._prefix, self.revision, monitor)
             own = await self._store.range(rpc_pb2.RangeRequest(key=self.key))
-        except BaseException as error:
-            self._undo(is_late=error == NO_LEADER)
+        except BaseException:
+            self._undo()
             raise
         if own.kvs and own.kvs[0].mod_revision == self.header.revision:
             return own.header
@@ -153,9 +152,16 @@ class QueuePosition:
             return self.header
         raise MUTEX_SESSION_EXPIRED
 
-    def _undo(self, *, is_late: bool = False) -> None:
+    def _undo(self) -> None:
         """Deletes the key unless another call has taken it over."""
         key, compare, delete = self.key, rpc_pb2.Compare, [delete_op(self.key)]
+        is_first = compare(
+            key=self._prefix,
+            range_end=prefix_end(self._prefix),
+            target=compare.CREATE,
+            result=compare.GREATER,
+            create_revision=self.revision - 1,
+        )
         request = rpc_pb2.TxnRequest(compare=[unchanged(key, self.header.revision)], success=delete)
         if not self._is_candidate:
             # Lock sets no value, so a second version that has one is the client's own put. It could
@@ -166,15 +172,9 @@ class QueuePosition:
                 compare(key=key, target=compare.VALUE, result=compare.NOT_EQUAL, value=b""),
             ]
             unless_first = request.failure.add().request_txn
-            unless_first.compare.add(
-                key=self._prefix,
-                range_end=prefix_end(self._prefix),
-                target=compare.CREATE,
-                result=compare.GREATER,
-                create_revision=self.revision - 1,
-            )
+            unless_first.compare.append(is_first)
             unless_first.failure.add(request_txn=rpc_pb2.TxnRequest(compare=is_put, success=delete))
-        self._store.submit_undo(request, is_late=is_late)
+        self._store.submit_undo(request, is_first)
 
 
 async def enqueue(

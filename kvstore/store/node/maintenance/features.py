@@ -122,6 +122,8 @@ class FeatureNegotiator:
 
         Members get a few attempts, because connections return one by one after a partition.
         """
+        if any(KNOWN.get(name) == KNOWN[LOCK_DELAYS] for name in self._node.machine.features):
+            return False
         for _ in range(_QUERY_ATTEMPTS):
             await self._node.linearize()
             queries = (self._fetch_supported(each, _RETRY_S) for each in self._node.machine.members)

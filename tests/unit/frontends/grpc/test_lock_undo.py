@@ -91,17 +91,16 @@ async def follower_alongside(nodes, other):
 @pytest.mark.parametrize("other", ["old", "new", "stopped"])
 @pytest.mark.parametrize("is_first", [False, True])
 @on_loop
-async def test_prompt_undo_ignores_versions(tmp_path, path, other, is_first):
+async def test_undo_spares_only_the_first_key_alongside_1_0(tmp_path, path, other, is_first):
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, member, _ = await follower_alongside(nodes, other)
-        member.maintenance.features._fetch_supported = None  # no query is needed
         waiter = await start_waiter(member, path)
         undo = await held_write(member, waiter.cancel)
         if is_first:
             await release(leader)
         member.write(*undo)
-        await asyncio.sleep(0.5)
-        assert await count(leader) == (0 if is_first else 1)
+        await asyncio.sleep(15 if is_first and other == "stopped" else 0.5)
+        assert await count(leader) == (0 if is_first and other != "old" else 1)
 
 
 @pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
@@ -121,7 +120,7 @@ async def test_retried_undo_is_dropped_alongside_1_0(tmp_path, path, other, keys
 @pytest.mark.parametrize(("other", "keys_left"), [("old", 1), ("new", 0)])
 @pytest.mark.parametrize("partition_s", [0, 30])
 @on_loop
-async def test_undo_after_no_leader_is_late(tmp_path, other, keys_left, partition_s):
+async def test_undo_after_no_leader(tmp_path, other, keys_left, partition_s):
     """The connection to the third member returns after the one to the leader."""
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, member, third = await follower_alongside(nodes, other)
@@ -167,7 +166,7 @@ async def test_calls_that_time_out_during_an_election_leave_a_free_lock_free(tmp
         for _ in range(3):
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(start_call(member, path, lease_id), 0.01)
-        await asyncio.sleep(15)
+        await asyncio.sleep(25)
         assert member.revision == revision + 2, "the key was created and deleted"
         assert await count(member) == 0
 
