@@ -11,7 +11,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.base.parsing.strict_yaml import DocumentError, SourceNode, parse_yaml_stream
+from kvstore.base.parsing.strict_yaml import (
+    DocumentError,
+    SourceNode,
+    parse_yaml_stream,
+    read_limited,
+)
 
 _FILE_BYTES_MAX: Final = 4 * 1024**2
 _KINDS: Final = ("context", "cluster", "user")
@@ -88,10 +93,7 @@ class Kubeconfig:
         return DocumentError(f"{', '.join(map(str, self._paths))}: {problem}")
 
     def _merge(self, path: Path) -> None:
-        with path.open("rb") as file:
-            content = file.read(_FILE_BYTES_MAX + 1)
-        if len(content) > _FILE_BYTES_MAX:
-            raise DocumentError(f"{path}: file is larger than {_FILE_BYTES_MAX} bytes")
+        content = read_limited(path, _FILE_BYTES_MAX)
         documents = parse_yaml_stream(content, str(path))
         root = Section.of(documents[0] if documents else None, path.absolute().parent)
         self.current_context = self.current_context or root.text("current-context")

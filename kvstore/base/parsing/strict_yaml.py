@@ -78,11 +78,16 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def read_yaml(path: Path, bytes_max: int) -> SourceNode | None:
     """Reads a YAML file, or returns None if it is empty. Raises DocumentError or OSError."""
+    return parse_yaml(read_limited(path, bytes_max), str(path))
+
+
+def read_limited(path: Path, bytes_max: int) -> bytes:
+    """Returns a file's content. Raises DocumentError if it exceeds `bytes_max`."""
     with path.open("rb") as file:
         content = file.read(bytes_max + 1)
     if len(content) > bytes_max:
         raise DocumentError(f"{path}: file is larger than {bytes_max} bytes")
-    return parse_yaml(content, str(path))
+    return content
 
 
 def parse_yaml(content: bytes, source: str) -> SourceNode | None:
