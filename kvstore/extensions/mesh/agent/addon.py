@@ -289,10 +289,14 @@ def _read_mesh(ports: Mapping[str, int], node: SourceNode) -> MeshConfig:
         share=EnvoyConfig(
             threads=fields.take("envoy_threads", _positive, defaults.threads),
             connections=fields.take("envoy_connections", _positive, defaults.connections),
-            memory_bytes=fields.take("envoy_memory", _envoy_memory, defaults.memory_bytes),
+            memory_bytes=fields.take(
+                "envoy_memory", lambda it: envoy_memory(it.text()), defaults.memory_bytes
+            ),
         ),
         transparent=fields.take("transparent", SourceNode.flag, False),
-        exclude_inbound_ports=fields.take("exclude_inbound_ports", _excluded_ports, ()),
+        exclude_inbound_ports=fields.take(
+            "exclude_inbound_ports", lambda it: parse_excluded_ports(it.strings()), ()
+        ),
         host_ports=fields.take("host_ports", _host_ports) if "host_ports" in fields else None,
     )
     fields.finish()
@@ -304,14 +308,6 @@ def _positive(node: SourceNode) -> int:
     if number < 1:
         raise node.error(f"must be at least 1, got {number}")
     return number
-
-
-def _envoy_memory(node: SourceNode) -> int:
-    return envoy_memory(node.text())
-
-
-def _excluded_ports(node: SourceNode) -> tuple[OpenPort, ...]:
-    return parse_excluded_ports(node.strings())
 
 
 def _host_ports(node: SourceNode) -> tuple[int, ...]:

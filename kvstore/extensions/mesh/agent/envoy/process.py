@@ -80,7 +80,6 @@ class Envoy:
         self._inherited = inherited
         self._process = self._make()
         self._supervisor: asyncio.Task[None] | None = None
-        self._kill = asyncio.Event()
 
     def _make(self) -> ChildProcess:
         return ChildProcess(
@@ -108,7 +107,7 @@ class Envoy:
         self.log.is_stopping = True
         if self._process.running:
             forwarding = asyncio.create_task(self.log.forward(self._process.log))
-            await self._process.stop(signal.SIGTERM, STOP_TIMEOUT_S, self._kill)
+            await self._process.stop(signal.SIGTERM, STOP_TIMEOUT_S, asyncio.Event())
             await forwarding
         _LOG.info("envoy stopped")
 

@@ -75,6 +75,7 @@ class ProxiedInstance(ABC):
         )
         self.no_identity = "no certificate has been requested yet"
         """The reason that there is no certificate, or an empty string if there is one."""
+        self._build_bootstrap: BootstrapBuilder | None = None
         self._listens: frozenset[str] = frozenset()
         self._tasks: list[asyncio.Task[None]] = []
 

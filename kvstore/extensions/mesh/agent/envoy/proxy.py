@@ -94,7 +94,6 @@ class Proxy(ProxiedInstance):
         """Number of replacements so far."""
         self._others: list[Envoy] = []
         """Envoys that are starting up as a replacement, or draining."""
-        self._build_bootstrap: BootstrapBuilder | None = None
         self._written = ("", "")
         """The certificate directory and admin socket in the current bootstrap file."""
 

@@ -145,7 +145,6 @@ class SharedEnvoySlot(ProxiedInstance):
             identity=self._directory / "identity",
             keys=self._directory / KEYS_SOCKET,
         )
-        self._build_bootstrap: BootstrapBuilder | None = None
 
     @property
     def envoy(self) -> Envoy:

@@ -261,9 +261,7 @@ class NetworkNamespace:
 
     async def _enter(self) -> None:
         """Moves this thread to a new network namespace. Raises OSError."""
-        if ctypes.CDLL(None, use_errno=True).unshare(enter.CLONE_NEWNET):
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number))
+        enter.check_errno(ctypes.CDLL(None, use_errno=True).unshare(enter.CLONE_NEWNET))
         self._file = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         # Migrate queued connections to a replacement Envoy. The setting is per namespace, and older
         # kernels lack it.

@@ -26,9 +26,9 @@ def main() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     try:
         file = os.open(network, os.O_RDONLY)
-        _check(libc.setns(file, CLONE_NEWNET))
+        check_errno(libc.setns(file, CLONE_NEWNET))
         os.close(file)
-        _check(libc.unshare(CLONE_NEWNS))
+        check_errno(libc.unshare(CLONE_NEWNS))
         _mount(libc, b"none", b"/", MS_REC | MS_SLAVE)
         for name in os.listdir(folder):
             _mount(libc, os.path.join(folder, name).encode(), f"/etc/{name}".encode(), MS_BIND)
@@ -50,10 +50,10 @@ def main() -> None:
 
 
 def _mount(libc: ctypes.CDLL, source: bytes, target: bytes, flags: int) -> None:
-    _check(libc.mount(source, target, None, flags, None), os.fsdecode(target))
+    check_errno(libc.mount(source, target, None, flags, None), os.fsdecode(target))
 
 
-def _check(result: int, target: str = "") -> None:
+def check_errno(result: int, target: str = "") -> None:
     """Raises OSError if a system call failed."""
     if result:
         number = ctypes.get_errno()
