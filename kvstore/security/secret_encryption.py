@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import binascii
 import logging
 import secrets
 from collections.abc import Mapping
@@ -127,7 +126,7 @@ def read_keys(path: str, flag: str) -> list[bytes]:
             continue
         try:
             key = base64.b64decode(encoded, validate=True)
-        except binascii.Error:
+        except ValueError:
             key = b""
         if len(key) != _KEY_BYTES or len(keys) >= _KEYS_MAX:
             raise BadFileError(

@@ -14,7 +14,7 @@ import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import SplitResult, urljoin
 
 from kvstore.base.async_import import load
@@ -37,7 +37,6 @@ from kvstore.model.checks.spec import (
 from kvstore.model.checks.target_policy import TargetError, TargetPolicy
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict, truncate_output
 
-T = TypeVar("T")
 _USER_AGENT = "kvstore-check"
 _TOO_MANY_REQUESTS = 429
 _REDIRECTS = (301, 302, 303, 307, 308)

@@ -23,6 +23,7 @@ from kvstore.cli.service_output.present import (
     call_registry,
     now_ms,
     print_notes,
+    print_result,
     show,
     show_json,
     show_lines,
@@ -53,10 +54,9 @@ def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
     result = call_registry(
         session, operations.list_services(namespace=namespace or "", prefix=prefix), once=True
     )
-    if session.output_format == "json":
-        show_json(json_output.summaries(result))
-    else:
-        show(session, views.services(result), views.service_notes(result))
+    print_result(
+        session, json_output.summaries(result), views.services(result), *views.service_notes(result)
+    )
 
 
 @service.command(

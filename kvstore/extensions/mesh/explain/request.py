@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import binascii
 import json
 import re
 from base64 import urlsafe_b64decode
@@ -180,7 +179,7 @@ def _payload(token: str) -> Mapping[str, Any] | None:
     parts = token.split(".")
     try:
         return parse_claims(urlsafe_b64decode(parts[1] + "==")) if len(parts) == 3 else None
-    except (ValidationError, binascii.Error, ValueError):
+    except ValueError:
         return None
 
 

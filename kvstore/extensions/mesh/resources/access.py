@@ -232,10 +232,6 @@ def _account(node: SourceNode, reader: Reader) -> ServiceName:
     )
 
 
-def _port(node: SourceNode, _reader: Reader) -> int:
-    return port_number(node.text())
-
-
 _WILDCARDS: Final = "; `x*`, `*x`, `*`"
 _ANY: Final = _pattern_list("string", pattern)
 _DOMAINS: Final = _pattern_list("string", pattern, resolve_trust_domain)
@@ -243,7 +239,7 @@ _NETWORKS: Final = ListOf(NETWORK, min_items=1)
 _ACCOUNTS: Final = ListOf(Scalar("service", _account), 1, SERVICE_ACCOUNTS_MAX)
 _PRINCIPALS: Final = _pattern_list("identity", _principal, resolve_principal)
 _REQUEST_PRINCIPALS: Final = _pattern_list("string", _request_principal)
-_PORTS: Final = ListOf(Scalar("port number", _port), min_items=1)
+_PORTS: Final = ListOf(Scalar("port number", lambda node, _: port_number(node.text())), min_items=1)
 _PATHS: Final = _pattern_list("path", _path)
 
 # ---- conditions ---------------------------------------------------------------------------------

@@ -4,7 +4,6 @@
 """
 
 import base64
-import binascii
 import ipaddress
 import re
 from dataclasses import dataclass, field
@@ -58,7 +57,7 @@ def _spki(node: SourceNode, _reader: Reader) -> str:
     text = node.text().strip()
     try:
         size = len(base64.b64decode(text, validate=True))
-    except (binascii.Error, ValueError):
+    except ValueError:
         size = 0
     if size != _SHA256_BYTES:
         raise ValueError(f"{text:.60} is not a base64-encoded SHA-256 hash")

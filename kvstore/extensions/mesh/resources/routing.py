@@ -1,7 +1,6 @@
 """VirtualService, which routes requests and connections."""
 
 import base64
-import binascii
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -427,7 +426,7 @@ REDIRECT: Final = Message(
 def _bytes(node: SourceNode, _reader: Reader) -> bytes:
     try:
         return base64.b64decode(node.text(), validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         raise node.error("invalid base64; use string for plain text") from None
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from itertools import permutations
 from typing import Annotated, Any, Final, NamedTuple
 
 from kvstore.base.parsing.strict_yaml import SourceNode
@@ -182,9 +183,8 @@ class Distribution(NamedTuple):
 def _check_distribution(settings: Distribution, _present: PresentFields) -> None:
     if sum(settings.to.values()) != 100:
         raise FieldError("to", f"percentages must add up to 100, not {sum(settings.to.values())}")
-    localities = list(settings.to)
-    for at, locality in enumerate(localities):
-        if any(_covers(other, locality) for other in localities[:at] + localities[at + 1 :]):
+    for locality, other in permutations(settings.to, 2):
+        if _covers(other, locality):
             raise FieldError("to", f"{locality} overlaps another locality in the list")
 
 
@@ -246,9 +246,8 @@ class LocalityBalance:
 
 
 def _locality(distribute: tuple[Distribution, ...] = (), **values: Any) -> LocalityBalance:
-    origins = [each.origin for each in distribute]
-    for at, origin in enumerate(origins):
-        if any(_covers(other, origin) for other in origins[:at] + origins[at + 1 :]):
+    for origin, other in permutations((each.origin for each in distribute), 2):
+        if _covers(other, origin):
             raise FieldError("distribute", f"{origin} overlaps another `from` in the list")
     return LocalityBalance(distribute=distribute, **values)
 

@@ -6,7 +6,7 @@ Only the public key is taken from the request.
 from __future__ import annotations
 
 from datetime import datetime, timedelta
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -65,7 +65,7 @@ def read_request(data: bytes, identity: str) -> PublicKey:
     if not is_signed:
         raise BadRequestError("certificate request is not signed by the key it contains")
     if names and names != [x509.UniformResourceIdentifier(identity)]:
-        listed = ", ".join(f"{_text(each)!r:.200}" for each in names[:_LISTED_NAMES_MAX])
+        listed = ", ".join(f"{str(each.value)!r:.200}" for each in names[:_LISTED_NAMES_MAX])
         more = (
             f" and {len(names) - _LISTED_NAMES_MAX} more" if len(names) > _LISTED_NAMES_MAX else ""
         )
@@ -85,10 +85,6 @@ def _validate_key(key: Any) -> PublicKey:
         f"unsupported key in certificate request: {key_type(key)}; use ECDSA (P-256 or P-384) or "
         f"RSA with {RSA_BITS_MIN} to {RSA_BITS_MAX} bits"
     )
-
-
-def _text(name: x509.GeneralName) -> str:
-    return str(cast("Any", name).value)
 
 
 class IssuedCertificate(NamedTuple):
