@@ -71,6 +71,9 @@ class NodeKeys:
         """The revision of each key that has been parsed."""
         self._pending: dict[bytes, int] = {}
         """Keys waiting to be parsed, with the revisions of their changes."""
+        self._arrived = 0
+        """How many keys have joined a backlog since the last batch. The next batch is that much
+        larger, so that the backlog shrinks at any rate of writes."""
         self._scheduled = False
         self._ready = asyncio.Event()
 
@@ -120,6 +123,7 @@ class NodeKeys:
             keys = self._revisions.keys() | self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.keys()
             self._pending = dict.fromkeys(keys, self._catalog.revision)
         else:
+            self._arrived += len(changes) if self._pending else 0
             self._pending.update(changes)
         self._schedule()
 
@@ -134,8 +138,9 @@ class NodeKeys:
 
     def _parse_batch(self) -> None:
         self._scheduled = False
+        size, self._arrived = limits.INDEXED_PER_ITERATION + self._arrived, 0
         try:
-            for key in list(islice(self._pending, limits.INDEXED_PER_ITERATION)):
+            for key in list(islice(self._pending, size)):
                 revision = self._pending.pop(key)
                 stored = self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.get(key)
                 if stored is None:

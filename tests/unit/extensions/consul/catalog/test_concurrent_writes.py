@@ -9,12 +9,13 @@ from functools import partial
 from itertools import count, cycle
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.kv import store as kv_store
-from kvstore.extensions.consul.limits import SWEEP_S
+from kvstore.extensions.consul.limits import INDEXED_PER_ITERATION, SWEEP_S
 from kvstore.extensions.consul.storage import Leases
 from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
@@ -264,3 +265,15 @@ async def test_a_check_that_two_services_claim_at_once_ends_up_on_one(
             await asyncio.gather(*(next(clients).put(*each) for each in requests))
             checks = await api.get("health/state/any?consistent")
             assert [each["Status"] for each in checks if each["CheckID"] == "up"] == ["passing"]
+
+
+@on_loop
+async def test_sustained_writes_do_not_starve_a_refresh() -> None:
+    catalog = Mock(wait_in_sync=AsyncMock(), table=lambda _: Mock(by_key={}))
+    keys, names = NodeKeys(Mock(), catalog, Mock()), count()
+    refresh = asyncio.ensure_future(keys.refresh())
+    for iteration in range(5):
+        keys._changed({b"%d" % next(names): 1 for _ in range(2 * INDEXED_PER_ITERATION)})
+        await asyncio.sleep(0)
+        assert iteration or not keys.ready  # a single burst is still parsed in batches
+    assert refresh.done()
