@@ -21,11 +21,11 @@ from tests.unit.extensions.consul.acl.test_acl import client_with, rules, secure
 from tests.unit.extensions.consul.acl.test_tokens import with_token
 
 
-async def copy(root, policies, tokens, *, on_get=None, accepted=(), reporter=None):
+async def copy(root, policies, tokens, *, roles=(), on_get=None, accepted=(), reporter=None):
     """With `on_get`, which runs before each request to the source, copies as --follow does."""
     pages = {
         "acl/tokens": tokens,
-        "acl/roles": [],
+        "acl/roles": roles,
         "acl/policies": policies,
         "catalog/datacenters": ["dc1"],
         "agent/self": {"DebugConfig": {"ACLResolverSettings": {"ACLDefaultPolicy": "allow"}}},
@@ -148,3 +148,38 @@ async def test_policy_with_ignored_restrictions_needs_acceptance(tmp_path):
         assert await status(with_token(root, "secret"), "PUT", "kv/k") == 403
         with pytest.raises(CliError, match="--accept='policy p'"):
             reporter.check_left_out()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("field", ["Policies", "Roles"])
+@on_loop
+async def test_an_outdated_copy_grants_nothing_and_still_restricts(tmp_path, field):
+    text = rules("key k write", "key own/k read") + '\noperator = "read"'
+    policy = {"ID": str(uuid4()), "Name": "p", "Rules": text}
+    role = {"ID": str(uuid4()), "Name": "r", "Policies": [policy]}
+    role["ServiceIdentities"] = [{"ServiceName": "web"}]
+    linked = policy if field == "Policies" else role
+    async with secured(tmp_path) as root:
+        await copy(root, [policy], [], roles=[role])
+        own = {"Name": "taken", "Rules": rules("key_prefix own/ write")}
+        await root.request("PUT", "acl/policy", own)
+        await root.request("PUT", "acl/role", {"Name": "taken"})
+        token = {"Policies": [{"Name": "taken"}], "SecretID": str(uuid4())}
+        token.setdefault(field, []).append({"ID": linked["ID"]})
+        await root.request("PUT", "acl/token", token)
+        client, count = with_token(root, token["SecretID"]), len(await root.get("acl/policies"))
+
+        async def writable():
+            keys = "k", "own/k", "own/other"
+            return [x for x in keys if await status(client, "PUT", f"kv/{x}") == 200]
+
+        assert await writable() == ["k", "own/other"]
+        linked["Name"] = "taken"
+        for _ in range(2):
+            await copy(root, [policy], [], roles=[role])
+            assert await writable() == ["own/other"]
+            assert not (await root.get(f"acl/role/{role['ID']}")).get("ServiceIdentities")
+        linked["Name"] = "free"
+        await copy(root, [policy], [], roles=[role])
+        assert await writable() == ["k", "own/other"]
+        assert len(await root.get("acl/policies")) == count
