@@ -187,11 +187,13 @@ def _files_in(folder: Path) -> list[Path]:
 
 def _digests(directory: Path) -> list[str]:
     """Returns digests of Consul's data directory: first of the gossip snapshot, which each run of
-    its agent changes, then of each folder of definitions and each TTL result. Raises OSError."""
+    its agent changes, then of each folder of definitions, the tokens and each TTL result. Raises
+    OSError. A folder's modification time reveals changes that have restored its contents."""
     folders = filter(Path.exists, (directory / "services", directory / "checks"))
+    files = directory / "acl-tokens.json", *_files_in(directory / "checks/state")
     groups = {"serf": [*filter(Path.exists, [directory / "serf/local.snapshot"])]}
-    groups |= {each.name: _files_in(each) for each in folders}
-    groups |= {each.name: [each] for each in _files_in(directory / "checks/state")}
+    groups |= {f"{each.name} {each.stat().st_mtime_ns}": _files_in(each) for each in folders}
+    groups |= {each.name: [each] for each in files if each.exists()}
     return [
         sha256(ascii([name, *map(Path.read_bytes, paths)]).encode()).hexdigest()[:16]
         for name, paths in groups.items()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
@@ -94,6 +95,11 @@ def delete_service(directory):
     (directory / "services/old").unlink()
 
 
+def register_again(directory):
+    delete_service(directory)
+    save_service(directory, "old")
+
+
 @pytest.mark.parametrize(
     ("has_run", "change", "expected"),
     [
@@ -101,11 +107,25 @@ def delete_service(directory):
         (True, lambda directory: shutil.rmtree(directory / "services"), {"old", "own"}),
         (True, lambda directory: save_service(directory, "new"), {"old", "new"}),
         (True, delete_service, set()),
+        (True, register_again, {"old"}),
+        (True, lambda directory: (directory / "acl-tokens.json").write_text("{}"), {"old"}),
+        (False, register_again, {"old", "own"}),
         (False, delete_service, {"old", "own"}),
         (False, lambda directory: save_service(directory, "copy"), {"old", "own"}),
         (False, lambda d: (delete_service(d), shutil.rmtree(d / "serf")), {"old", "own"}),
     ],
-    ids=["rewritten", "cleaned up", "registered", "deregistered", "deleted", "edited", "emptied"],
+    ids=[
+        "rewritten",
+        "cleaned up",
+        "registered",
+        "deregistered",
+        "registered again",
+        "new token",
+        "restored",
+        "deleted",
+        "edited",
+        "emptied",
+    ],
 )
 @on_loop
 async def test_consul_is_adopted_again_only_if_it_has_served_the_host(
@@ -113,6 +133,7 @@ async def test_consul_is_adopted_again_only_if_it_has_served_the_host(
 ):
     run_consul(tmp_path)
     save_service(tmp_path, "old")
+    os.utime(tmp_path / "services", (0, 0))
     first = loaded(tmp_path)
     first.update([LocalService({"Service": "own", "Token": ""})])
     await first.try_save()
