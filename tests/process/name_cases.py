@@ -188,7 +188,9 @@ async def datacenter(name):
 
 @asynccontextmanager
 async def consul_agent(name):
-    async with _closing(Members([f"http://{name}:{PORT}"], lambda: TLS, 1)) as members:
+    async with _closing(
+        Members([f"http://{name}:{PORT}"], lambda: TLS, 1, has_certificate=False)
+    ) as members:
         yield lambda: members.call("GET", "status/leader", "")
 
 

@@ -317,7 +317,7 @@ def key_groups(
     )
     store = KeyStore(context, delays)
     session_checks = SessionChecks(context, view, leases)
-    acls = AclEndpoints(context)
+    acls = AclEndpoints(context, view)
 
     async def release_blocked_queries(_app: web.Application) -> None:
         watches.stop()

@@ -460,10 +460,47 @@ def test_clients_do_not_get_the_identity_in_the_agents_certificate(tmp_path):
             f"--key={certs}/user-root.key",
         )
         until(site.member.checks, "the certificate registers the node")
-        for path in ("kv/a", "kv/a?token=", "kv/a?token=%20", "kv/a?token=Bearer%20", REGISTER):
-            assert site.local.send("PUT", path, APP)[0] == 403, path
+        tokens = (
+            "",
+            "+",
+            "++&token=x",
+            "&token=+",
+            "%09",
+            "%C2%A0",
+            "Bearer",
+            "Bearer++",
+            "+Bearer+",
+        )
+        values = " ", "Bearer", "Bearer  ", "Bearer Bearer", "Basic", "Basic Og=="
+        cases = [(f"?token={each}", {}) for each in tokens]
+        cases += [("", {name: x}) for name in ("X-Consul-Token", "Authorization") for x in values]
+        for path in ("kv/a", REGISTER):
+            for query, headers in (("", {}), *cases):
+                status, _ = site.local.send("PUT", path + query, APP, **headers)
+                assert status == 403, (path, query, headers)
         assert site.local.get("catalog/nodes") == []
         assert Api(site.local.port, site.member.token).put("kv/a")
+        site.write("a", acl={"tokens": {"default": " "}})
+        Api(site.local.port, site.member.token).put("agent/reload")
+        assert [site.local.send("PUT", each, APP)[0] for each in ("kv/a", REGISTER)] == [403, 403]
+
+
+@pytest.mark.slow
+def test_a_registration_needs_the_other_spellings_of_its_name(site):
+    site.secure()
+    token = site.token("app", 'service "a_b" { policy = "write" }')
+    client, service = Api(site.local.port, token), {**APP, "Name": "a_b"}
+    site.start(f"--token={site.member.token}")
+    client.put(REGISTER, service)
+    other = {"Node": "other", "Address": "10.0.0.9", "Service": {"Service": "a-b"}}
+    site.member.put("catalog/register", other)
+    status, text = client.send("PUT", REGISTER, {**service, "Port": 81})
+    assert status == 403 and b'"a-b"' in text
+    assert client.get("agent/service/a_b")["Port"] == 80
+    dry_run = site.start(f"--token={site.member.token}", "--dry-run", wait=False)
+    assert dry_run.wait() == 125 and 'on "a-b"' in dry_run.log()
+    client.put("agent/check/pass/service:a_b")
+    client.put("agent/service/deregister/a_b")
 
 
 @pytest.mark.slow

@@ -21,10 +21,12 @@ from kvstore.extensions.consul.acl.store import (
 )
 from kvstore.extensions.consul.catalog.change_index import ChangeIndex
 from kvstore.extensions.consul.catalog.lookups import serialize
+from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import ACL_QUESTION, ACL_RECORDS, read
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, prefix_end
+from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext
@@ -50,8 +52,8 @@ _TOPIC: Final = "acl"
 class AclEndpoints:
     """Endpoints that manage tokens, roles and policies."""
 
-    def __init__(self, context: ServerContext) -> None:
-        self._context = context
+    def __init__(self, context: ServerContext, view: ConsulView) -> None:
+        self._context, self._view = context, view
         self._users = context.node.users
         self._authorizer = Authorizer(context)
         self._store = AclStore(context.node, context.datacenter)
@@ -227,7 +229,8 @@ class AclEndpoints:
     # ---- permission queries ------------------------------------------------------------------
 
     async def _authorize(self, req: ConsulRequest) -> ConsulResult:
-        """Reports which of the listed permissions the client has."""
+        """Reports which of the listed permissions the client has. Fails if it may write a service
+        in `?registration`, but not the other spellings of its name."""
         note_kind(None)
         body = await req.json()
         if not isinstance(body, list) or len(body) > limits.ACL_QUESTIONS_MAX:
@@ -237,6 +240,12 @@ class AclEndpoints:
         if not all(self._allows(req.permissions, each) for each in questions):
             await self._users.try_catch_up()
             await req.authenticate(self._context.authenticator)
+        for name in req.values("registration"):
+            if self._authorizer.allows("service", name):
+                instance = instance_of({"Service": name}, "localhost")
+                self._authorizer.require_registration(
+                    instance, self._view.spellings(instance.service)
+                )
         answers = [{**each, "Allow": self._allows(req.permissions, each)} for each in questions]
         return ConsulResult(answers)
 

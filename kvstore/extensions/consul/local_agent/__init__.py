@@ -42,7 +42,13 @@ from kvstore.extensions.consul.config_files.files import Definitions, read_defin
 from kvstore.extensions.consul.config_files.services import host_definitions
 from kvstore.extensions.consul.local_agent.api import LocalApi
 from kvstore.extensions.consul.local_agent.dns import DnsForwarder
-from kvstore.extensions.consul.local_agent.members import Members, Resource
+from kvstore.extensions.consul.local_agent.members import (
+    REGISTRATION,
+    Credential,
+    Members,
+    Resource,
+    protected,
+)
 from kvstore.extensions.consul.local_agent.state import TOKEN_KINDS, LocalState
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.frontends.http.api_base import ApiError
@@ -92,7 +98,12 @@ class LocalAgent:
             for each in session.endpoints
         ]
         timeout_s = min(max(options["ttl_s"] / HEARTBEATS_PER_TTL, CALL_MIN_S), CALL_MAX_S)
-        self._members = Members(list(dict.fromkeys(urls)), self._tls_context, timeout_s)
+        self._members = Members(
+            list(dict.fromkeys(urls)),
+            self._tls_context,
+            timeout_s,
+            has_certificate=bool(self._tls["cert"]),
+        )
         self._listen = [*map(parse_listen, _urls(options, "listen_consul"))]
         self._listen_dns = [*map(parse_listen, _urls(options, "listen_dns"))]
         dns_urls = _urls(options, "dns_endpoints") or [
@@ -154,11 +165,11 @@ class LocalAgent:
         }
         setting = (found.settings | persisted).get
         default = setting("acl.tokens.default") or setting("acl_token", "")
+        own = self._own_token or default or None
         return Tokens(
-            # Without a token, a member would identify the client by the agent's certificate.
-            default or ("anonymous" if self._tls["cert"] else ""),
-            setting("acl.tokens.agent") or setting("acl_agent_token") or self._own_token or default,
-            setting("acl.tokens.config_file_service_registration") or self._own_token or default,
+            default,
+            setting("acl.tokens.agent") or setting("acl_agent_token") or own,
+            setting("acl.tokens.config_file_service_registration") or own,
         )
 
     def _tls_context(self) -> ssl.SSLContext:
@@ -191,9 +202,10 @@ class LocalAgent:
             problems.append(f"cannot write {self._path}; run as Consul's user, or set --data-dir")
         for what, token, access, needs in self._needed_permissions():
             try:
+                denied = needs - await self._members.authorize(token, access, needs)
                 problems += (
                     f"{what} lacks {kind}:{access} on {name!r}; grant it, or use another token"
-                    for kind, name in needs - await self._members.authorize(token, access, needs)
+                    for kind, name in map(protected, denied)
                 )
             except ApiError as error:
                 problems.append(f"cannot use {what}: {error.text}")
@@ -206,14 +218,14 @@ class LocalAgent:
         _LOG.info("dry run, no changes made: %d services, %d checks, %d problems", *counts)
         return AgentExit.FAILED if problems else AgentExit.STOPPED
 
-    def _needed_permissions(self) -> list[tuple[str, str, str, set[Resource]]]:
+    def _needed_permissions(self) -> list[tuple[str, Credential, str, set[Resource]]]:
         """Returns the description of each token, the token, and the access that it needs."""
         tokens, node = self._tokens(self._found), {("node", self._node.name)}
         services = self._state.services
-        names = {id_: ("service", each.row["Service"]) for id_, each in services.items()}
+        names = {id_: (REGISTRATION, each.row["Service"]) for id_, each in services.items()}
         return [
             ("the agent token", tokens.agent, "write", node),
-            ("the agent token", tokens.agent, "read", set(names.values())),
+            ("the agent token", tokens.agent, "read", set(map(protected, names.values()))),
             ("the default token", tokens.default, "read", set()),
             *(
                 (f"the token of service {id_!r}", tokens.of(each), "write", {names[id_]})

@@ -48,10 +48,13 @@ from kvstore.extensions.consul.http.response import (
 from kvstore.extensions.consul.http.row_filter import filter_of
 from kvstore.extensions.consul.local_agent.members import (
     AGENT_HEADER,
+    REGISTRATION,
+    Credential,
     MemberRequest,
     Members,
     NoMemberError,
     Resource,
+    protected,
 )
 from kvstore.extensions.consul.local_agent.state import (
     Deferred,
@@ -152,7 +155,7 @@ class LocalApi(HttpApi):
                 status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
             )
         req, path = ConsulRequest(request, ""), unquote(raw)
-        req.token = req.token or self._sync.tokens.default
+        req.token = req.token.strip(" ") or self._sync.tokens.default
         if not req.token.isprintable():
             raise ApiError(HTTPStatus.FORBIDDEN, "ACL not found")
         if path == "/v1/event/list" and request.method == "GET":
@@ -184,11 +187,10 @@ class LocalApi(HttpApi):
             body = json.dumps({**fields, "node": fields.get("node") or node}).encode()
             await self._require_node()
         headers = {name: text for name in REQUEST_HEADERS if (text := request.headers.get(name))}
-        if req.token:
-            headers["X-Consul-Token"] = req.token
         forwarded = MemberRequest(
             request.method,
             re.sub(r"(?<=[?&]near=)_agent(?=&|$)", quote(node, safe=""), await self._target(req)),
+            req.token,
             headers,
             body,
             is_idempotent=request.method in READ_METHODS or path.startswith(_IDEMPOTENT),
@@ -242,7 +244,7 @@ class LocalApi(HttpApi):
             except ApiError:  # then the filters apply when a client first lists the event
                 await asyncio.sleep(limits.SYNC_INTERVAL_MAX_S)
 
-    async def _events(self, token: str, query: str, index: str) -> tuple[list[Row], str]:
+    async def _events(self, token: Credential, query: str, index: str) -> tuple[list[Row], str]:
         """Returns this host's events and the members' index, once that differs from `index`."""
         wait_s = 0.0 if index == "0" else limits.WAIT_DEFAULT_S
         path = f"event/list?index={index}&{query}"
@@ -273,7 +275,7 @@ class LocalApi(HttpApi):
         """Returns the resources to which a token has this access, and whether a member has just
         confirmed that. While none responds, their last decisions apply."""
         client, has_acls = _digest(token), self._state.has_acls
-        keys = {each: f"{access} {client} {_digest(each)}" for each in resources}
+        keys = {each: f"{access} {client} {_digest(protected(each))}" for each in resources}
         is_known = not has_acls or None not in map(self._decisions.get, keys.values())
         wait_s = limits.RETRY_S if self._members.are_down else limits.SYNC_WAIT_S
         try:
@@ -316,7 +318,7 @@ class LocalApi(HttpApi):
             granted, is_current = await self._allowed(req.token, access, missing)
             allowed |= granted
             is_confirmed &= is_current
-            for kind, name in missing - allowed:
+            for kind, name in map(protected, missing - allowed):
                 raise ApiError(
                     HTTPStatus.FORBIDDEN,
                     f"Permission denied: token lacks permission '{kind}:{access}' on \"{name}\"",
@@ -408,7 +410,7 @@ class LocalApi(HttpApi):
 
         def needed() -> list[Resource]:
             previous = [self._owner(id_)] if id_ in state.services else []
-            return [("service", body["Name"]), *previous, *self._previous_owners(checks)]
+            return [(REGISTRATION, body["Name"]), *previous, *self._previous_owners(checks)]
 
         def apply() -> None:
             replaced = state.checks_of(id_) if replaces_checks else ()

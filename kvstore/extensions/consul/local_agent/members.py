@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from kvstore.base.async_interface import connect_async
 from kvstore.errors import CATALOGUE, Code
@@ -35,6 +35,16 @@ _AUTHORIZE_BATCH: Final = 64
 """Consul's limit for `internal/acl/authorize`."""
 Resource = tuple[str, str]
 """The kind and the name of what an ACL rule protects."""
+REGISTRATION: Final = "registration"
+"""The kind of a service that is to be registered. Members then also authorize the other spellings
+of its name, and respond with 403 if they deny one."""
+Credential = str | None
+"""A token, or None for the agent's certificate. No text from a client or a file is None."""
+
+
+def protected(resource: Resource) -> Resource:
+    """Returns a resource as ACL rules name it."""
+    return ("service", resource[1]) if resource[0] == REGISTRATION else resource
 
 
 class NoMemberError(ApiError):
@@ -49,6 +59,7 @@ class MemberRequest(NamedTuple):
 
     method: str
     target: str
+    token: Credential
     headers: Mapping[str, str]
     body: bytes = b""
     is_idempotent: bool = True
@@ -63,10 +74,15 @@ class Members:
     """The members' Consul listeners. Must be closed."""
 
     def __init__(
-        self, urls: Sequence[str], tls: Callable[[], ssl.SSLContext], timeout_s: float
+        self,
+        urls: Sequence[str],
+        tls: Callable[[], ssl.SSLContext],
+        timeout_s: float,
+        *,
+        has_certificate: bool,
     ) -> None:
         """`timeout_s` is how long `call` waits for one member."""
-        self._timeout_s = timeout_s
+        self._timeout_s, self._has_certificate = timeout_s, has_certificate
         self._urls = random.sample(urls, len(urls))
         """The current member is first."""
         self._tls = tls
@@ -82,7 +98,7 @@ class Members:
         self,
         method: str,
         path: str,
-        token: str,
+        token: Credential,
         body: Any = None,
         *,
         wait_s: float = 0.0,
@@ -91,13 +107,11 @@ class Members:
         """Makes an idempotent request, and returns its result and index. Raises `ApiError`."""
         # With escapes, a heartbeat could exceed the size that members read without a token.
         text = "" if body is None else json.dumps(body, ensure_ascii=False)
-        headers = {"X-Consul-Token": token} if token else {}
-        if secret:
-            headers[SECRET_HEADER] = secret
         request = MemberRequest(
             method,
             f"/v1/{path}",
-            headers,
+            token,
+            {SECRET_HEADER: secret} if secret else {},
             text.encode(errors="backslashreplace"),
             wait_s=wait_s,
             timeout_s=self._timeout_s,
@@ -113,14 +127,18 @@ class Members:
                 raise NoMemberError("the response is not JSON; check --consul-endpoints") from None
 
     async def authorize(
-        self, token: str, access: str, resources: Collection[Resource]
+        self, token: Credential, access: str, resources: Collection[Resource]
     ) -> set[Resource]:
         """Returns the resources to which a token has this access. Raises `ApiError`."""
         allowed = set()
         for start in range(0, len(resources) or 1, _AUTHORIZE_BATCH):
             batch = list(resources)[start : start + _AUTHORIZE_BATCH]
-            body = [{"Resource": kind, "Segment": name, "Access": access} for kind, name in batch]
-            rows, _ = await self.call("POST", "internal/acl/authorize", token, body)
+            body = [
+                {"Resource": kind, "Segment": name, "Access": access}
+                for kind, name in map(protected, batch)
+            ]
+            query = urlencode([each for each in batch if each[0] == REGISTRATION])
+            rows, _ = await self.call("POST", f"internal/acl/authorize?{query}", token, body)
             allowed |= {each for each, row in zip(batch, rows, strict=True) if row["Allow"] is True}
         return allowed
 
@@ -163,6 +181,11 @@ class Members:
     async def _send_to(self, url: str, request: MemberRequest) -> Connection:
         """Raises OSError if the request may be retried, and otherwise `ApiError`."""
         headers = {**request.headers, "Host": urlsplit(url).netloc, AGENT_HEADER: "1"}
+        token = (request.token or "").strip()
+        if token or (self._has_certificate and request.token is not None):
+            # A member prefers this header to all other credentials. If it is missing or blank, the
+            # member may identify the client by the agent's certificate.
+            headers["X-Consul-Token"] = token or "anonymous"
         data = encode_request(request.method, request.target, headers, request.body)
         connection = await self._connect(url)
         if request.is_idempotent:
@@ -234,7 +257,7 @@ class Members:
     async def _has_leader(self, url: str) -> bool:
         with suppress(OSError, ApiError):
             async with asyncio.timeout(limits.MEMBER_PROBE_S):
-                probe = MemberRequest("GET", "/v1/status/leader", {}, is_own=True)
+                probe = MemberRequest("GET", "/v1/status/leader", None, {}, is_own=True)
                 connection = await self._send_to(url, probe)
                 try:
                     return await connection.body(limits.HEAD_BYTES_MAX) != b'""'

@@ -27,7 +27,7 @@ from kvstore.extensions.consul.catalog.nodes import (
     is_agent_id,
 )
 from kvstore.extensions.consul.catalog.rows import Row, best, node_row, worst
-from kvstore.extensions.consul.local_agent.members import Members, NoMemberError
+from kvstore.extensions.consul.local_agent.members import Credential, Members, NoMemberError
 from kvstore.extensions.consul.local_agent.state import (
     Deferred,
     LocalCheck,
@@ -47,10 +47,10 @@ class Tokens(NamedTuple):
 
     default: str
     """For clients, and for what they register. They never get the other two."""
-    agent: str
-    files: str
+    agent: Credential
+    files: Credential
 
-    def of(self, definition: LocalService | LocalCheck) -> str:
+    def of(self, definition: LocalService | LocalCheck) -> Credential:
         """Returns the token that registers a service, or a check of the node."""
         if isinstance(definition, LocalService):
             fallback = self.files if definition.from_file else self.default
@@ -162,7 +162,7 @@ class CatalogSync:
             await asyncio.sleep(limits.SYNC_INTERVAL_MIN_S)
 
     async def send_heartbeats(self) -> None:
-        """Runs until canceled. A node known to have failed waits for `run` to update it."""
+        """Runs until canceled. A node that has failed waits for `run` to update it."""
         interval_s = self._ttl_s / HEARTBEATS_PER_TTL
         while True:
             due = self._clock() + interval_s
@@ -170,7 +170,9 @@ class CatalogSync:
                 await self.flush()
             if self.has_joined and self._is_alive():
                 with suppress(ApiError):  # the comparison reports it
-                    await self._send_node(self._state.node_secret)
+                    if not await self._send_node(self._state.node_secret, revives=False):
+                        self._is_outdated = True
+                        self._state.notify()
             await asyncio.sleep(due - self._clock())
 
     async def leave(self) -> None:
@@ -315,7 +317,7 @@ class CatalogSync:
             del row["Output"]
         return not _includes(stored, row)
 
-    def _tokens_of(self, check: LocalCheck) -> Sequence[str]:
+    def _tokens_of(self, check: LocalCheck) -> Sequence[Credential]:
         """Returns the tokens for a check of the node. It was authorized when it was added, so
         maintenance mode and failures must outlast the client's token."""
         token = self.tokens.of(check)
@@ -342,7 +344,7 @@ class CatalogSync:
                 await self._deregister({"ServiceID": id_}, removal_of(service).tokens)
 
     async def _write_checks(
-        self, what: str, body: Row, checks: Sequence[LocalCheck], tokens: Sequence[str]
+        self, what: str, body: Row, checks: Sequence[LocalCheck], tokens: Sequence[Credential]
     ) -> bool:
         # Members store the results one by one, so failures go first.
         rows = sorted(map(_catalog_check, checks), key=lambda row: row["Status"] != "critical")
@@ -389,14 +391,14 @@ class CatalogSync:
                 self._checks.pop(id_, None)
                 state.removed.pop(("CheckID", id_), None)
 
-    async def _deregister(self, ids: Row, tokens: Sequence[str] = ()) -> bool:
+    async def _deregister(self, ids: Row, tokens: Sequence[Credential] = ()) -> bool:
         """Removes a service or check with any token that may. Only the agent's removes the node."""
         fallbacks = (self.tokens.files, self.tokens.default) if ids else ()
         tokens = *filter(None, tokens), self.tokens.agent, *fallbacks
         what = repr(next(iter(ids.values()), self.node.name))
         return await self._write("deregister", what, {**ids, "AntiEntropy": True}, tokens)
 
-    async def _write(self, verb: str, what: str, body: Row, tokens: Sequence[str]) -> bool:
+    async def _write(self, verb: str, what: str, body: Row, tokens: Sequence[Credential]) -> bool:
         """Returns whether the catalog accepts the write with one of the tokens. One rejected
         definition must not hold up the others, so this raises only `NoMemberError`. A deferred
         change is written with its own token alone."""
@@ -426,7 +428,7 @@ class CatalogSync:
         row = {**node_row(self.node, ""), "ID": self.node.id}
         return {name: row[name] for name in ("ID", "Node", "Address", "TaggedAddresses", "Meta")}
 
-    async def _send_node(self, secret: str, *, revives: bool = True) -> bool:
+    async def _send_node(self, secret: str, *, revives: bool) -> bool:
         """Registers the node, and returns whether it is alive. With its secret, this is only a
         heartbeat."""
         body, started = {**self._node_row(), "AgentTTL": f"{self._ttl_s}s"}, self._clock()

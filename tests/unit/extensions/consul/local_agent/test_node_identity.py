@@ -40,7 +40,7 @@ class Host:
         return ProbeResult(self.verdict, "result")
 
     async def call(self, method, path, token, body=None, *, wait_s=0, secret=""):
-        client = self.api(**{"X-Consul-Token": token, SECRET_HEADER: secret})
+        client = self.api(**{"X-Consul-Token": token or "", SECRET_HEADER: secret})
         response = await client.request(method, path, body)
         if response.status != 200:
             raise ApiError(response.status, response.text)
@@ -212,6 +212,33 @@ async def test_a_restart_keeps_results_until_new_ones_replace_them(tmp_path):
         async with host.running() as sync:
             await sync.flush()
             assert await has_failed()  # the old result is outdated
+
+
+@on_loop
+async def test_a_delayed_heartbeat_does_not_revive_outdated_results(tmp_path):
+    async with serving(tmp_path) as api:
+        host, heartbeats, others = Host(api, tmp_path), asyncio.Event(), asyncio.Event()
+        call = host.call
+
+        async def delayed(*args, secret="", **options):
+            await (heartbeats if secret else others).wait()
+            return await call(*args, secret=secret, **options)
+
+        host.call = delayed
+        heartbeats.set()
+        others.set()
+        async with host.running():
+            await until_async(host.is_passing)
+            heartbeats.clear()
+            others.clear()
+            host.verdict = ProbeVerdict.CRITICAL
+            await asyncio.sleep(3 * TTL_S)
+            heartbeats.set()
+            await asyncio.sleep(1)
+            assert not await host.is_passing()
+            others.set()
+            host.verdict = ProbeVerdict.PASSING
+            await until_async(host.is_passing, "it recovers", 3 * TTL_S)
 
 
 async def identity_token(root, **identities):
