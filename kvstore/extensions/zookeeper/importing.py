@@ -87,7 +87,8 @@ def _plan(
                 new = new._replace(flags=old.flags, ttl_ms=old.ttl_ms)
             result, operation = _merge(old, new, request.overwrite)
             result.children.extend((yield from tree.children(node.path)))
-        result.reason = result.reason or _sasl_warning(new, settings)
+        if not problem:
+            result.reason = "; ".join(filter(None, (result.reason, _sasl_warning(new, settings))))
         results.append(result)
         if operation is not None:
             operations.append(operation._replace(read_revision=tree.revision))

@@ -239,7 +239,8 @@ class TreeCopier:
         if not self._rejected.isdisjoint(_ancestors(path)):
             return
         outcome, reason = pb.NodeResult.Outcome.Name(result.outcome).lower(), result.reason
-        is_unprotected = outcome == "differs" and "ACL" in reason and not is_open(node.message.acl)
+        acl_differs = outcome == "differs" and "ACL" in reason.partition(";")[0]
+        is_unprotected = acl_differs and not is_open(node.message.acl)
         if outcome == "rejected" or (is_unprotected and not self._accepts(path)):
             self._rejected.add(path)
             reason += "; its subtree is not copied"

@@ -225,6 +225,11 @@ async def test_unknown_sasl_user_is_reported(tmp_path: Path) -> None:
         settings = ZooKeeperSettings(sasl_passwords={"bob": "secret"})
         response = await import_nodes(tree, pb.ImportNodesRequest(nodes=nodes), settings)
         assert not response.results[0].reason and users[1] in response.results[1].reason
+        nodes[1].data = b"new"
+        for overwrite in (False, True):
+            request = pb.ImportNodesRequest(nodes=nodes, overwrite=overwrite)
+            reason = (await import_nodes(tree, request, settings)).results[1].reason
+            assert reason.startswith("different data; warning") and users[1] in reason
 
 
 @pytest.mark.parametrize(
