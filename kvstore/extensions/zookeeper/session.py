@@ -6,6 +6,9 @@ replicated together, but a leader change can neither reorder them nor lose one i
 
 If the outcome of a step is unknown, the connection closes. Reconnecting gives the session a new
 epoch, so an entry of the old connection that is still in flight has no effect afterwards.
+
+A client can log in only after the handshake. Until then, a connection that resumes a session has
+one renewal of its lease. It serves only the login, and closes well before that renewal runs out.
 """
 
 from __future__ import annotations
@@ -126,6 +129,7 @@ class SessionHost(Protocol):
     connections: dict[Session, None]
     sessions: dict[int, Session]
     disconnected: list[Session]
+    login_deadlines: dict[int, dict[tuple[int, int], float]]
 
     @property
     def serving(self) -> bool: ...
@@ -187,6 +191,15 @@ class Session(Pipeline):
         else:
             self._spawn(self._handshake(request))
 
+    def process(self) -> None:
+        """Executes queued requests, unless a resumed session may expire before its login."""
+        awaits_login = self._resumes and self.timeout_ms and not self.epoch
+        if awaits_login and (
+            self.is_overdue(self._node.clock()) or self.id not in self._node.machine.leases
+        ):
+            self.close("the client has not logged in before its session could expire")
+        super().process()
+
     def logged_in(self) -> None:
         """Takes over the session now, because the client's next request may be far away."""
         if self.client.may_read and not (self.epoch or self.closed or self._busy):
@@ -233,9 +246,6 @@ class Session(Pipeline):
             self.close("authentication failed")
             return
         timeout_ms = min(max(request.timeout_ms, settings.min_timeout_ms), settings.max_timeout_ms)
-        ttl_s = max(
-            math.ceil(timeout_ms / 1000 + _RENEWAL_DELAY_S), node.machine.config.min_lease_ttl_s
-        )
         if request.session_id:
             record = await self._find_session(request)
             if record is None and request.session_id in node.machine.leases:
@@ -253,14 +263,22 @@ class Session(Pipeline):
                 self.client.send(jute.connect_response(request, 0, 0, bytes(_PASSWORD_BYTES)))
                 self.close("the session has expired, or its password is wrong")
                 return
+            if not self._may_renew(request.session_id, record):
+                self._deny_resume()
+                return
+            if not self.client.may_read:
+                # Only a write can raise the lease's TTL.
+                self.timeout_ms = timeout_ms = min(timeout_ms, record.timeout_ms)
             self.id, password, self._resumes = request.session_id, request.password, True
-            self._takeover = move_session_payload(tree.prefix, self.id, timeout_ms, ttl_s)
+            self._takeover = move_session_payload(
+                tree.prefix, self.id, timeout_ms, self._ttl_s(timeout_ms)
+            )
         else:
             if request.last_zxid > node.revision:
                 await node.linearize()
             self.id, password = node.leases.new_id(), secrets.token_bytes(_PASSWORD_BYTES)
             self._takeover = open_session_payload(
-                tree.prefix, self.id, timeout_ms, ttl_s, _secret(password)
+                tree.prefix, self.id, timeout_ms, self._ttl_s(timeout_ms), _secret(password)
             )
         if request.last_zxid > node.revision:
             reason = (
@@ -278,6 +296,8 @@ class Session(Pipeline):
         # A client can log in only after the handshake, and must not cause writes before that.
         if self.client.may_read:
             self._take_over(accept)
+        elif self._resumes:
+            self._renew(partial(self._complete, accept))
         else:
             self._complete(accept)
 
@@ -289,10 +309,34 @@ class Session(Pipeline):
             return view.session(request.session_id)
 
         local = await self._tree.read(find)
-        owns = local is not None and hmac.compare_digest(local.secret, _secret(request.password))
-        leases = [request.session_id] if owns and self.client.may_read else []
+        renews = (
+            local is not None
+            and hmac.compare_digest(local.secret, _secret(request.password))
+            and self._may_renew(request.session_id, local)
+        )
+        leases = [request.session_id] if renews else []
         with self._node.renewals.keeping_alive(leases, MEMBER):
             return await self._tree.read(find, linearizable=True)
+
+    def _may_renew(self, session_id: int, record: SessionRecord) -> bool:
+        """Returns whether a client that has the session's password may resume and renew it.
+
+        Without access, it may for one timeout from its first attempt on this member. That period
+        restarts when the session moves, and with a new leader, which renews all leases anyway.
+        """
+        if self.client.may_read:
+            return True
+        now, period = self._node.clock(), (record.epoch, self._node.term)
+        deadlines = self._host.login_deadlines.setdefault(session_id, {})
+        return now < deadlines.setdefault(period, now + record.timeout_ms / 1000)
+
+    def _deny_resume(self) -> None:
+        """Closes the connection, because any response would restart the client's timeout."""
+        self.client.warn(
+            "resuming a session requires a user with permission for the whole prefix; check the "
+            "client's credentials and roles"
+        )
+        self.close("the client has resumed its session without a valid login")
 
     def _take_over(self, then: Callable[[], None]) -> None:
         """Opens the session or moves it to this connection."""
@@ -318,6 +362,10 @@ class Session(Pipeline):
             propose()
 
     # ---- the lease -------------------------------------------------------------------------
+
+    def _ttl_s(self, timeout_ms: int) -> int:
+        ttl_s = math.ceil(timeout_ms / 1000 + _RENEWAL_DELAY_S)
+        return max(ttl_s, self._node.machine.config.min_lease_ttl_s)
 
     def is_overdue(self, now: float) -> bool:
         """Returns whether the last confirmed renewal is so old that the session may soon expire."""
@@ -367,6 +415,8 @@ class Session(Pipeline):
                 "or set --zookeeper-require-auth=none"
             )
             self._fail_auth(Code.SESSION_CLOSED_REQUIRE_SASL)
+        elif self._resumes and not self.epoch:
+            self._deny_resume()
         elif kind is Write or kind is Multi:
             if not (client.may_write and self.epoch):
                 self._spawn(self._deny(self._node.users.state))

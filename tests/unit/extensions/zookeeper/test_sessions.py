@@ -431,6 +431,88 @@ async def test_a_client_causes_no_write_before_its_login(tmp_path: Path) -> None
         assert list(nodes.by_name["a"].machine.leases) == [client.connected.session]
 
 
+async def resume_before_login(
+    server: ZooKeeperServer, session: zk.Connected, timeout_ms: int = 4000
+) -> FakeClient:
+    client = FakeClient(server)
+    client.may_read = client.may_write = False
+    return await client.connect(timeout_ms, session)
+
+
+@on_loop
+async def test_a_resume_renews_the_session_before_its_login(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        client = await FakeClient(server).connect(4000)
+        session = client.connected
+        for _ in range(2):
+            for _ in range(2):  # The first connection is lost before its login.
+                client.session.connection_lost()
+                await asyncio.sleep(3.5)
+                client = await resume_before_login(server, session, 9000)
+                assert client.connected == session
+            await asyncio.sleep(2.4)
+            client.may_read = client.may_write = True
+            assert (await client.call(zk.add_auth("a:b"))).error == 0
+            assert (await client.call(zk.get_data("/"))).error == 0
+
+
+@pytest.mark.parametrize("first", [zk.PING, zk.CLOSE, zk.get_data("/")])
+@on_loop
+async def test_a_resumed_connection_serves_only_its_login(tmp_path: Path, first: bytes) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        owner = await FakeClient(server).connect(4000)
+        client = await resume_before_login(server, owner.connected)
+        assert (await client.call(zk.add_auth("a:wrong"))).error == 0
+        client.pipeline(first)
+        assert client.closed and client.warnings and not client.frames
+        assert (await owner.call(zk.create("/a"))).error == 0
+
+
+@pytest.mark.parametrize("revoked", [False, True])
+@on_loop
+async def test_a_connection_that_awaits_its_login_does_not_outlive_its_session(
+    tmp_path: Path, revoked: bool
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        owner = await FakeClient(server).connect(4000)
+        client = await resume_before_login(server, owner.connected)
+        if revoked:
+            await owner.call(zk.CLOSE)
+            client.pipeline(zk.add_auth("a:b"))
+        else:
+            await asyncio.sleep(3)
+        assert client.closed and not client.frames
+
+
+@on_loop
+async def test_resuming_without_a_login_does_not_keep_a_session_forever(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        node = server.tree.node
+        session = (await FakeClient(server).connect(4000)).connected
+        began = accepted_at = node.clock()
+        while session.session in node.machine.leases:
+            assert node.clock() - began < 10
+            if not (await resume_before_login(server, session)).closed:
+                accepted_at = node.clock()
+            await asyncio.sleep(0.5)
+        assert node.clock() - accepted_at > 4
+        assert (await resume_before_login(server, session)).connected.timeout_ms == 0
+        assert not server.login_deadlines
+
+
+@pytest.mark.integration
+@on_loop
+async def test_a_new_leader_restarts_the_time_for_a_login(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
+        session = (await FakeClient(leader).connect(4000)).connected
+        for accepted in (True, True, False):
+            assert (await resume_before_login(leader, session)).closed != accepted
+            await asyncio.sleep(2.1 if accepted else 0)
+        await nodes.have_lead(follower.tree.node)
+        await nodes.leader_of_all()
+        assert not (await resume_before_login(leader, session)).closed
+
+
 @pytest.mark.patches
 @on_loop
 async def test_a_client_that_does_not_read_is_paused_and_then_closed(
