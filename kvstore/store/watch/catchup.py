@@ -10,8 +10,9 @@ the others wait for another round.
 
 A watcher is *deferred* if it was live, and is here only because the member had too much to deliver
 in one slice. Its client is not slow, so a compaction must not cancel it. The sweep waits for it
-(`needs_history`), and its rounds read the compacted history. It loses that status when its stream
-fills, or after DEFERRED_ROUNDS_MAX rounds.
+(`needs_history`), and its rounds read the compacted history. It loses that status after
+DEFERRED_ROUNDS_MAX rounds, or if its stream is full after half of them. Until then it waits for the
+transport, because the replay itself can fill the stream.
 
 A watcher is modified only when its response is queued. A round can therefore be abandoned at any
 point, as happens when a snapshot replaces the store, without leaving inconsistent state.
@@ -213,11 +214,15 @@ class CatchUp:
                 continue
             if watcher.next_revision < view.compact_revision:
                 self._compacted(watcher, view.compact_revision)
-            elif watcher.next_revision > view.revision:
+            elif watcher.next_revision > view.revision or self._awaits_transport(watcher):
                 self._settle(watcher)
             else:
                 batch.append(watcher)
         return batch
+
+    def _awaits_transport(self, watcher: Watcher) -> bool:
+        """Returns whether a watcher skips a round, rather than blocking on its full stream."""
+        return self._waiting[watcher] > limits.DEFERRED_ROUNDS_MAX // 2 and watcher.stream.full
 
     def _lead(self, batch: list[Watcher]) -> Watcher:
         """Picks the watcher whose next revision starts the round. Watchers further behind skip it.
@@ -319,6 +324,9 @@ class CatchUp:
         if watcher.state is not WatcherState.BEHIND:
             return  # It was canceled while its events were being encoded.
         if response is not None:
+            if self._awaits_transport(watcher):
+                self._settle(watcher)
+                return
             if watcher.stream.full:
                 del self._waiting[watcher]
                 watcher.stream.block(watcher)

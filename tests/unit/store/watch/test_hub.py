@@ -438,6 +438,30 @@ def test_a_deferred_watcher_loses_its_exemption_from_compactions(
     assert responses[-1].compact_revision == history.compact_revision
 
 
+@pytest.mark.parametrize("watchers", [1, 5])
+def test_a_replay_that_fills_the_stream_waits_for_the_transport(
+    watchers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "ROUND_REVISIONS_MAX", 1)
+    history = ModelHistory()
+    hub = hub_on(history)
+    stream = hub.open(lambda: None)
+    for _ in range(watchers):
+        stream.request(create(b"k"))
+    take(stream)
+    monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", 1)
+    for _ in range(3):
+        history.commit((b"k", b"v"))
+    hub.publish_from_history()
+    history.compact(history.revision, sweep=False)
+    responses = []
+    while hub.slow_watchers:
+        for _ in range(3):
+            hub.pump()
+        responses += take(stream)
+    assert [len(each.events) for each in responses] == [1] * 3 * watchers
+
+
 def test_only_deferred_watchers_read_compacted_history() -> None:
     history = ModelHistory()
     hub = hub_on(history)
