@@ -12,7 +12,8 @@ Invariants:
    instances whenever a subscriber is notified.
 
 If a commit changes too much of it, or a snapshot replaces the state, the catalog is reloaded in
-time slices. Meanwhile the old content is served and newly applied changes are buffered.
+time slices. Meanwhile the old content is served and newly applied changes are buffered. If those
+are too many as well, the reload reads them from the history instead of starting again.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
 from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, ResponseCache
 from kvstore.registry.vacant_services import VacantServices
 from kvstore.store.statemachine import DELETE, Change, Job, StateView
-from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX
+from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX, SLICE_BYTES
 
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
@@ -355,8 +356,9 @@ class Catalog:
 
     # ---- reloading -----------------------------------------------------------------------
 
-    def load(self) -> None:
-        """Starts a full reload. The current content is served until it completes."""
+    def load(self, outdated: _Content | None = None) -> None:
+        """Starts a reload, or continues the one that read `outdated`. The current content is
+        served until it completes."""
         self._buffer.clear()
         if self._loading:
             self._reload_pending = True
@@ -364,7 +366,22 @@ class Catalog:
         self._loading = True
         self._in_sync.clear()
         self._reload_pending = False
-        self._node.kv.read(partial(_read_everything, self._specs), self._loaded, linearizable=False)
+        self._node.kv.read(partial(self._read, outdated), self._loaded, linearizable=False)
+
+    def _read(self, content: _Content | None, view: StateView) -> Job[_Content]:
+        """Updates `content` from the history, or builds new content if that is impossible."""
+        if content is None or content.revision < view.compact_revision:
+            return (yield from _read_everything(self._specs, view))
+        size_bytes = 0
+        for count, change in enumerate(view.changes(content.revision + 1, view.revision + 1), 1):
+            if change.key.startswith(self._prefixes):
+                content.take(change, None)
+            size_bytes += len(change.kv)
+            if count % REBUILD_SLICE_INSTANCES == 0 or size_bytes >= SLICE_BYTES:
+                size_bytes = 0
+                yield
+        content.revision = view.revision
+        return content
 
     def _loaded(self, content: _Content | None, error: EtcdError | None) -> None:
         if error == STOPPED:
@@ -372,7 +389,7 @@ class Catalog:
         if content is None or self._reload_pending:
             if error is not None:
                 _LOG.info("cannot load the service catalog: %s; retrying", error)
-            asyncio.get_running_loop().call_later(REBUILD_RETRY_S, self._retry)
+            asyncio.get_running_loop().call_later(REBUILD_RETRY_S, self._retry, content)
             return
         self._loading = False
         self._content = content
@@ -387,10 +404,10 @@ class Catalog:
             self._ready.set()
         self._notify_reload()
 
-    def _retry(self) -> None:
+    def _retry(self, outdated: _Content | None) -> None:
         self._loading = False
         if not self._node.stopped:
-            self.load()
+            self.load(outdated)
 
 
 _DEFAULTS = SelfPreservationSettings()

@@ -22,6 +22,7 @@ from kvstore.model.names import (
 )
 from kvstore.pb import rpc_pb2
 from kvstore.registry import limits
+from kvstore.registry.catalog import _read_everything
 from kvstore.registry.lookups import summarize
 from kvstore.registry.registry import Registry
 from kvstore.store.node.member import MemberCore
@@ -249,6 +250,30 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
         assert service is not None
         assert sorted(service.entries) == sorted(f"payment-{n}" for n in (0, 4, 5, 6, 7, 8, 9, 100))
         assert registry.catalog.instances == 8
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("compacts", [False, True])
+@on_loop
+async def test_large_commits_do_not_restart_a_reload(tmp_path: Path, compacts: bool) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        catalog, node = registry.catalog, registry.node
+        await register(node, *(payment(n, ttl_s=60) for n in range(30)))
+        with (
+            patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 0),
+            patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 2),
+            patch("kvstore.registry.catalog._read_everything", wraps=_read_everything) as reads,
+        ):
+            await put(node, b"other", b"")
+            await deregister(node, InstanceName(*PAYMENT, "payment-0"))
+            await put(node, b"other", b"")
+            if compacts:
+                request = rpc_pb2.CompactionRequest(revision=node.revision)
+                await node.write_async(CommandKind.COMPACT, request.SerializeToString())
+            await catalog.wait_in_sync()
+        assert reads.call_count == 1 + compacts
+        assert (catalog.instances, catalog.revision) == (29, node.revision)
 
 
 @pytest.mark.integration
