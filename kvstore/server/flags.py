@@ -34,9 +34,9 @@ _MEMBER = (
         "snapshot-count",
         INT,
         "10000",
-        "Minimum number of applied entries between snapshots, unless they take 1 GiB or an eighth "
-        "of the free disk space. The WAL must also have grown by 64 MiB or half the database "
-        "size, whichever is larger.",
+        "Minimum number of applied entries between snapshots, unless they take 1 GiB. The WAL must "
+        "also have grown by 64 MiB or half the database size, whichever is larger. On a small "
+        "disk, 64 MiB and an eighth of the free space suffice.",
     ),
     implemented(
         "snapshot-catchup-entries",
@@ -326,7 +326,7 @@ _CLUSTERING = (
         TEXT,
         "0",
         "History to retain in automatic compaction: hours or a duration in periodic mode, or a "
-        "number of revisions in revision mode. 0 disables automatic compaction.",
+        "number of revisions in revision mode. 0 disables compaction by age or count.",
     ),
     implemented(
         "auto-compaction-quota-percent",

@@ -23,7 +23,7 @@ from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistor
 from kvstore.store.node.errors import ForeignDataDirError
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.leases.deadlines import minimum_ttl_s
-from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX
+from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX, ENOUGH_FREE_DISK_BYTES
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.membership import conf_state
 from kvstore.store.statemachine.meta import load_state
@@ -594,6 +594,18 @@ class MemberFiles:
                 f"{free >> 20} MiB are free in {self.snapshot_dir}. Free some space; until then "
                 "the WAL keeps growing."
             )
+
+    def space_gain(
+        self, segments: int, removed: list[SnapshotFile], added_bytes: int, enough_bytes: int
+    ) -> int:
+        """Returns the bytes that nearly full disks gain if a snapshot of `added_bytes` replaces
+        these WAL segments and snapshots. The snapshots' disk needs `enough_bytes` of free space."""
+        gain = 0
+        if self.disk.free_bytes(self.log_dir) < ENOUGH_FREE_DISK_BYTES:
+            gain += segments * self._config.wal_segment_bytes
+        if self.disk.free_bytes(self._snapshot_volume) < enough_bytes:
+            gain += sum(self._size_of(file.path) for file in removed) - added_bytes
+        return gain
 
     def prune(self, keep: int, newest: Path | None = None) -> list[SnapshotFile]:
         """Removes old snapshots (see `snapshot.prune`), and returns the remaining ones."""

@@ -2,8 +2,12 @@
 
 *Periodic* snapshots allow the WAL to be truncated. One is taken when the WAL has grown by max(64
 MiB, half the database) and by at least --snapshot-count entries, which keeps the cost of copying
-small relative to writing. Large entries need not reach that count: 1 GiB or an eighth of the free
-disk space is enough. If the disk is nearly full, one snapshot replaces the whole WAL.
+small relative to writing. Large entries need not reach that count: 1 GiB is enough. Growth by
+max(64 MiB, an eighth of the free disk space) is enough regardless of the database's size.
+
+While a disk is *nearly full*, or has no space for the next snapshot, one snapshot replaces the
+others and the WAL before it, if that disk gains enough: first the newest snapshot, which needs no
+space, and then a new one.
 
 A *follower* that has fallen behind the WAL receives the newest snapshot and then the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
@@ -85,6 +89,7 @@ class Snapshots:
         it."""
         self._covered = 0
         """The index of the older retained snapshot at the previous release."""
+        self._was_short_of_space = False
 
     def start(self) -> None:
         """Starts taking periodic snapshots."""
@@ -114,8 +119,9 @@ class Snapshots:
             await asyncio.sleep(SNAPSHOT_CHECK_S)
             try:
                 self._files.check_written()
+                await self._release_space()
                 if self.due():
-                    await self.make(alone=self._wal_fills_disk())
+                    await self.make()
             except CopyCanceledError:
                 continue
             except StoreCorruptError as error:
@@ -139,32 +145,60 @@ class Snapshots:
             self._needs_second_snapshot(applied) or faults.maybe("snapshot.now")
         ):
             return True
-        if self._wal_fills_disk():
-            return True
         config = runtime.config
-        grown = runtime.opened.wal.size_bytes_since(since)
-        limit = min(runtime.disk_monitor.free_bytes // 8, SNAPSHOT_MAX_WAL_BYTES)
-        is_large = applied > since and grown >= max(limit, SNAPSHOT_MIN_WAL_BYTES)
-        if applied - since < config.snapshot_count and not is_large:
+        grown = runtime.opened.wal.size_bytes_since(since) if applied > since else 0
+        if grown >= max(runtime.disk_monitor.free_bytes // 8, SNAPSHOT_MIN_WAL_BYTES):
+            return True
+        if applied - since < config.snapshot_count and grown < SNAPSHOT_MAX_WAL_BYTES:
             return False
         in_use_bytes = self._files.store_sizes().in_use_bytes
         return grown >= max(config.snapshot_min_wal_bytes, in_use_bytes // 2)
 
-    def _wal_fills_disk(self) -> bool:
-        """Returns whether the disk is nearly full, and snapshots are much smaller than the WAL."""
+    async def _release_space(self) -> None:
+        """Retains only one snapshot if that gives a nearly full disk what it lacks, or 64 MiB."""
+        if self._copies_held or not self._files.store_open:
+            return
+        missing = self._enough_free_bytes() - self._runtime.disk_monitor.free_bytes
+        if missing <= 0:
+            return
+        worthwhile = min(missing, SNAPSHOT_MIN_WAL_BYTES)
+        async with self._create_lock:
+            latest = self.latest
+            gain = await self._gain(latest) if latest is not None else 0
+            if max(gain, await self._gain(None)) < worthwhile:
+                return
+            self._was_short_of_space = True
+            if latest is not None and gain > 0 and await self._verify(latest):
+                _LOG.warning("the disk is nearly full; retaining only snapshot %s", latest.path)
+                await self._release_before(latest, alone=True)
+        if await self._gain(None) > 0:
+            await self.make(alone=True)
+
+    async def _gain(self, kept: SnapshotFile | None) -> int:
+        """Returns the bytes that nearly full disks gain if only `kept` or a new snapshot stays."""
         runtime = self._runtime
-        if runtime.disk_monitor.free_bytes >= ENOUGH_FREE_DISK_BYTES:
-            return False
-        raft, wal = runtime.core.raft, runtime.opened.wal
-        released = wal.size_bytes_since(raft.floor_index) - wal.size_bytes_since(raft.applied_index)
-        added = SNAPSHOT_FILES_RETAINED * self._files.store_sizes().in_use_bytes
-        return released - added >= SNAPSHOT_MIN_WAL_BYTES
+        index = runtime.core.raft.applied_index if kept is None else kept.index
+        segments = runtime.opened.wal.segments_through(index)
+        removed = [file for file in self._retained if file.index <= index and file != kept]
+        added = self._files.store_sizes().in_use_bytes if kept is None else 0
+        enough = self._enough_free_bytes()
+        return await runtime.copies.run(
+            lambda: self._files.space_gain(segments, removed, added, enough)
+        )
+
+    def _enough_free_bytes(self) -> int:
+        """Returns the free space that the snapshots' disk needs for writes and for a snapshot."""
+        needed = self._files.store_sizes().in_use_bytes + self._runtime.config.wal_segment_bytes
+        return max(needed, ENOUGH_FREE_DISK_BYTES)
 
     def _needs_second_snapshot(self, applied: int) -> bool:
         """Returns whether recovery depends on a single snapshot, as after a bootstrap or install.
 
         If that file were corrupt, the member would lose its state at the next power failure.
         """
+        needed = self._enough_free_bytes() + self._files.store_sizes().in_use_bytes
+        if self._was_short_of_space and self._runtime.disk_monitor.free_bytes < needed:
+            return False  # `_release_space` would remove it again.
         floor = self._runtime.core.raft.floor_index
         usable = [file for file in self._retained if floor <= file.index <= applied]
         return floor > 0 and len(usable) < SNAPSHOT_FILES_RETAINED
@@ -187,22 +221,27 @@ class Snapshots:
                 )
             self.latest = snapshot
             _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
-            # A snapshot that was received meanwhile may never be installed, so it replaces none.
-            keep = 1 if alone else SNAPSHOT_FILES_RETAINED
-            await runtime.copies.run(lambda: self._files.prune(keep, snapshot.path))
-            # Another snapshot may have been received meanwhile.
-            self._retained = self._files.snapshots()
-            unneeded = (
-                min(snapshot.index, runtime.core.raft.applied_index) if alone else self._unneeded()
-            )
-            runtime.core.raft.compact_log(unneeded)
-            try:
-                removed = await runtime.loop.disk.run(lambda: runtime.opened.wal.release(unneeded))
-                for release in removed:
-                    await runtime.copies.run(release)
-            except StorageError as error:
-                runtime.loop.fail(error)
+            await self._release_before(snapshot, alone=alone)
             return snapshot
+
+    async def _release_before(self, snapshot: SnapshotFile, *, alone: bool) -> None:
+        """Removes the snapshots and WAL segments that a verified snapshot makes unnecessary."""
+        runtime = self._runtime
+        # A snapshot that was received meanwhile may never be installed, so it replaces none.
+        keep = 1 if alone else SNAPSHOT_FILES_RETAINED
+        await runtime.copies.run(lambda: self._files.prune(keep, snapshot.path))
+        # Another snapshot may have been received meanwhile.
+        self._retained = self._files.snapshots()
+        unneeded = (
+            min(snapshot.index, runtime.core.raft.applied_index) if alone else self._unneeded()
+        )
+        runtime.core.raft.compact_log(unneeded)
+        try:
+            removed = await runtime.loop.disk.run(lambda: runtime.opened.wal.release(unneeded))
+            for release in removed:
+                await runtime.copies.run(release)
+        except StorageError as error:
+            runtime.loop.fail(error)
 
     async def replace_log(self) -> None:
         """Makes the existing WAL segments unnecessary, and removes them.

@@ -381,6 +381,10 @@ class Wal:
         self._released = index
         return free_space
 
+    def segments_through(self, index: int) -> int:
+        """Returns the number of segments that `release` would remove. Usable from any thread."""
+        return self._writer.count_older(index)
+
     def reset(self, index: int, term: int, hard_state: HardState) -> None:
         """Restarts the log after an installed snapshot. All batches must have been written.
 

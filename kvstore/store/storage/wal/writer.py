@@ -9,6 +9,7 @@ its size is restored before anything is appended. `scan` defines when that is al
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -198,6 +199,10 @@ class SegmentWriter:
         self._file.datasync()
         disk_point("wal.refilled", self._file.path)
 
+    def count_older(self, index: int) -> int:
+        """Returns the number of oldest segments that have no entries after `index`."""
+        return len(list(takewhile(lambda each: each.first_index - 1 <= index, self._segments[1:])))
+
     def remove_older(self, index: int) -> list[Callable[[], None]]:
         """Removes the segments that have no entries after `index`, oldest first.
 
@@ -205,7 +210,7 @@ class SegmentWriter:
         """
         free_space = []
         disk_point("wal.before_release", self.directory)
-        while len(self._segments) > 1 and self._segments[1].first_index - 1 <= index:
+        for _ in range(self.count_older(index)):
             # Remove one at a time, so that a crash cannot leave a gap between segments.
             free_space.append(self._disk.detach(self._segments[0].path))
             disk_point("wal.segment_removed", self._segments[0].path)

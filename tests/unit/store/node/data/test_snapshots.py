@@ -12,6 +12,7 @@ import pytest
 from kvstore.base import faults
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.node.data.snapshots import Snapshots
+from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
@@ -227,6 +228,7 @@ async def test_a_log_that_is_large_for_its_disk_needs_no_entry_count(
         await put(node, b"k")
         assert not runtime.snapshots.due()
         monkeypatch.setattr(runtime.opened.wal, "size_bytes_since", lambda _: 600 << 20)
+        monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 8 << 30)
         assert runtime.snapshots.due() == is_due
 
 
@@ -251,6 +253,84 @@ async def test_a_nearly_full_disk_releases_the_log_without_further_writes(
         await asyncio.sleep(1)
         assert segments() > 2
         monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 2 << 20)
-        runtime.free_disk_bytes = lambda: 100 << 20
+        monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 100 << 20)
         await until_async(lambda: segments() == 1)
         await until_async(lambda: not runtime.snapshots.due())
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_wal_disk", [True, False])
+@on_loop
+async def test_only_files_on_the_nearly_full_disk_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_wal_disk: bool
+) -> None:
+    async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
+        runtime = runtime_of(node := nodes.by_name["a"])
+        files = runtime.opened.files
+        await runtime.snapshots.make()
+        await put(node, b"k")
+        await runtime.snapshots.make()
+        await put(node, b"k")
+        await runtime.loop.disk.run(runtime.opened.wal.start_segment)
+        before = files.snapshots()
+        short = files.log_dir if is_wal_disk else files.snapshot_dir
+        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 512 << 10)
+        monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 8 << 20)
+        monkeypatch.setattr(
+            OsDisk, "free_bytes", lambda _disk, path: 100 << 20 if path == short else 1 << 40
+        )
+        await asyncio.sleep(3)
+        if is_wal_disk:
+            await until_async(lambda: len(list(tmp_path.rglob("*.wal"))) == 1)
+        else:
+            assert files.snapshots() == before
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("free_mib", [0, 500])
+@pytest.mark.parametrize("is_corrupt", [False, True])
+@on_loop
+async def test_a_disk_without_space_for_a_snapshot_retains_the_newest_intact_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_corrupt: bool, free_mib: int
+) -> None:
+    async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
+        runtime = runtime_of(node := nodes.by_name["a"])
+        files, made = runtime.opened.files, []
+        for key in (b"a", b"b"):
+            await put(node, key)
+            made.append(await runtime.snapshots.make())
+        if is_corrupt:
+            made[1].path.write_bytes(made[1].path.read_bytes()[:-100])
+        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 1000)
+        monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 600 << 20)
+        monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: free_mib << 20)
+        await until_async(lambda: len(files.snapshots()) == 1)
+        await asyncio.sleep(1)
+        assert files.snapshots() == [made[0 if is_corrupt else 1]]
+        assert runtime.core.raft.floor_index <= files.snapshots()[0].index
+
+
+@pytest.mark.patches
+@on_loop
+async def test_a_second_snapshot_waits_until_it_leaves_enough_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
+        runtime = runtime_of(node := nodes.by_name["a"])
+        files = runtime.opened.files
+        for key in (b"a", b"b"):
+            await put(node, key)
+            newest = await runtime.snapshots.make()
+        newest_bytes = newest.path.stat().st_size
+        capacity = ENOUGH_FREE_DISK_BYTES + newest_bytes + 1000
+
+        def free_bytes(_disk: Disk, _path: Path) -> int:
+            return capacity - newest_bytes * len(files.snapshots())
+
+        monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
+        await until_async(lambda: files.snapshots() == [newest])
+        await put(node, b"c")
+        await asyncio.sleep(3)
+        assert files.snapshots() == [newest]
+        capacity += MIN_FREE_DISK_BYTES
+        await until_async(lambda: len(files.snapshots()) == 2)
