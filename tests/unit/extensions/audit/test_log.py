@@ -134,7 +134,7 @@ UNRECORDED = CONFIDENTIAL | {
     *("unhealthy_after", "degraded_after", "instance.status", "instance.override", "silent"),
     *("stale", "routable", "registered_at_ms", "changed_at_ms", "check_results", "checked_at_ms"),
     *("instance.lease", "create_revision", "mod_revision", "ctime_ms", "mtime_ms", "nodes.version"),
-    *("aversion", "sequence", "container", "ttl_ms"),
+    *("aversion", "sequence", "container", "ttl_ms", "keep_type"),
 }
 """The request fields that may differ between two changes with the same audit line."""
 
