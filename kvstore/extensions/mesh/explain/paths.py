@@ -1,4 +1,4 @@
-"""Finds out whether a gateway's routes deny a request because it is ambiguous."""
+"""Finds out whether a gateway's routes deny a request because its path is ambiguous."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     in_order,
     rewrite_probes,
 )
-from kvstore.extensions.mesh.envoy.gateway.spellings import with_guards
 from kvstore.extensions.mesh.explain.rules import Attributes, claim_values
 from kvstore.extensions.mesh.resources.common_types import StringMatch, is_match
 from kvstore.extensions.mesh.resources.routing import HttpMatch
@@ -40,20 +39,6 @@ def is_ambiguous_for_routes(
         if any(is_match(each, re2.sub(regex.match, template, path)) for each in denied):
             return True
     return any(is_match(it, path) for it in ambiguous_for_prefix(entry.rewrite, match, patterns))
-
-
-def is_guarded(entries: Sequence[RouteEntry], is_gateway_open: bool, seen: Attributes) -> bool:
-    """Whether the routes of a host deny a request's spelling of its host, query or headers."""
-    headers = seen.headers or {}
-    for guards, entry in with_guards(entries, is_gateway_open):
-        for match, conditions in guards:
-            if _selects(match, seen) and all(
-                name in headers and is_match(it.regex, headers[name]) for name, it in conditions
-            ):
-                return True
-        if _selects(entry.matches[0], seen):
-            break
-    return False
 
 
 def _selects(match: HttpMatch, seen: Attributes) -> bool:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, is_split, paths_for_host
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding
-from kvstore.extensions.mesh.explain.paths import is_ambiguous_for_routes, is_guarded
+from kvstore.extensions.mesh.explain.paths import is_ambiguous_for_routes
 from kvstore.extensions.mesh.explain.request import Request, authenticate, normalized_path
 from kvstore.extensions.mesh.explain.rules import (
     Attributes,
@@ -142,9 +142,6 @@ def decide(at: Enforcer, request: Request) -> Verdict:
     patterns = paths_for_host(at.routes, scopes, [at.domain])
     if is_ambiguous_for_routes(at.routes, at.is_open, patterns, seen):
         reason = f"the path is ambiguous for the routes of {request.host}; see pathNormalization"
-        return verdict(Outcome.DENIED, reason, _FORBIDDEN)
-    if is_guarded(at.routes, at.is_open, seen):
-        reason = f"the host, the query or a header is ambiguous for the routes of {request.host}"
         return verdict(Outcome.DENIED, reason, _FORBIDDEN)
     undecided = next((it.reason for it in (denied, allowed) if it.truth is None), undecided)
     if undecided:

@@ -277,7 +277,7 @@ def _splits(pattern: StringMatch) -> list[tuple[str, str]]:
     host.
     """
     found = []
-    tokens = [it for it in _tokens(pattern.regex) if it != "$"]
+    tokens = [it for it in regex_tokens(pattern.regex) if it != "$"]
     slashes = (at for at, it in enumerate(tokens) if it in ("/", r"\/") and at > 1)
     for at in (len(tokens) - 1, *slashes):
         before = f"(?i){_halves(tokens, at)[0]}"
@@ -310,7 +310,7 @@ def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
     """Yields the expression as two groups, once for each edge of a group that the substitution puts
     next to a slash or at the end. A final slash separates the whole match from what follows it.
     Edges that can only be next to a slash of the original path are omitted."""
-    tokens = _tokens(regex.match)
+    tokens = regex_tokens(regex.match)
     groups = [at for at, it in enumerate(tokens) if it == "("]
     text = regex.rewrite.replace("\\\\", "/")
     edges = {groups[int(it)] + 1 for it in "".join(re.findall(r"/((?:\\\d)+)", text))[1::2]}
@@ -326,15 +326,18 @@ def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
 def enclosed(before: str, regex: str, after: str) -> StringMatch:
     """Returns a pattern for a match of `regex` between two other expressions, or for any value if
     Envoy would reject that."""
-    inner = "".join("(?:)" if it in _ANCHORS else it for it in _tokens(regex))
+    inner = "".join("(?:)" if it in _ANCHORS else it for it in regex_tokens(regex))
     found = f"{before}{inner}{after}"
     return StringMatch(Match.REGEX, found if _is_within(found, REGEX_STEPS_MAX) else r"\C*")
 
 
-def _tokens(regex: str) -> list[str]:
+def regex_tokens(regex: str) -> list[str]:
     """Splits an RE2 expression, enclosed in group 0. Every capturing group opens with `(`."""
     plain = re.sub(r"\\Q(.*?)(?:\\E|$)|\\.", lambda it: re.escape(it[1] or "") or it[0], regex)
-    token = r"(?s)\(\?P?<\w+>|(\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]])*\]|\(\?[\w-]*[:)]|.)"
+    token = (
+        r"(?s)\(\?P?<\w+>|(\\[pPx]\{[^}]*\}|\\(?:[pP].|x..|[0-7]{1,3}|.)|%[0-7][0-9A-Fa-f]"
+        r"|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]])*\]|\(\?[\w-]*[:)]|\{\d+,?\d*\}|.)"
+    )
     return [it or "(" for it in re.findall(token, f"({plain})")]
 
 

@@ -157,27 +157,3 @@ def test_explain_applies_the_setting(mode: str, path: str, reason: str) -> None:
     verdict = decide(enforcer, Request(path=path))
     assert verdict.outcome is (Outcome.DENIED if reason else Outcome.ALLOWED)
     assert verdict.reason.startswith(reason)
-
-
-@pytest.mark.parametrize(
-    ("query", "outcome"),
-    [
-        ("admin=1", Outcome.ALLOWED),
-        ("admin=%31", Outcome.DENIED),
-        ("admin=0&admin=1", Outcome.DENIED),
-        ("admin=%32", Outcome.ALLOWED),
-    ],
-)
-def test_explain_reports_an_ambiguous_query(query: str, outcome: Outcome) -> None:
-    hidden = "{match: [{queryParams: {admin: {exact: '1'}}}], directResponse: {status: 404}}"
-    resource = document("vs", f"hosts: [a]\nhttp: [{hidden}, {{directResponse: {{status: 200}}}}]")
-    enforcer = Enforcer(
-        Attributes(frozenset((80,)), True, ""),
-        [],
-        JwtRules([], []),
-        MeshSettings(),
-        parse_host("gateway", Scope("shop")),
-        is_gateway=True,
-        routes=[RouteEntry(resource, each) for each in resource.spec.http],
-    )
-    assert decide(enforcer, Request(path=f"/?{query}")).outcome is outcome
