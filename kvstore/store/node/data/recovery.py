@@ -37,7 +37,9 @@ from kvstore.store.storage.errors import (
     REPLACE,
     DiskError,
     IncompatibleStoreError,
+    SnapshotCorruptError,
     StorageError,
+    StoreCorruptError,
     StoreFullError,
     WalCorruptError,
     WalMissingError,
@@ -45,6 +47,7 @@ from kvstore.store.storage.errors import (
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.wal.log import RecoveredLog, Wal
 from kvstore.store.storage.wal.reader import LogReader
+from kvstore.store.storage.wal.witness import WITNESS_NAME
 from raft.types import (
     ConfChange,
     ConfChangeKind,
@@ -86,6 +89,8 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState
     """Opens and repairs the WAL and the store. Raises DataDirUnusableError or StorageError."""
     # The data directory of a WAL in --wal-dir may be a wrong mount.
     may_repair = files.state_file() is not None
+    if may_repair and not files.disk.exists(files.log_dir / WITNESS_NAME):
+        _check_before_upgrade(files, config)
     machine = _trusted_machine(files, quick=not (config.force_new_cluster or files.crashes()))
     try:
         return _open(files, config, machine)
@@ -100,7 +105,43 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState
         except DataDirUnusableError:
             files.close_store_clean()
             raise
+        if machine is not None:  # The repair may have marked the store as clean.
+            files.close_store()
+            machine = StateMachine(files.open_store(), files.machine_config)
     return _open(files, config, machine)
+
+
+def _check_before_upgrade(files: MemberFiles, config: NodeConfig) -> None:
+    """Raises DataDirUnusableError if no state is intact, and peers are unlikely to have one.
+
+    Version 1.0 leaves no witness. It serves a store with a corrupt record, and copies the record
+    into its snapshots and to its peers. It can do so again only if no file has been set aside, so
+    this verifies the whole store first.
+    """
+    problems: list[StorageError] = []
+    try:
+        if files.store_trusted():
+            files.verify_store()
+            return
+    except StoreCorruptError as error:
+        problems.append(error)
+    may_have_peers = len(config.initial_cluster) > 1
+    for snapshot in files.snapshots():
+        try:
+            files.verify_snapshot(snapshot)
+        except (SnapshotCorruptError, StoreCorruptError, DiskError) as error:
+            problems.append(error)
+            # If the file's checksums match, it is a copy of a corrupt store.
+            may_have_peers &= not isinstance(error, StoreCorruptError)
+        else:
+            return
+    if not may_have_peers:
+        reasons = "; ".join(str(each).partition(". ")[0] for each in problems) or "there are none"
+        raise DataDirUnusableError(
+            f"cannot recover this member's state: no store or snapshot is intact ({reasons}). No "
+            "file was changed. If you are upgrading, start the previous version again and copy "
+            f"the readable keys to a new cluster, or restore a backup. {REPLACE}"
+        )
 
 
 def _is_lost_data(error: Exception) -> bool:

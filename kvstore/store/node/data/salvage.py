@@ -12,7 +12,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,8 +32,10 @@ from kvstore.store.storage.wal.remains import (
     committed_entries,
     find_end,
     intact_entries,
+    readable_headers,
     segment_files,
 )
+from kvstore.store.storage.wal.scan import scan_log
 from kvstore.store.storage.wal.witness import Witness, read_witness
 
 
@@ -68,10 +70,13 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
         raise DirectoryLockedError(data_dir, holder)
     skipped: list[str] = []
     witness = read_witness(disk, layout.wal)
-    if witness and (problem := snapshot.describe_foreign(disk, layout.snap, witness.cluster_id)):
+    segments = segment_files(disk, layout.wal, DAMAGED_SUFFIX)
+    owner = witness or next(readable_headers(disk, segments[::-1]), None)
+    if owner and (problem := snapshot.describe_foreign(disk, layout.snap, owner.cluster_id)):
         raise StorageError(problem)
     end = witness and find_end(disk, layout.wal, witness)
     known = end or witness
+    last_term = known.last_term if known else _last_term(layout)
     with tempfile.TemporaryDirectory(prefix=".kvstore-", dir=target.parent) as scratch:
         copy, backup = Path(scratch, "store.mdb"), Path(scratch, "backup")
         source = next(_intact_states(layout, copy, skipped), None)
@@ -83,13 +88,17 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
             )
         with closing(LmdbStore(copy, StateMachine.TABLES)) as store:
             machine = StateMachine(store)
-            segments = segment_files(disk, layout.wal, DAMAGED_SUFFIX)
             entries = intact_entries(disk, segments, (machine.applied_index, machine.applied_term))
             # The leader of the last term cannot have replaced its own entries.
-            if entries and not (known and entries[-1].term >= known.last_term):
+            if entries and (last_term is None or entries[-1].term < last_term):
                 entries = committed_entries(disk, segments, entries)
             for start in range(0, len(entries), 1000):
                 apply_entries(machine, entries[start : start + 1000])
+            if not machine.applied_index:
+                raise StorageError(
+                    f"cannot salvage {data_dir}: {source} is empty; try another member, or restore "
+                    "a backup"
+                )
             _write_backup(store, backup)
         target.touch(exist_ok=False)  # Another process may have created it meanwhile.
         backup.replace(target)
@@ -97,6 +106,13 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
     missing = _describe_missing(machine.applied_index, known, end)
     last = machine.applied_term, machine.applied_index
     return Salvaged(source, len(entries), machine.revision, last, missing, skipped)
+
+
+def _last_term(layout: Layout) -> int | None:
+    """Returns the term of the log's last entry, or None if the log is corrupt."""
+    with suppress(StorageError):
+        return scan_log(OsDisk(), layout.wal, keep_after=0).last[1]
+    return None
 
 
 def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[Path]:

@@ -30,6 +30,7 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
     WalMissingError,
 )
+from kvstore.store.storage.layout import Layout, StoreMark, StoreTrust
 from kvstore.store.storage.lmdb import verification
 from kvstore.store.storage.wal import scan as wal_scan
 from kvstore.store.storage.wal.remains import readable_headers
@@ -598,3 +599,114 @@ async def test_running_member_recreates_its_snapshot_directory(tmp_path: Path) -
         shutil.rmtree(files(node, "snap")[0])
         await runtime_of(node).snapshots.make()
         assert files(node, "snap/*.kvs")
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("is_inherited", [True, False])
+@on_loop
+async def test_upgrade_without_an_intact_state_changes_no_file(
+    tmp_path: Path, names: str, is_inherited: bool
+) -> None:
+    """Version 1.0 leaves no witness, and copies a corrupt record into its snapshots."""
+    async with running(tmp_path, *names) as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await asyncio.sleep(0.5)
+        flip_store(node)
+        if is_inherited:
+            delete_snapshots(node)
+            with mock.patch.object(OsHost, "verify_content"):
+                opened = runtime_of(node).opened
+                opened.files.write_snapshot(opened.cluster_id)
+        await nodes.by_name.pop(node.config.name).stop()
+        files(node, "wal/witness*")[0].unlink()
+        if not is_inherited:
+            assert await count(await restart(nodes, node)) == WRITES
+            return
+        before = {path: path.read_bytes() for path in files(node, "*/*")}
+        with (
+            mock.patch.object(OsHost, "verify_for_start", return_value=False),  # a large store
+            pytest.raises(DataDirUnusableError, match="previous version"),
+        ):
+            await restart(nodes, node)
+        assert {path: path.read_bytes() for path in files(node, "*/*")} == before
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+@on_loop
+async def test_lost_state_without_a_witness_is_repaired_only_from_peers(tmp_path, names) -> None:
+    async with running(tmp_path, *names) as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await lose_power(node)
+        delete_snapshots(node)
+        files(node, "wal/witness*")[0].unlink()
+        if names == "a":
+            nodes.by_name.clear()
+            with pytest.raises(DataDirUnusableError, match="no store or snapshot is intact"):
+                await restart(nodes, node)
+            return
+        node = await restart(nodes, node)
+        await until_async(lambda: not node.status.repairing)
+        assert await count(node) == WRITES
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_full", [True, False])
+@on_loop
+async def test_a_log_repair_takes_the_space_of_covered_files(tmp_path: Path, is_full: bool) -> None:
+    def trust() -> StoreTrust:
+        return StoreMark(OsDisk(), Layout(node.config.data_dir).store_mark, "").read()
+
+    def write_snapshot(self: MemberFiles, *arguments, **options):
+        assert [path.exists() for path in covered] == [not is_full] * 2 and last.exists()
+        assert not is_full or trust() is StoreTrust.CLEAN
+        return save(self, *arguments, **options)
+
+    def free_bytes(*_arguments) -> int:
+        return 0 if is_full and any(path.exists() for path in covered) else 2**40
+
+    async with running(tmp_path, "a") as nodes:
+        node, save = await nodes.leader(), MemberFiles.write_snapshot
+        await runtime_of(node).loop.disk.run(runtime_of(node).opened.wal.start_segment)
+        await write(node)
+        await node.stop()
+        flip_log(node)
+        *covered, last = files(node, "snap/*.kvs") + files(node, "wal/*.wal")
+        with (
+            mock.patch.object(MemberFiles, "write_snapshot", write_snapshot),
+            mock.patch.object(OsDisk, "free_bytes", free_bytes),
+        ):
+            node = await restart(nodes, node)
+        assert trust() is not StoreTrust.CLEAN
+        await lose_power(node)
+        assert await count(await restart(nodes, node)) == WRITES
+
+
+@on_loop
+async def test_salvage_without_a_witness(tmp_path: Path) -> None:
+    for name in "ab":
+        async with running(tmp_path, name) as nodes:
+            node = await nodes.leader()
+            await write(node)
+            await lose_power(node)
+            nodes.by_name.clear()
+        files(node, "wal/witness*")[0].unlink()
+    with pytest.raises(StorageError, match="check --wal-dir"):
+        salvage(tmp_path / "a", tmp_path / "b/member/wal", tmp_path / "backup")
+    assert salvage(tmp_path / "a", None, tmp_path / "backup").missing
+    assert len(read_prefix(tmp_path / "backup", b"k")[1]) == WRITES
+
+
+@on_loop
+async def test_salvage_rejects_the_empty_store_of_a_repair(tmp_path: Path) -> None:
+    async with running(tmp_path, *NAMES) as nodes:
+        node = await nodes.leader()
+        for each in list(nodes.by_name.values()):
+            await crash(each)
+        nodes.by_name.clear()
+        delete_all_but_the_witness(node)
+        await (await restart(nodes, node)).stop()
+    with pytest.raises(StorageError, match="is empty"):
+        salvage(node.config.data_dir, None, tmp_path / "backup")
