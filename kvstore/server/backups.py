@@ -7,7 +7,6 @@ from kvstore.store.node.data.restore import (
     SnapshotStatus,
     TargetError,
     read_prefix,
-    read_versions,
     restore,
     snapshot_status,
 )
@@ -24,7 +23,6 @@ __all__ = (
     "Target",
     "TargetError",
     "read_prefix",
-    "read_versions",
     "restore",
     "salvage",
     "snapshot_status",

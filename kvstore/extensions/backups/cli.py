@@ -231,34 +231,7 @@ class BackupSource(BackupFile):
         with backup_errors():
             backups = of_one_cluster(*self._selection())
         covering = _candidates(backups, target)
-        if target.revision and covering[0] != backups[-1]:
-            self._require_one_history(covering[0], backups[-1], target.revision)
         return [(f"backup {each.name}: ", self.open(each)) for each in covering]
-
-    def _require_one_history(self, chosen: Manifest, latest: Manifest, revision: int) -> None:
-        """Raises CliError unless both backups have the same keys at a revision.
-
-        A cluster that is recreated or forced to start reuses revisions, and may keep its ID and
-        lineage. Manual backups have no lineage at all.
-        """
-        from kvstore.server.backups import RestoreError, read_versions
-
-        def versions(manifest: Manifest) -> set[int]:
-            with termination_interrupts(), self.destination().open(manifest) as stream:
-                return read_versions(stream, revision)
-
-        try:
-            old, new = versions(chosen), versions(latest)
-            if new == old or (latest.compacted_revision > revision and new < old):
-                return
-            reason = "they differ, so the cluster may have been recreated or lost writes"
-        except (BackupError, RestoreError) as error:
-            reason = str(error)
-        raise CliError(
-            f"cannot confirm that {chosen.name} and the latest backup, {latest.name}, agree on "
-            f"revision {revision}: {reason}; name the backup to use, as in "
-            f"{self.location.rstrip('/')}/NAME"
-        )
 
     @property
     def is_destination(self) -> bool:
@@ -291,7 +264,7 @@ class BackupSource(BackupFile):
 
     def _selection(self) -> tuple[list[Manifest], int | None, str, str]:
         """Lists the destination, and returns the arguments for the functions of `selection`."""
-        backups, cluster_id = self.destination().backups(warn), self.cluster_id
+        backups, cluster_id = self.destination().backups(warn, strict=True), self.cluster_id
         if cluster_id is None and self.client is not None:
             own_id = self.client.member_list(linearizable=False).header.cluster_id
             if any(each.matches(own_id, self.lineage) for each in backups):
@@ -368,7 +341,7 @@ def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
     revision = target.revision
     covering = [each for each in backups if each.compacted_revision <= revision <= each.revision]
     if covering:
-        return covering[:1]
+        return [_of_current_history(covering, backups)]
     before = [each.revision for each in backups if each.revision < revision]
     after = [each.compacted_revision for each in backups if each.compacted_revision > revision]
     points = [
@@ -379,6 +352,25 @@ def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
     raise CliError(
         f"cannot restore to {target}: no backup covers it; the nearest {nearest}{advice}"
     )
+
+
+def _of_current_history(covering: Sequence[Manifest], backups: Sequence[Manifest]) -> Manifest:
+    """Returns one of the backups that cover a revision. Raises CliError if revisions fell later.
+
+    A recreated cluster reuses revisions, and may keep its ID. Only a lineage, which manual backups
+    lack, shows that an older backup is of the same cluster as the newest.
+    """
+    chosen = covering[-1]
+    if chosen.lineage:
+        chosen = next(each for each in covering if each.lineage)
+    for later in backups[backups.index(chosen) :]:
+        if later.revision < chosen.revision:
+            raise CliError(
+                f"cannot choose a backup: {chosen.name} covers the revision, but the later "
+                f"{later.name} ends at a lower one, so the cluster may have been recreated or lost "
+                "writes; name the backup to use, as in DESTINATION/NAME"
+            )
+    return chosen
 
 
 @click.command(

@@ -34,6 +34,7 @@ from kvstore.extensions.backups.objects import (
     CorruptBackupError,
     MissingObjectError,
     ObjectStore,
+    UnavailableObjectError,
     UnreadableObjectError,
     as_file,
     is_url,
@@ -178,11 +179,14 @@ class Destination:
             raise
         return manifest
 
-    def backups(self, warn: Callable[[str], None] = _LOG.warning) -> list[Manifest]:
+    def backups(
+        self, warn: Callable[[str], None] = _LOG.warning, *, strict: bool = False
+    ) -> list[Manifest]:
         """Lists the complete backups of all clusters, oldest first.
 
         Calls `warn` for each backup that is omitted because its manifest is corrupt or unreadable,
         or its data is missing. Raises UnreadableObjectError if all manifests are unreadable.
+        With `strict`, which a restore needs, it also raises any UnavailableObjectError.
         """
         files = set(self._objects.names())
         names = [backup_name_of(file) for file in sorted(files) if file.endswith(SUFFIX)]
@@ -195,6 +199,8 @@ class Destination:
         for each in results:
             if isinstance(each, Manifest) and each.file_name in files:
                 manifests.append(each)
+            elif strict and isinstance(each, UnavailableObjectError):
+                raise each
             elif not isinstance(each, MissingObjectError):  # deleted since the listing
                 reason = f"{each.file_name} is missing" if isinstance(each, Manifest) else each
                 warn(f"skipping a backup in {self.location}: {reason}")

@@ -13,6 +13,7 @@ from kvstore.base.atomic_files import create_new, replacing, sync_directory, syn
 from kvstore.extensions.backups.objects import (
     BackupError,
     MissingObjectError,
+    UnavailableObjectError,
     UnreadableObjectError,
     read_chunks,
 )
@@ -84,6 +85,8 @@ class DirectoryStore:
             yield
         except OSError as error:
             remedy = _REMEDIES.get(error.errno or 0, "check the path and its permissions")
+            if kind is UnreadableObjectError and not isinstance(error, PermissionError):
+                kind = UnavailableObjectError
             raise kind(
                 f"cannot {action} {self._path}: {error.strerror or error}; {remedy}"
             ) from error

@@ -92,3 +92,7 @@ class MissingObjectError(BackupError):
 
 class UnreadableObjectError(BackupError):
     """The destination responds, but one file cannot be read, as when another user owns it."""
+
+
+class UnavailableObjectError(UnreadableObjectError):
+    """A file cannot be read for a reason that may be an outage, such as an internal error."""

@@ -19,6 +19,7 @@ from kvstore.extensions.backups.objects import (
     MAX_READERS,
     BackupError,
     MissingObjectError,
+    UnavailableObjectError,
     UnreadableObjectError,
     split_stream,
 )
@@ -44,7 +45,10 @@ _READ_BYTES: Final = 64 << 10
 _SSE_ALGORITHMS: Final = ("AES256", "aws:kms", "aws:kms:dsse")
 _TRANSFER_ERRORS: Final = (BotoCoreError, HTTPError, OSError)
 _OUTAGES: Final = (429, 502, 503, 504)
+_DENIALS: Final = ("AccessDenied", "InvalidObjectState", "KMS.DisabledException")
+"""The errors that concern only one object. Any other may be an outage."""
 _CREDENTIALS: Final = "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
+_NOT_S3: Final = "the response is not from an S3 server"
 _REMEDIES: Final = {
     "NoSuchBucket": "create the bucket or correct its name",
     "AccessDenied": "check the credentials and the bucket's policy",
@@ -112,6 +116,8 @@ class S3Store:
                 return
             upload = self._key(name)
             created = self._client.create_multipart_upload(**upload, **self._sse)
+            if "UploadId" not in created:
+                raise ValueError(_NOT_S3)
             upload["UploadId"] = created["UploadId"]
             try:
                 uploaded = []
@@ -180,9 +186,12 @@ class S3Store:
 
     def _list(self, operation: str, field: str) -> list[tuple[str, Any]]:
         with self._errors("list"):
-            pages = self._client.get_paginator(operation).paginate(
-                Bucket=self._bucket, Prefix=self._prefix, Delimiter="/"
+            paginator = self._client.get_paginator(operation)
+            pages = list(
+                paginator.paginate(Bucket=self._bucket, Prefix=self._prefix, Delimiter="/")
             )
+            if field == "Contents" and pages[0].keys() == {"ResponseMetadata"}:
+                raise ValueError(_NOT_S3)
             return [
                 (entry["Key"].removeprefix(self._prefix), entry)
                 for page in pages
@@ -205,6 +214,8 @@ class S3Store:
             if code == "AccessDenied" and action.startswith("write"):
                 remedy += ", which may require --backup-s3-sse (--s3-sse for `snapshot save`)"
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+            if kind is UnreadableObjectError and code not in _DENIALS:
+                kind = UnavailableObjectError
             raise (BackupError if status in _OUTAGES else kind)(f"{reason}; {remedy}") from None
         except NoCredentialsError:
             raise BackupError(f"{failed}: no credentials found; {_CREDENTIALS}") from None

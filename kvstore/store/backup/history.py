@@ -138,16 +138,6 @@ def keys_at(
     return keys
 
 
-def versions_at(file: BoltFile, path: Path, revision: int) -> set[int]:
-    """Like `keys_at`, but returns only a hash of each key's version, to save memory."""
-    versions: dict[int, int] = {}
-    for stored, value in records_up_to(file, revision):
-        kv = decode_record(value, path)
-        is_live = kv.key and not is_tombstone(stored)
-        versions[hash(kv.key)] = hash((kv.key, kv.mod_revision, kv.value)) if is_live else 0
-    return set(versions.values()) - {0}
-
-
 def is_tombstone(stored: bytes) -> bool:
     """Checks the position too, because a sub-revision can end in the same byte as the mark."""
     return stored[buckets.LONGEST_REVISION - len(TOMBSTONE_MARK) :] == TOMBSTONE_MARK

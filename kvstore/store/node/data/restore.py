@@ -27,7 +27,7 @@ import msgpack
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup.bbolt_reader import BoltFile, is_bolt
 from kvstore.store.backup.etcd_log import check_not_behind_wal, log_segments
-from kvstore.store.backup.history import NotCoveredError, Target, keys_at, read_history, versions_at
+from kvstore.store.backup.history import NotCoveredError, Target, keys_at, read_history
 from kvstore.store.backup.importing import import_file, last_entry
 from kvstore.store.backup.summary import summary
 from kvstore.store.backup.unpacking import UnpackError, unpack
@@ -129,26 +129,14 @@ def read_prefix(
     backup: Path | IO[bytes], prefix: bytes | tuple[bytes, ...], target: Target | None = None
 ) -> tuple[int, dict[bytes, KeyValue]]:
     """Returns a target's revision and the keys with a prefix at that time. Raises RestoreError."""
-    with _open_history(backup) as (file, path):
-        revision, _ = _resolve(file, path, target)
-        return revision, keys_at(file, path, prefix, revision)
-
-
-def read_versions(backup: Path | IO[bytes], revision: int) -> set[int]:
-    """Returns hashes of the keys at a revision, unless they were compacted. Raises RestoreError."""
-    with _open_history(backup) as (file, path):
-        return versions_at(file, path, revision)
-
-
-@contextmanager
-def _open_history(backup: Path | IO[bytes]) -> Iterator[tuple[BoltFile, Path]]:
     with _scratch_for(backup) as scratch, _unpacked(backup, scratch) as path:
         if not is_bolt(OsDisk(), path):
             unwrap(OsDisk(), path, scratch)  # reports a file that is not a backup at all
             raise RestoreError(f"{path} {_NO_HISTORY}")
         length, _ = verify_hash(OsDisk(), path)
         with BoltFile(path, length) as file:
-            yield file, path
+            revision, _ = _resolve(file, path, target)
+            return revision, keys_at(file, path, prefix, revision)
 
 
 def _resolve(file: BoltFile, path: Path, target: Target | None) -> tuple[int, int]:

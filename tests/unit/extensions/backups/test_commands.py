@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shlex
@@ -108,31 +109,36 @@ def test_the_backup_of_a_cluster_that_was_recreated_empty_is_not_the_latest() ->
     assert not Path("r").exists()
 
 
-@pytest.mark.parametrize("lineage", ["", "x"])
 @pytest.mark.parametrize(
-    ("latest", "agrees"),
-    [
-        ({"puts": 6}, True),
-        ({"puts": 6, "compact": 6}, True),
-        ({"puts": 3, "value_bytes": 9}, False),
-        ({"puts": 6, "value_bytes": 9, "compact": 6}, False),
-        ({"puts": 0}, False),
-    ],
+    ("lineages", "used"), [(("", ""), 1), (("x", "x"), 0), (("", "x"), 1), (("x", ""), 1)]
 )
-def test_a_revision_is_not_restored_from_an_abandoned_history(latest, agrees, lineage) -> None:
-    first = store(4, lineage=lineage)
-    file = write_snapshot(Path("db"), **latest)
-    last = open_destination("d").store(file, cluster_id=0xA, time=NOON + 1, lineage=lineage)
-    output = snapshot("restore d --to-revision=3 --data-dir=r", fails=not agrees)
-    assert (f"Using backup {first.name}" if agrees else f"{last.name}, agree on") in output
-    assert Path("r").exists() == agrees
+def test_only_a_lineage_vouches_for_an_older_backup_of_a_revision(lineages, used: int) -> None:
+    covering = [store(4 + at, at, lineage=lineage) for at, lineage in enumerate(lineages)]
+    file = write_snapshot(Path("db"), 6, compact=6)
+    latest = open_destination("d").store(file, cluster_id=0xA, time=NOON + 2)
+    for each in (covering[1 - used], latest):  # No other backup is read.
+        Path("d", each.file_name).write_bytes(b"corrupt")
+    assert covering[used].name in snapshot("restore d --to-revision=3 --data-dir=r")
 
 
-def test_a_backup_must_be_named_if_the_latest_cannot_confirm_its_history() -> None:
-    first = store(4)
-    Path("d", store(5, 1).file_name).write_bytes(b"corrupt")
+@pytest.mark.parametrize(("lineage", "revision"), [("", 2), ("x", 2), ("x", 3)])
+def test_a_revision_is_not_restored_from_an_abandoned_history(lineage: str, revision: int) -> None:
+    first, _ = store(4, lineage=lineage), store(revision, 1, lineage=lineage)
     assert "name the backup" in snapshot("restore d --to-revision=3 --data-dir=r", fails=True)
     snapshot(f"restore d/{first.name} --to-revision=3 --data-dir=r")
+
+
+@pytest.mark.parametrize(("code", "fails"), [(errno.EIO, True), (errno.EACCES, False)])
+def test_an_outage_does_not_select_an_older_backup(code: int, fails: bool, monkeypatch) -> None:
+    def failing(path: Path, *arguments, **options):
+        if path.name == f"{new.name}.json":
+            raise OSError(code, "injected")
+        return open_file(path, *arguments, **options)
+
+    old, new, open_file = store(2), store(3, 1), Path.open
+    monkeypatch.setattr(Path, "open", failing)
+    assert (old.name in snapshot("status d --latest", fails=fails)) != fails
+    assert old.name in snapshot("list d")
 
 
 def test_a_fast_clock_does_not_hide_the_backups_of_a_restored_cluster() -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from botocore.awsrequest import AWSResponse
 
 from kvstore.extensions.backups.destination import Destination, open_destination
 from kvstore.extensions.backups.manifest import new_name
@@ -158,6 +159,12 @@ def test_a_denied_manifest_is_skipped_but_an_outage_is_not(server, tmp_path, mon
         proxy.reject = lambda request: 403 if new.name in request.path else 0
         assert destination.backups(warnings.append) == [old]
         assert new.name in warnings[0]
+        assert destination.backups(strict=True) == [old]
+        for status in (400, 500):
+            proxy.reject = lambda request, status=status: status if new.name in request.path else 0
+            assert destination.backups() == [old]  # One bad object must not stop new backups.
+            with pytest.raises(BackupError, match=new.name):
+                destination.backups(strict=True)
         proxy.reject = lambda request: 503 if new.name in request.path else 0
         with pytest.raises(BackupError, match=new.name):
             destination.backups()
@@ -191,6 +198,19 @@ def test_a_bucket_that_requires_server_side_encryption(server, large, tmp_path, 
         member.extra += ("--backup-interval=1s",)
         member.start()
         until(lambda: "scheduled backup saved" in member.log(), "a scheduled backup")
+
+
+def test_a_server_that_is_not_s3_is_an_error(large, monkeypatch) -> None:
+    def send(_session, request) -> AWSResponse:
+        body = SimpleNamespace(stream=lambda: [b"<html><body>Welcome</body></html>"])
+        return AWSResponse(request.url, 200, {}, body)
+
+    monkeypatch.setattr("botocore.httpsession.URLLib3Session.send", send)
+    destination = open_destination("s3://backups", s3_endpoint="http://127.0.0.1:1")
+    with pytest.raises(BackupError, match="not from an S3 server"):
+        destination.backups()
+    with pytest.raises(BackupError, match="not from an S3 server"):
+        destination.store(large, cluster_id=1, time=NOON)
 
 
 def test_an_unreachable_server_is_an_error() -> None:
