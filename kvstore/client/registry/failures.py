@@ -14,11 +14,11 @@ import sys
 import traceback
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
+from types import FrameType
 from typing import Any
-from urllib.parse import urlsplit
 
 import grpc
 
@@ -37,6 +37,7 @@ __all__ = (
     "ClassifiedError",
     "Failure",
     "ignore_handled_exception",
+    "is_from_other_request",
     "judge",
     "status_of",
     "timed_out",
@@ -81,8 +82,22 @@ _INSTANCE_CODES = frozenset(
 )
 _REJECTED_LOCALLY = (NoInstanceError, CircuitOpenError, BulkheadFullError, RateLimitedError)
 _NEVER_CALLED = (*_REJECTED_LOCALLY, ConnectError, socket.gaierror)
-_REDIRECTING = frozenset({"http_error_302", "resolve_redirects"})
-"""The functions of urllib and requests that follow a redirect."""
+_REDIRECT_VARIABLES = {
+    ("aiohttp", "_request"): "history",
+    ("httpx", "_send_handling_redirects"): "history",
+    ("requests", "resolve_redirects"): "url",
+    ("urllib", "http_error_302"): "newurl",
+    ("urllib3", "urlopen"): "redirect_location",
+}
+"""The functions that follow redirects, each with a variable that is set after the first one.
+
+The address in an exception is no evidence: a redirect can lead to the same instance, and a callback
+can reach its instance under another name or port.
+"""
+_SOCKET_PACKAGES = frozenset(
+    {"aiohttp", "anyio", "asyncio", "gevent", "http", "httpcore", "socket", "ssl"}
+)
+"""Packages that connect only in functions with "connect" in their name."""
 _INTERRUPTED = (
     ConnectionError,
     TimeoutError,
@@ -144,7 +159,7 @@ def judge(error: BaseException) -> Failure:
         if isinstance(each, _NEVER_CALLED):
             return Failure.NOT_SENT
         if isinstance(each, OSError) and each.errno in _NO_CONNECTION:
-            return Failure.NOT_SENT
+            return Failure.INSTANCE if _was_connected(each) else Failure.NOT_SENT
         if isinstance(each, _INTERRUPTED):
             failure = Failure.INSTANCE
     return failure
@@ -157,30 +172,32 @@ def is_from_other_request(error: BaseException, instance: Instance) -> bool:
     """
     if isinstance(error, ClassifiedError):
         return False
-    own = {(instance.address.lower(), port) for port in (instance.port, *instance.ports.values())}
-    nested = _nested_errors.get(())
+    ports = {str(port) for port in (instance.port, *instance.ports.values())}
     for each in _chain(error):
-        functions = {frame.f_code.co_name for frame, _ in traceback.walk_tb(each.__traceback__)}
-        if isinstance(each, _REJECTED_LOCALLY) or each in nested or functions & _REDIRECTING:
+        if isinstance(each, _REJECTED_LOCALLY) or each in _nested_errors.get(()):
             return True
-        if (target := _target_of(each)) and target not in own:
-            return True
+        if isinstance(each, ConnectError) and each.endpoint:  # raised by a kvstore client
+            return each.endpoint.rpartition(":")[2] not in ports
+        for frame, _ in traceback.walk_tb(each.__traceback__):
+            variable = _REDIRECT_VARIABLES.get(_function_of(frame))
+            if variable and frame.f_locals.get(variable):
+                return True
     return False
 
 
-def _target_of(error: BaseException) -> tuple[str, int] | None:
-    """Returns the host and port of the failed request, if the exception names them."""
-    # httpx raises RuntimeError if an exception has no request, and urlsplit ValueError.
-    with suppress(AttributeError, RuntimeError, ValueError):
-        source: Any = vars(error).get("pool", error)  # urllib3, which deprecates a property
-        if isinstance(source, ConnectError):
-            url = urlsplit("//" + source.endpoint.rpartition("//")[2])
-        elif hasattr(source, "port"):  # urllib3, aiohttp
-            return source.host.lower().strip("[]"), source.port
-        else:  # requests, httpx
-            url = urlsplit(str(source.request.url))
-        return url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
-    return None
+def _was_connected(error: OSError) -> bool:
+    """Returns whether a library raised the error while it was reading or writing.
+
+    An established connection that times out reports the last ICMP error, such as EHOSTUNREACH.
+    """
+    functions = [_function_of(frame) for frame, _ in traceback.walk_tb(error.__traceback__)]
+    package, name = functions[-1] if functions else ("", "")
+    return package in _SOCKET_PACKAGES and "connect" not in name
+
+
+def _function_of(frame: FrameType) -> tuple[str, str]:
+    """Returns the top-level package and the name of a frame's function."""
+    return frame.f_globals.get("__name__", "").partition(".")[0], frame.f_code.co_name
 
 
 def status_of(error: Any) -> int | None:

@@ -2,24 +2,44 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import http.server
+import socket
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
+import aiohttp
 import httpx
 import pytest
 import requests
+import urllib3
 
-from kvstore.client import Client
+from kvstore.client import Client, ConnectError
 from kvstore.client.registry import CircuitOpenError, Instance, RetryPolicy
 from tests.support.ports import free_ports
+
+
+async def post_with_aiohttp(url: str) -> None:
+    async with aiohttp.ClientSession() as session:
+        await session.post(url)
+
+
+async def post_with_httpx(url: str) -> None:
+    async with httpx.AsyncClient(follow_redirects=True, timeout=30, verify=False) as session:
+        await session.post(url)
+
 
 POSTS: dict[str, Callable[[str], Any]] = {
     "requests": lambda url: requests.post(url, timeout=30),
     "httpx": lambda url: httpx.post(url, follow_redirects=True, timeout=30, verify=False),
     "urllib": lambda url: urllib.request.urlopen(url, b"", timeout=30),
+    "urllib3": lambda url: urllib3.request("POST", url, retries=urllib3.Retry(connect=0, read=0)),
+    "aiohttp": lambda url: asyncio.run(post_with_aiohttp(url)),
+    "async httpx": lambda url: asyncio.run(post_with_httpx(url)),
 }
 
 
@@ -53,7 +73,15 @@ def count_attempts(client: Client, port: int, work: Callable[[Instance], Any]) -
 
     with (
         client.registry.resolver("s") as resolver,
-        pytest.raises((OSError, httpx.ConnectError, CircuitOpenError)),
+        pytest.raises(
+            (
+                OSError,
+                httpx.TransportError,
+                urllib3.exceptions.HTTPError,
+                CircuitOpenError,
+                ConnectError,
+            )
+        ),
     ):
         resolver.call(attempt, retry=RetryPolicy(attempts=3))
     return len(attempts)
@@ -69,6 +97,52 @@ def test_failed_redirect_is_not_retried(
 @pytest.mark.parametrize("library", POSTS)
 def test_refused_request_is_retried(client: Client, library: str) -> None:
     assert count_attempts(client, free_ports(1)[0], lambda i: POSTS[library](i.url("/"))) == 3
+
+
+@pytest.mark.parametrize("library", POSTS)
+def test_refused_request_to_another_port_of_the_instance_is_retried(
+    client: Client, library: str
+) -> None:
+    url = f"http://127.0.0.1:{free_ports(1)[0]}/"
+    assert count_attempts(client, 1, lambda _: POSTS[library](url)) == 3
+
+
+@pytest.mark.parametrize("library", POSTS)
+def test_failed_redirect_to_the_instance_is_not_retried(client: Client, library: str) -> None:
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            server.server_close()
+            self.send_response(303)
+            self.send_header("Location", "/result")
+            self.end_headers()
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        assert count_attempts(client, server.server_port, lambda i: POSTS[library](i.url("/"))) == 1
+
+
+def test_unreachable_host_on_an_established_connection_is_not_retried(client: Client) -> None:
+    class Unreachable(socket.socket):
+        recv_into = Mock(side_effect=OSError(errno.EHOSTUNREACH, "no route to host"))
+
+    def read(_instance: Instance) -> None:
+        with Unreachable() as connection, connection.makefile("rb") as response:
+            try:
+                response.read()
+            except OSError as error:
+                # The real method is written in C and has no frame.
+                error.__traceback__.tb_next.tb_next = None
+                raise
+
+    assert count_attempts(client, 1, read) == 1
+
+
+@pytest.mark.parametrize(("endpoint", "attempts"), [("localhost:1", 3), ("localhost:2379", 1)])
+def test_connect_error_of_a_client_is_retried_only_for_the_instance(
+    client: Client, endpoint: str, attempts: int
+) -> None:
+    work = Mock(side_effect=ConnectError("refused", endpoint=endpoint))
+    assert count_attempts(client, 1, work) == attempts
 
 
 def test_failed_nested_call_is_not_retried(client: Client) -> None:
