@@ -155,10 +155,17 @@ def test_lost_lock_is_reported_and_terminates_the_command(where: str) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize(("cause", "code"), [("lost", 1), ("signal", 143)])
+@pytest.mark.parametrize(
+    "script",
+    [
+        "sh -c 'echo begun; sleep 100; echo survived; :'; echo done",
+        "sh -c 'sleep 100 &'; echo begun; sleep 100; echo done",
+    ],
+    ids=["child", "orphan"],
+)
 def test_work_of_a_script_stops_with_the_lock(
-    where: str, here: Client, cause: str, code: int
+    where: str, here: Client, script: str, cause: str, code: int
 ) -> None:
-    script = "sh -c 'echo begun; sleep 100; echo survived; :'; echo done"
     process = begin(where, "lock", "--ttl=4", "script", "--", "sh", "-c", script)
     assert process.stdout is not None
     assert process.stdout.readline() == "begun\n"
@@ -168,6 +175,25 @@ def test_work_of_a_script_stops_with_the_lock(
         process.terminate()
     out, _ = process.communicate(timeout=within_s(15))  # a surviving process keeps the pipe open
     assert (process.returncode, out) == (code, "")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")
+def test_lock_reaps_the_orphans_of_its_command(where: str) -> None:
+    script = "job=$(sh -c 'sleep 0.1 & echo $!'); while kill -0 $job; do sleep 0.05; done; exit 7"
+    run(where, "lock", "orphans", "--", "sh", "-c", script, code=7)
+
+
+def test_lock_that_was_lost_before_the_command_exited_is_reported(
+    where: str, here: Client, tmp_path: Path
+) -> None:
+    script = f"echo begun; until [ -e {tmp_path}/exit ]; do sleep 0.05; done"
+    process = begin(where, "lock", "--ttl=600", "unnoticed", "--", "sh", "-c", script)
+    assert process.stdout is not None
+    assert process.stdout.readline() == "begun\n"
+    here.lease_revoke(here.lock("unnoticed").contenders()[0].lease_id)
+    (tmp_path / "exit").touch()
+    _, err = process.communicate(timeout=within_s(15))
+    assert (process.returncode, err) == (1, "Error: lost the lock unnoticed; sh exited with 0\n")
 
 
 def test_watch_prints_events_immediately_and_exits_quietly_on_sigint(

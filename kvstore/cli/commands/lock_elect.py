@@ -64,17 +64,27 @@ def lock(session: Session, /, name: str, *command: str, ttl: int) -> None:
                 code = run_while_held(command, environment, held.lease)
                 if code is None:
                     raise CliError(f"lost the lock {name}; {command[0]} was terminated")
+                if not _is_alive(held.lease):
+                    raise CliError(f"lost the lock {name}; {command[0]} exited with {code}")
             else:
                 session.printer.show("get", response)
                 held.lease.wait_lost()
                 raise CliError("session expired")
         except KeyboardInterrupt:
-            return
+            pass
         finally:
             if not held.lost:
                 held.release()
     if code:
         raise CliError(f"exit status {code}", code)
+
+
+def _is_alive(lease: Lease) -> bool:
+    """Renews the lease, because a revocation since the last renewal would go unnoticed."""
+    if not lease.lost:
+        with suppress(client.KvError):
+            lease.refresh()
+    return not lease.lost
 
 
 def _own_key(session: Session, key: bytes, error_message: str) -> Any:
@@ -178,6 +188,8 @@ def run_while_held(
     sys.stdout.flush()
     with _queued_signals() as signals:
         unrelated = _descendants()  # inherited through exec
+        if sys.platform == "linux":  # keeps descendants below this process when their parents exit
+            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         try:
             process = subprocess.Popen(command, env=environment)
         except OSError as error:
@@ -186,12 +198,12 @@ def run_while_held(
                 f"cannot run {command[0]}: {error.strerror}",
                 _NOT_FOUND if missing else _NOT_EXECUTABLE,
             ) from None
-        while (code := process.poll()) is None and not lease.lost:
+        while (code := _reap(process)) is None and not lease.lost:
             while signals:
-                _adopt_orphans()
                 process.send_signal(signals.pop(0))
             time.sleep(_POLL_S)
-        if code is None or code < 0:  # a shell that a signal kills leaves its children running
+        # A shell that a signal kills leaves its children running.
+        if code is None or code < 0 or lease.lost:
             _stop(process, unrelated)
     return code if code is None or code >= 0 else 128 - code
 
@@ -204,10 +216,9 @@ def _stop(process: subprocess.Popen[bytes], unrelated: Collection[int]) -> None:
     """
 
     def running() -> list[int]:
-        root = [process.pid] if process.poll() is None else []
+        root = [process.pid] if _reap(process) is None else []
         return root + [each for each in _descendants(unrelated) if each != process.pid]
 
-    _adopt_orphans()
     # The second SIGKILL reaches processes that were forked during the first.
     for number in (signal.SIGTERM, signal.SIGKILL, signal.SIGKILL):
         for pid in running():
@@ -218,10 +229,13 @@ def _stop(process: subprocess.Popen[bytes], unrelated: Collection[int]) -> None:
             time.sleep(_POLL_S)
 
 
-def _adopt_orphans() -> None:
-    """Keeps the command's descendants below this process when their parents exit. Linux only."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+def _reap(process: subprocess.Popen[bytes]) -> int | None:
+    """Like `process.poll`, but also reaps adopted orphans, which would remain as zombies."""
+    with suppress(ChildProcessError):
+        while (exited := os.waitpid(-1, os.WNOHANG))[0]:
+            if exited[0] == process.pid:
+                process.returncode = os.waitstatus_to_exitcode(exited[1])
+    return process.poll()
 
 
 def _descendants(excluded: Collection[int] = ()) -> list[int]:
