@@ -104,22 +104,24 @@ class ContainersAgent:
 
     async def _resync(self) -> None:
         """Reconciles all running containers and all previously known ones."""
-        for id_ in {*await self._engine.labeled(), *self._reconcilers}:
-            self._schedule(id_)
+        running = set(await self._engine.labeled())
+        for id_ in {*running, *self._reconcilers}:
+            self._schedule(id_, exited=id_ not in running)
 
     def _handle_event(self, event: Event) -> None:
         _LOG.debug("%s: %s", event.container, event.action)
         if event.signal and event.container in self._reconcilers:
             self._reconcilers[event.container].on_signal(event.signal)
         elif event.container and not event.action.startswith(_IGNORED_EVENTS):
-            self._schedule(event.container)
+            exited = event.action == "die"
+            self._schedule(event.container, exited=exited)
             for reconciler in self._reconcilers.values():
                 if reconciler.shares_network_of(event.container):
-                    reconciler.schedule()
+                    reconciler.schedule(exited=exited)
 
     # ---- containers ------------------------------------------------------------------------
 
-    def _schedule(self, id_: str) -> None:
+    def _schedule(self, id_: str, *, exited: bool) -> None:
         reconciler = self._reconcilers.get(id_)
         if reconciler is None:
             reconciler = ContainerReconciler(
@@ -127,7 +129,7 @@ class ContainersAgent:
             )
             self._reconcilers[id_] = reconciler
             self._tasks.create_task(self._run_reconciler(id_, reconciler))
-        reconciler.schedule()
+        reconciler.schedule(exited=exited)
 
     async def _run_reconciler(self, id_: str, reconciler: ContainerReconciler) -> None:
         try:

@@ -34,6 +34,7 @@ from kvstore.model.checks.limits import (
 from kvstore.model.checks.spec import Check, HttpProbe
 
 T = TypeVar("T")
+_DIGITS_MAX = 100  # `int` raises ValueError for thousands of digits
 _WEIGHT_MAX: Final = 65_535
 _ID_CHARS: Final = 12
 """Length of the short container ID, as shown by `docker ps`."""
@@ -249,6 +250,6 @@ def _ports(text: str) -> dict[str, int]:
 
 
 def _weight(text: str) -> int:
-    if not text.isdecimal() or int(text) > _WEIGHT_MAX:
+    if not text.isdecimal() or len(text) > _DIGITS_MAX or int(text) > _WEIGHT_MAX:
         raise ConfigError(f"{text!r:.80} is not a number from 0 to {_WEIGHT_MAX}")
     return int(text)

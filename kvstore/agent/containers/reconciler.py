@@ -17,11 +17,13 @@ from typing import Final
 
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.containers.container import Container
-from kvstore.agent.containers.engine import Engine, EngineError, EngineResponseError
+from kvstore.agent.containers.engine import Engine, EngineError
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.agent.health import HealthAggregator as Checks
 from kvstore.agent.health import result_of
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
+from kvstore.base.backoff import exponential_s
+from kvstore.base.tasks import wait_event
 from kvstore.client.errors import KvError
 from kvstore.client.registry.aio import AsyncRegistry
 from kvstore.client.registry.values import CheckResult, Health, Selection, Status
@@ -35,6 +37,8 @@ By then it has ignored the signal or interpreted it differently. This must be ge
 `docker stop --time` can extend the timeout without the agent's knowledge.
 """
 
+_RETRY_MIN_S: Final = 0.2
+_RETRY_MAX_S: Final = 60.0
 _LOG = logging.getLogger(__name__)
 _OWN_CHECK = "container"
 """Check name under which the container's own health is reported."""
@@ -60,14 +64,19 @@ class ContainerReconciler:
         self._logged: set[str] = set()
         """Problems that have already been logged."""
         self._due = asyncio.Event()
+        self._exited = False
+        """Whether an exit has been reported since the last inspection began."""
+        self._failures = 0
+        """The number of consecutive failed inspections."""
         self._survival: asyncio.TimerHandle | None = None
         """Fires if the container is still running long after its stop signal."""
 
     def __len__(self) -> int:
         return len(self._services)
 
-    def schedule(self) -> None:
-        """Schedules a reconciliation."""
+    def schedule(self, *, exited: bool = False) -> None:
+        """Schedules a reconciliation. With `exited`, a failed inspection deregisters."""
+        self._exited |= exited
         self._due.set()
 
     def shares_network_of(self, id_: str) -> bool:
@@ -99,23 +108,24 @@ class ContainerReconciler:
             self._survival = None
 
     async def step(self) -> bool:
-        """Reconciles once, then waits for `schedule`. Returns False if the container is no longer
-        running."""
+        """Reconciles once, then waits for `schedule` or a retry. Returns False if the container is
+        no longer running."""
         self._due.clear()
+        exited, self._exited = self._exited, False
         try:
             container = await self._engine.container(self._id)
-        except EngineResponseError as error:
-            self._log_once(
-                f"cannot inspect container {self._id[:12]}: {error} (retrying every minute)"
-            )
         except EngineError as error:
-            # The agent's event watcher also sees the failure, and reconciles after reconnecting.
-            _LOG.debug("cannot inspect container %s: %s", self._id, error)
-        else:
-            await self._reconcile(container)
-            if not self._container and not self._due.is_set():
-                self._cancel_survival_timer()
-                return False
+            self._log_once(f"cannot inspect container {self._id[:12]}: {error} (retrying)")
+            if exited or self._exited:
+                await self._reconcile(None, "container exited and cannot be inspected")
+            self._failures += 1
+            await wait_event(self._due, exponential_s(self._failures, _RETRY_MIN_S, _RETRY_MAX_S))
+            return True
+        self._failures = 0
+        await self._reconcile(container, _deregistration_reason(container))
+        if not self._container and not self._due.is_set():
+            self._cancel_survival_timer()
+            return False
         await self._due.wait()
         return True
 
@@ -125,8 +135,8 @@ class ContainerReconciler:
         self._cancel_survival_timer()
         await asyncio.gather(*(each.release() for each in self._services.values()))
 
-    async def _reconcile(self, now: Container | None) -> None:
-        """Updates the registrations to match the container."""
+    async def _reconcile(self, now: Container | None, reason: str) -> None:
+        """Updates the registrations to match the container. `reason` explains any removal."""
         running = now if now is not None and now.running and now.labels else None
         before, self._container = self._container, running
         services, problems = services_of(running, self._host) if running else ([], [])
@@ -139,13 +149,14 @@ class ContainerReconciler:
             for id_, each in list(self._services.items())
             if restarted or each.rejected or desired.get(id_) != each.config
         ]
-        await asyncio.gather(*(each.deregister(_deregistration_reason(now)) for each in obsolete))
+        await asyncio.gather(*(each.deregister(reason) for each in obsolete))
         if running is None:
             return
         for id_, config in desired.items():
             if id_ not in self._services:
+                reported = await self._previous_status(config, running)
                 previous_status = (
-                    await self._previous_status(config, running)
+                    _STATUSES.get(reported, CheckStatus.STARTING)
                     if config.checks
                     else CheckStatus.UP
                 )
@@ -156,24 +167,26 @@ class ContainerReconciler:
                     config, self._registry, self._scheduler, self._log_once, previous_status, token
                 )
                 self._services[id_] = service
+                if reported is Status.DRAINING:
+                    self.on_signal(running.stop_signal)
             self._services[id_].update_health(running.health, running.health_output)
 
-    async def _previous_status(self, config: ServiceConfig, running: Container) -> CheckStatus:
+    async def _previous_status(self, config: ServiceConfig, running: Container) -> Status:
         """Returns the status that a previous agent reported for this run, or STARTING if there is
         none.
 
-        This keeps a healthy service routable across agent restarts.
+        This keeps a healthy service routable, and a stopping one drained, across agent restarts.
         """
         try:
             instances = await self._registry.get_instances(
                 config.service, namespace=config.namespace, selection=_ALL
             )
         except KvError:
-            return CheckStatus.STARTING
+            return Status.STARTING
         for each in instances:
             if each.id == config.id and each.registered_at_ms >= running.started_ms:
-                return _STATUSES.get(each.reported, CheckStatus.STARTING)
-        return CheckStatus.STARTING
+                return each.reported
+        return Status.STARTING
 
     def _log_once(self, problem: str) -> None:
         if problem not in self._logged:

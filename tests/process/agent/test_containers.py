@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -149,6 +150,33 @@ def test_status_reflects_container_health(engine: FakeEngine, client: Client) ->
     engine.change(id_, lambda state: state.update(Paused=True), "pause")
     until(lambda: statuses(client, "db") == [Status.DOWN], "the paused container is DOWN")
     assert found(client, "db")[0].check_results[0].output == "paused"
+
+
+@pytest.mark.usefixtures("agent")
+def test_exited_container_that_cannot_be_inspected(engine: FakeEngine, client: Client) -> None:
+    id_ = engine.run("broken", {"kvstore.service": "broken", "kvstore.port": "80"})
+    until(lambda: found(client, "broken"), "it is registered")
+    engine.containers[id_]["Config"]["ExposedPorts"] = {"http/tcp": {}}
+    engine.die(id_)
+    until(lambda: not found(client, "broken"), "it is deregistered")
+    del engine.containers[id_]
+
+
+def test_new_agent_keeps_a_stopping_container_drained(
+    cluster: Cluster, tmp_path: Path, client: Client
+) -> None:
+    with closing(FakeEngine(tmp_path / "s")) as engine:
+        id_ = engine.run("stops", {"kvstore.service": "stops", "kvstore.port": "80"})
+        with closing(start_agent(tmp_path / "first", cluster, engine)) as first:
+            until(lambda: found(client, "stops"), "it is registered")
+            engine.emit(id_, "kill", signal="15")
+            until(lambda: statuses(client, "stops") == [Status.DRAINING], "it is draining")
+            assert first.stop() == 0
+        with closing(start_agent(tmp_path / "second", cluster, engine)) as second:
+            until(lambda: "registered default/stops" in second.log(), "it is adopted")
+            assert statuses(client, "stops") == [Status.DRAINING]
+            engine.die(id_)
+            until(lambda: not found(client, "stops"), "it is deregistered")
 
 
 def test_invalid_labels_are_logged_once(

@@ -7,22 +7,29 @@ import signal
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kvstore.agent.config import ConfigError, ServiceConfig
 from kvstore.agent.containers.container import Container, read_container, signal_number
-from kvstore.agent.containers.engine import Engine, socket_path
+from kvstore.agent.containers.engine import Engine, EngineError, socket_path
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.agent.containers.reconciler import ContainerReconciler
+from kvstore.client.registry import Instance
 from kvstore.model.checks.spec import HttpProbe
 from kvstore.model.checks.thresholds import CheckStatus
 from tests.support.event_loops import run_simulated
 from tests.support.external.fake_engine import FakeEngine, container_info
-from tests.unit.agent.test_registration import Cluster
+from tests.unit.agent import test_registration
 
 HOST = Host(address="10.0.0.5", zone="a")
 WEB = {"kvstore.service": "web"}
+
+
+class Cluster(test_registration.Cluster):
+    async def get_instances(self, *_: Any, **__: Any) -> list[Instance]:
+        return []
 
 
 def services(labels: dict[str, str], host: Host = HOST, **options: Any) -> list[ServiceConfig]:
@@ -285,6 +292,38 @@ def test_container_that_survives_its_stop_signal_is_resumed(
         await reconciler.release()
 
     run_simulated(go())
+
+
+@pytest.mark.parametrize("exited", [False, True])
+def test_failed_inspection_is_retried_and_deregisters_only_after_an_exit(exited: bool) -> None:
+    cluster, engine = Cluster(), AsyncMock()
+    engine.container.return_value = read_container(container_info("a", WEB, exposed=["80/tcp"]))
+
+    async def go() -> None:
+        reconciler = ContainerReconciler("a", engine, HOST, cast("Any", cluster), cast("Any", None))
+
+        async def run() -> None:
+            while await reconciler.step():
+                pass
+
+        task = asyncio.create_task(run())
+        await asyncio.sleep(1)
+        engine.container.side_effect = EngineError("timed out")
+        reconciler.schedule(exited=exited)
+        await asyncio.sleep(1)
+        assert (cluster.instance is None) == exited
+        engine.container.side_effect = None  # as after a restart
+        await asyncio.sleep(2)
+        assert cluster.instance is not None
+        task.cancel()
+        await reconciler.release()
+
+    run_simulated(go())
+
+
+def test_weight_with_thousands_of_digits() -> None:
+    labels = {**WEB, "kvstore.weight": "9" * 5000}
+    assert "is not a number from 0 to" in problem(labels, exposed=["80/tcp"])
 
 
 def non_heartbeat_calls(cluster: Cluster) -> list[str]:
