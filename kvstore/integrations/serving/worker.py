@@ -22,7 +22,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from kvstore.client import Client, KvError
+from kvstore.client import Client, KvError, Outcome
 from kvstore.client.registry.blocking.registration import Registration
 from kvstore.client.registry.limits import (
     DEREGISTER_TIMEOUT_S,
@@ -54,6 +54,7 @@ __all__ = ("WorkerRegistration", "WorkerGroup", "Registrar")
 logger = logging.getLogger("kvstore.integrations")
 
 _POLL_S = 0.05
+_SUPERVISOR_POLL_S = 0.25
 _HANDOVER_S = 1.0
 """How long a terminated worker waits to see whether the others are terminated too."""
 _RELOAD_S = 15.0
@@ -78,6 +79,7 @@ class WorkerRegistration:
         self._registrations: list[Registration] = []
         self._group: WorkerGroup | None = None
         self._socket_inode = 0
+        self._supervisor_held_socket = False
 
     def start(self) -> None:
         """Installs the signal handlers and registers in the background. Needs the main thread."""
@@ -107,11 +109,12 @@ class WorkerRegistration:
             _wait(lambda: self.server.ready() or not self._running())
             if self._running():
                 self._register()
-            _wait(lambda: not self._running())
+            shutdown = self._wait_for_stop()
             self._leave()
             group = self._group
-            if self._signal and self._registrations and group and not self._hand_over(group):
+            if shutdown and self._registrations and group and not self._hand_over(group):
                 self._drain(group)
+                self._signal = self._signal or signal.SIGTERM
         except (KvError, OSError, ValueError) as error:
             logger.error("cannot register service %s: %s", self.service, error)
             self._leave()
@@ -120,6 +123,17 @@ class WorkerRegistration:
             if self._signal:
                 os.kill(self._pid, self._signal)
 
+    def _wait_for_stop(self) -> bool:
+        """Returns true after a signal or the server's shutdown, false if the worker just exits.
+
+        The signal handler cannot run while a request blocks the main thread in a C call, so this
+        also watches for gunicorn's supervisor to close the socket.
+        """
+        while not _wait(lambda: not self._running(), _SUPERVISOR_POLL_S):
+            if self._supervisor_held_socket and parent_holds(self._socket_inode) is False:
+                return True
+        return bool(self._signal)
+
     def _register(self) -> None:
         arguments: dict[str, Any] = dict(self._options)
         endpoints = arguments.pop("endpoints", None) or os.environ.get("KVSTORE_ENDPOINTS")
@@ -127,6 +141,7 @@ class WorkerRegistration:
         sockets = self.server.sockets()
         names = sorted((each.getsockname() for each in sockets), key=str)
         self._socket_inode = os.fstat(sockets[0].fileno()).st_ino
+        self._supervisor_held_socket = self._reloading()
         identity = repr((socket.gethostname(), self.service, arguments.get("namespace"), names))
         token = hashlib.blake2b(identity.encode(), digest_size=8).hexdigest()
         self._group = group = WorkerGroup(token)
@@ -196,17 +211,15 @@ class WorkerRegistration:
 
     def _drain(self, group: WorkerGroup) -> None:
         """Returns when clients have stopped sending requests, or after the drain time."""
-        deadline = time.monotonic() + self._drain_s
-        if not group.begin_drain():
-            _wait(group.begin_drain, self._drain_s + DEREGISTER_TIMEOUT_S)
-        elif self._deregister(deadline):
-            time.sleep(LINGER_S)
-        else:
-            time.sleep(max(deadline - time.monotonic(), 0.0))
+        if group.begin_drain():
+            time.sleep(self._deregister(self._drain_s))
+        else:  # the other worker's request and the drain that follows it
+            _wait(group.begin_drain, 2 * self._drain_s + DEREGISTER_TIMEOUT_S)
         group.end_drain()
 
-    def _deregister(self, deadline: float) -> bool:
-        """Returns whether all clients have acknowledged the deregistration by the deadline."""
+    def _deregister(self, drain_s: float) -> float:
+        """Waits up to `drain_s` for acknowledgments, and returns how much longer to serve."""
+        deadline = time.monotonic() + drain_s
         acknowledged = True
         for registration in self._registrations:
             wait_s = max(deadline - time.monotonic(), 0.0)
@@ -216,9 +229,14 @@ class WorkerRegistration:
                 )
             except KvError as error:
                 logger.warning("failed to deregister %s: %s", registration.id, error)
-                return False
-            acknowledged &= result.acknowledged is None or result.acknowledged.everyone
-        return acknowledged
+                if error.outcome is Outcome.UNKNOWN:  # it may have been removed only just now
+                    return wait_s
+                return max(deadline - time.monotonic(), 0.0)
+            acks = result.acknowledged
+            acknowledged &= acks is None or acks.everyone
+            # The drain begins with the removal, which a failover may have delayed.
+            deadline = time.monotonic() - (acks.waited_s if acks else 0.0) + wait_s
+        return LINGER_S if acknowledged else max(deadline - time.monotonic(), 0.0)
 
     def _on_exit(self) -> None:
         """Deregisters after a shutdown without a drain, such as gunicorn's on SIGQUIT."""

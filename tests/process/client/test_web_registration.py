@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import threading
 import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
-from kvstore.client import Client
+from kvstore.client import Client, KvError, Outcome
+from kvstore.client.registry.limits import DRAIN_S
+from kvstore.client.registry.results import AckSummary
 from kvstore.integrations import asgi, wsgi
+from kvstore.integrations.serving.worker import WorkerRegistration
 from kvstore.testing import TemporaryCluster
 from tests.support.builds import on_path
 from tests.support.external.web_servers import WebServer
@@ -161,6 +166,43 @@ def test_registers_behind_a_protocol_router(command, cluster, client, tmp_path) 
             worker(server)
         server.wait()
         assert ports(client) == []
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(2, marks=slow)])
+def test_blocked_worker_does_not_delay_deregistration(count, cluster, client, tmp_path) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as database,
+        WebServer(f"gunicorn -w{count} {APPS}:plain()", tmp_path, cluster.endpoints) as server,
+    ):
+        until(lambda: ports(client) == [server.port], "registration")
+        database.settimeout(within_s(10))
+        with socket.create_connection(("127.0.0.1", server.port), within_s(10)) as request:
+            request.sendall(b"GET /?%d HTTP/1.0\r\n\r\n" % database.getsockname()[1])
+            with database.accept()[0]:
+                time.sleep(0.1)  # a signal that precedes the worker's `recv` would be handled
+                server.process.terminate()
+                until(lambda: ports(client) == [], "deregistration")
+                assert server.process.poll() is None
+            assert b" 200 " in request.recv(100)
+        server.wait()
+
+
+@pytest.mark.parametrize(
+    ("result", "remaining_s"),
+    [
+        (Mock(acknowledged=AckSummary(False, 0, waited_s=2.0)), DRAIN_S - 2.0),
+        (KvError("timed out", outcome=Outcome.UNKNOWN), DRAIN_S),
+        (KvError("refused", outcome=Outcome.NOT_APPLIED), 0.0),
+    ],
+)
+def test_drain_begins_with_the_removal(result, remaining_s) -> None:
+    registration = WorkerRegistration(Mock(), "web", {})
+    registration._registrations = [Mock(deregister=Mock(side_effect=[result]))]
+    with patch("kvstore.integrations.serving.worker.time") as clock:
+        (request,) = registration._registrations
+        clock.monotonic = lambda: 8.0 if request.deregister.called else 0.0  # a failover
+        registration._drain(Mock())
+    clock.sleep.assert_called_once_with(remaining_s)
 
 
 @slow

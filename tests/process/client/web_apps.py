@@ -5,6 +5,7 @@ They are factories, so that a server imports only the framework that it runs.
 
 import json
 import os
+import socket
 import time
 from pathlib import Path
 
@@ -23,6 +24,9 @@ def load_slowly():
 
 def plain():
     def app(environ, start_response):
+        if port := environ["QUERY_STRING"]:  # blocks as a database query does
+            with socket.create_connection(("127.0.0.1", int(port))) as database:
+                database.recv(1)
         start_response("200 OK", [])
         return [str(os.getpid()).encode()]
 
