@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from kvstore.client.base import AnySignal, ConnectionBase
 from kvstore.client.limits import (
@@ -23,10 +25,16 @@ from kvstore.client.limits import (
 )
 from kvstore.client.logins import Metadata
 from kvstore.client.transport.endpoints import Endpoint
+from kvstore.client.wakeup import Wakeup
 
 __all__ = ("KeepAliveSchedule", "LeaseBase", "Renewal", "is_due")
 
 logger = logging.getLogger("kvstore.client")
+
+_HELD_KEYS: WeakValueDictionary[int, set[tuple[bytes, int]]] = WeakValueDictionary()
+"""`HeldLease._held_keys` by lease ID."""
+_CLEANUPS: WeakValueDictionary[tuple[int, int], deque[Wakeup]] = WeakValueDictionary()
+"""`HeldLease._cleanups` by connection and lease ID. A closed client's may never finish."""
 
 
 def is_due(ttl_s: int, age_s: float) -> bool:
@@ -119,6 +127,13 @@ class LeaseBase:
         """Whether this object revoked the lease."""
         self._lost_callbacks: list[Callable[[], None]] = []
         self._expires = math.inf
+        self._held_keys: set[tuple[bytes, int]] = set()
+        self._cleanups: deque[Wakeup] = deque()
+
+    def _share_recipe_state(self) -> None:
+        """Shares the state of recipes with other objects for this lease, once its ID is known."""
+        self._held_keys = _HELD_KEYS.setdefault(self.id, set())
+        self._cleanups = _CLEANUPS.setdefault((id(self._connection), self.id), deque())
 
     @property
     def lost(self) -> bool:

@@ -91,13 +91,11 @@ class AsyncLease(AutoStarted, LeaseBase):
         sent_at = self._connection.lease_clock()
         response = await self._connection.call(operations.keep_alive_once(self.id))
         ttl_s = response.ttl_s
-        if (
-            not self._connection.singleton(AsyncLeaseRenewer).renewed(self.id, ttl_s, sent_at)
-            or ttl_s <= 0
-        ):
+        if ttl_s <= 0:
             self.release()
             self._set_lost()
             raise LeaseNotFoundError(f"lease {self.id:x} has expired or been revoked")
+        self._connection.singleton(AsyncLeaseRenewer).renewed(self.id, ttl_s, sent_at)
         self._expires = sent_at + ttl_s
         return ttl_s
 
@@ -113,10 +111,10 @@ class AsyncLease(AutoStarted, LeaseBase):
         return await self._connection.call(operations.lease_time_to_live(self.id, keys=keys))
 
     def release(self) -> None:
-        """Stops renewing the lease, which then expires after its TTL."""
+        """Stops renewing the lease, which expires after its TTL unless another object renews it."""
         if self._connection.threads_gone:
             return  # this process has no keep-alive loop
-        self._connection.singleton(AsyncLeaseRenewer).drop(self.id)
+        self._connection.singleton(AsyncLeaseRenewer).drop(self)
 
     async def revoke(self) -> None:
         """Revokes the lease and deletes its keys. Does nothing if the lease no longer exists."""
@@ -155,6 +153,7 @@ class AsyncLease(AutoStarted, LeaseBase):
         self.id, self.ttl_s = response.id, response.ttl_s
         self._expires = sent_at + response.ttl_s
         self._granted = True
+        self._share_recipe_state()
         if self._keep_alive:
             connection.singleton(AsyncLeaseRenewer).add(self, sent_at)
         return self
@@ -185,11 +184,13 @@ class AsyncLeaseRenewer:
             self._leases.setdefault(lease.id, []).append(lease)
             self._changed.fire()
 
-    def drop(self, lease_id: int) -> None:
-        """Stops renewing a lease."""
+    def drop(self, lease: AsyncLease) -> None:
+        """Removes a lease object, and stops renewing the lease if that was its last one."""
         with self._changed:
-            self._schedule.drop(lease_id)
-            self._leases.pop(lease_id, None)
+            if others := [each for each in self._leases.pop(lease.id, ()) if each is not lease]:
+                self._leases[lease.id] = others
+            else:
+                self._schedule.drop(lease.id)
             self._changed.fire()
 
     def renewed(self, lease_id: int, ttl_s: int, sent_at: float) -> bool:

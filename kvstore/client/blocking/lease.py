@@ -85,13 +85,11 @@ class Lease(AutoStarted, LeaseBase):
         sent_at = self._connection.lease_clock()
         response = self._connection.call(operations.keep_alive_once(self.id))
         ttl_s = response.ttl_s
-        if (
-            not self._connection.singleton(LeaseRenewer).renewed(self.id, ttl_s, sent_at)
-            or ttl_s <= 0
-        ):
+        if ttl_s <= 0:
             self.release()
             self._set_lost()
             raise LeaseNotFoundError(f"lease {self.id:x} has expired or been revoked")
+        self._connection.singleton(LeaseRenewer).renewed(self.id, ttl_s, sent_at)
         self._expires = sent_at + ttl_s
         return ttl_s
 
@@ -107,10 +105,10 @@ class Lease(AutoStarted, LeaseBase):
         return self._connection.call(operations.lease_time_to_live(self.id, keys=keys))
 
     def release(self) -> None:
-        """Stops renewing the lease, which then expires after its TTL."""
+        """Stops renewing the lease, which expires after its TTL unless another object renews it."""
         if self._connection.threads_gone:
             return  # this process has no keep-alive loop
-        self._connection.singleton(LeaseRenewer).drop(self.id)
+        self._connection.singleton(LeaseRenewer).drop(self)
 
     def revoke(self) -> None:
         """Revokes the lease and deletes its keys. Does nothing if the lease no longer exists."""
@@ -149,6 +147,7 @@ class Lease(AutoStarted, LeaseBase):
         self.id, self.ttl_s = response.id, response.ttl_s
         self._expires = sent_at + response.ttl_s
         self._granted = True
+        self._share_recipe_state()
         if self._keep_alive:
             connection.singleton(LeaseRenewer).add(self, sent_at)
         return self
@@ -179,11 +178,13 @@ class LeaseRenewer:
             self._leases.setdefault(lease.id, []).append(lease)
             self._changed.fire()
 
-    def drop(self, lease_id: int) -> None:
-        """Stops renewing a lease."""
+    def drop(self, lease: Lease) -> None:
+        """Removes a lease object, and stops renewing the lease if that was its last one."""
         with self._changed:
-            self._schedule.drop(lease_id)
-            self._leases.pop(lease_id, None)
+            if others := [each for each in self._leases.pop(lease.id, ()) if each is not lease]:
+                self._leases[lease.id] = others
+            else:
+                self._schedule.drop(lease.id)
             self._changed.fire()
 
     def renewed(self, lease_id: int, ttl_s: int, sent_at: float) -> bool:

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Generic, TypeAlias, TypeVar
-from weakref import WeakKeyDictionary
 
 from kvstore.client import operations
 from kvstore.client.errors import (
@@ -64,15 +63,6 @@ Clock = Callable[[], float]
 
 class _CleanupFinishedError(KvError):
     """Signals that a background cleanup has finished."""
-
-
-_PENDING_CLEANUPS: WeakKeyDictionary[HeldLease, list[Wakeup]] = WeakKeyDictionary()
-"""Background cleanups in progress, by lease. A new claim on the same lease waits for them, because
-they would delete its key too."""
-
-_HELD_KEYS: WeakKeyDictionary[HeldLease, set[tuple[bytes, int]]] = WeakKeyDictionary()
-"""The key and token of each claim that is held, by lease. Objects with the same name and lease use
-the same key, which one that fails to enter must not delete."""
 
 
 _Delete: TypeAlias = Callable[[], RecipeGenerator[None]]
@@ -204,13 +194,11 @@ class HolderRecipe:
     ) -> RecipeGenerator[bool]:
         deadline = deadline_of(self._clock(), timeout)
         limits = Limits(waiting_until(self._clock(), deadline), (self._canceled,))
-        while self._external_lease is not None and (
-            pending := _PENDING_CLEANUPS.get(self._external_lease)
-        ):
-            yield from _wait_for_cleanup(pending[0], limits)
         lease: HeldLease = self._external_lease or (yield Bounded(Grant(self._ttl_s), limits))
         if lease.id == 0:
             raise ValueError(f"{self._label}: the lease has not been granted yet; await it first")
+        while pending := list(lease._cleanups):
+            yield from _wait_for_cleanup(pending[0], limits)
         self._lease = lease
         limits = replace(limits, stops=(LeaseStop(lease), *limits.stops))
         try:
@@ -223,14 +211,14 @@ class HolderRecipe:
         if self._claim is None:
             yield from self._clean_up(lease, lambda: self.abandon(lease.id), deadline)
             return False
-        _HELD_KEYS.setdefault(lease, set()).add((self._claim.key, self._claim.token))
+        lease._held_keys.add((self._claim.key, self._claim.token))
         return True
 
     def _drop_claim(self) -> Claim | None:
         """Marks this object as not holding anything, and returns its previous claim."""
         claim, self._claim = self._claim, None
         if claim is not None and self._lease is not None:
-            _HELD_KEYS[self._lease].discard((claim.key, claim.token))
+            self._lease._held_keys.discard((claim.key, claim.token))
         return claim
 
     def own_key(self, lease_id: int) -> bytes:
@@ -253,10 +241,9 @@ class HolderRecipe:
         next `enter` has created the key again.
         """
         assert self._lease is not None
-        held = _HELD_KEYS.setdefault(self._lease, set())
         current: RangeResult = yield operations.range(key)
         for kv in current:
-            if kv.lease == lease_id and (key, kv.create_revision) not in held:
+            if kv.lease == lease_id and (key, kv.create_revision) not in self._lease._held_keys:
                 yield from resign(Claim(key, kv.create_revision, lease_id, False, 0))
 
     def _clean_up(
@@ -281,11 +268,10 @@ class HolderRecipe:
 
     def _release_in_background(self, lease: HeldLease, delete: _Delete) -> RunInBackground:
         finished = Wakeup(lambda: _CleanupFinishedError("cleanup has finished"))
-        pending = _PENDING_CLEANUPS.setdefault(lease, [])
-        pending.append(finished)
+        lease._cleanups.append(finished)
 
         def on_done() -> None:
-            pending.remove(finished)
+            lease._cleanups.remove(finished)
             finished.trigger()
 
         return RunInBackground(self._release_with_retries(lease, delete, on_done))

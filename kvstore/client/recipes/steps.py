@@ -11,6 +11,7 @@ not matter whether the watch saw the event or its revision was compacted.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -54,6 +55,12 @@ class HeldLease(Protocol):
     """The part of a blocking or asyncio lease that recipes use."""
 
     id: int
+    _held_keys: set[tuple[bytes, int]]
+    """The key and token of each claim that is held. Holders with the same name and lease use the
+    same key, which one that fails to enter must not delete."""
+    _cleanups: deque[Wakeup]
+    """Background cleanups in progress. A new claim waits for them, because they would delete its
+    key too."""
 
     @property
     def lost(self) -> bool: ...

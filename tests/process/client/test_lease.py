@@ -8,7 +8,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.client import Client, LeaseExistsError, LeaseNotFoundError, PreconditionError
+from kvstore.client import (
+    Client,
+    LeaseExistsError,
+    LeaseNotFoundError,
+    LockTimeoutError,
+    PreconditionError,
+)
+from kvstore.client.recipes import LockRecipe
 from tests.process.client.client_cluster import Cluster, cluster_fixture
 from tests.support.time_limits import until, within_s
 
@@ -129,3 +136,29 @@ def test_all_objects_of_a_lease_are_renewed_and_lost(client: Client) -> None:
     until(lambda: first._expires > expires)
     client.lease_revoke(first.id)
     assert lost.wait(within_s(KEPT_S))
+
+
+def test_releasing_one_object_of_a_lease_keeps_the_others(client: Client) -> None:
+    first, lost = client.lease(KEPT_S), threading.Event()
+    first.on_lost(lost.set)
+    second = client.keep_alive(first.id)
+    second.release()
+    expires = first._expires
+    until(lambda: first._expires > expires)
+    client.keep_alive(first.id).revoke()
+    assert lost.wait(within_s(KEPT_S))
+
+
+@pytest.mark.parametrize("same_client", [True, False])
+def test_failed_acquire_keeps_the_lock_held_through_another_lease_object(
+    cluster: Cluster, client: Client, same_client: bool
+) -> None:
+    with cluster.client() as other, client.lease(30) as lease, client.lock("l", lease=lease):
+        second = client if same_client else other
+        same = second.keep_alive(lease.id)
+        attempt = LockRecipe("l", time.monotonic, ttl=30, lease=same).acquire(30)
+        next(attempt)
+        read_key = attempt.throw(LockTimeoutError("timed out")).step
+        with pytest.raises(LockTimeoutError):  # instead of yielding a delete
+            attempt.send(second._connection.call(read_key))
+        assert not other.lock("l").try_acquire()

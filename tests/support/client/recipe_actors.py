@@ -6,6 +6,7 @@ try any interleaving of clients and expire leases between steps.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -37,6 +38,8 @@ class FakeLease:
     def __init__(self, lease_id: int) -> None:
         self.id = lease_id
         self.lost = False
+        self._held_keys: set[tuple[bytes, int]] = set()
+        self._cleanups: deque[Any] = deque()
 
     def on_lost(self, callback: Callable[[], None]) -> None:
         """Does nothing, because `Actor.runnable` polls the lease."""

@@ -177,6 +177,10 @@ def test_health_reports_errors_and_alarms(responses: tuple[Any, ...], problem: s
 class _Lease:
     id, lost = 0x1F, False
 
+    def __init__(self) -> None:
+        self._held_keys: set[tuple[bytes, int]] = set()
+        self._cleanups: list[Any] = []
+
     def on_lost(self, callback: Any) -> None: ...
 
     def off_lost(self, callback: Any) -> None: ...
