@@ -159,7 +159,7 @@ def test_lost_lock_is_reported_and_terminates_the_command(where: str) -> None:
     "script",
     [
         "sh -c 'echo begun; sleep 100; echo survived; :'; echo done",
-        "sh -c 'sleep 100 &'; echo begun; sleep 100; echo done",
+        "sh -c '(sleep 100; echo survived) &'; echo begun; sleep 100; echo done",
     ],
     ids=["child", "orphan"],
 )
