@@ -13,7 +13,7 @@ nothing, and a DENY rule applies without them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from envoy.config.listener.v3.listener_components_pb2 import Filter
@@ -62,13 +62,13 @@ _TOKEN: Final = "request.auth."
 """Prefixes of the condition keys that need HTTP or JWT attributes."""
 
 
+@dataclass(slots=True)
 class RbacRules:
     """The enforced and dry-run rules with one action."""
 
-    def __init__(self, action: Action) -> None:
-        self.action = action
-        self.enforced: RBAC | None = None
-        self.dry_run: RBAC | None = None
+    action: Action
+    enforced: RBAC | None = None
+    dry_run: RBAC | None = None
 
     def of(self, is_dry_run: bool) -> RBAC:
         """Returns the dry-run or enforced rule set, creating it if necessary."""

@@ -18,7 +18,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.struct_pb2 import Struct
 from google.protobuf.wrappers_pb2 import BoolValue, UInt32Value
 
-from kvstore.base.protobuf_wire import bytes_field
+from kvstore.base.protobuf_wire import bytes_field as embedded
 from kvstore.extensions.mesh.envoy.node_metadata import Address
 from kvstore.extensions.mesh.envoy.resources import Resource, ResourceType, resource
 
@@ -94,8 +94,3 @@ def struct(fields: Mapping[str, str]) -> Struct:
 def socket_address(address: Address) -> WireAddress:
     """Converts an address to Envoy's `Address`."""
     return WireAddress(socket_address=SocketAddress(address=address.ip, port_value=address.port))
-
-
-def embedded(field_number: int, body: bytes) -> bytes:
-    """Wraps a serialized message as a field of its parent, which avoids serializing it again."""
-    return bytes_field(field_number, body)

@@ -98,9 +98,6 @@ class Address(NamedTuple):
         )
 
 
-_WITHOUT_CLUSTER: Final = {"refuse": False, "allow": True}
-
-
 class ListenAddress(NamedTuple):
     """An address specified with `--listen`."""
 
@@ -155,7 +152,7 @@ def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
                     f"kvstore.gateway.listen has conflicting TLS settings for port {each.at.port}"
                 )
     without = fields.get("without_cluster", "refuse")
-    if not isinstance(without, str) or without not in _WITHOUT_CLUSTER:
+    if without not in ("refuse", "allow"):
         raise ValidationError(
             f"invalid kvstore.gateway.without_cluster {without!r:.100}; expected refuse or allow"
         )
@@ -169,7 +166,7 @@ def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
         addresses,
         parse_host(suffix, Scope(foreign=frozenset((suffix,)))).name,
         fields.get("open") is True,
-        _WITHOUT_CLUSTER[without],
+        without == "allow",
         files,
         trusted_hops=(
             _count(fields, "trusted_hops", TRUSTED_HOPS_MAX) if "trusted_hops" in fields else None

@@ -199,9 +199,7 @@ class TranslationContext:
 
     def any_instance(self, name: ServiceName) -> Instance | None:
         """Returns the oldest instance of a service. Instances normally share the same ports."""
-        self._services.add(name)
-        service = self.push.services.get(name)
-        return min(() if service is None else service.instances(), key=INSTANCE_ORDER, default=None)
+        return next(iter(self.instances(name)), None)
 
     def matching(self, namespace: str, labels: Labels) -> list[Instance]:
         """Returns the instances in a namespace that have all these labels, oldest first."""

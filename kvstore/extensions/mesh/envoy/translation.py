@@ -60,6 +60,7 @@ from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.registry_entries import Resolution
 from kvstore.extensions.mesh.resources.traffic import TrafficPolicy
 from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError
+from kvstore.store.statemachine import run
 
 _IRRELEVANT: Final = {
     "calls": (),
@@ -118,13 +119,7 @@ class Translation:
 
     def build(self, kind: ResourceType, name: str, client: XdsClient) -> BuildResult:
         """Builds one resource. The result is empty for an unknown name."""
-        steps = self.steps(kind, name, client)
-        while True:
-            try:
-                next(steps)
-            except StopIteration as end:
-                found: BuildResult = end.value
-                return found
+        return run(self.steps(kind, name, client))
 
     def steps(
         self, kind: ResourceType, name: str, client: XdsClient
@@ -291,16 +286,13 @@ class Translation:
         elif inbound := _inbound(name, client):
             built, refers_to = listeners.inbound_listener(context, inbound)
         elif gateway_port := self._gateway_ports_of(client).get(name):
-            listener, refers_to = gateway_listener(context, gateway_port)
-            if listener is None:
+            built, refers_to = gateway_listener(context, gateway_port)
+            if built is None:
                 return context.result(None)
-            built = listener
         else:
             parsed = ListenerName.of(name)
             host, at = self._called(parsed, context)
-            if not at:
-                return context.result(None)
-            if client.redirected and blocking_policy(context, host):
+            if not at or (client.redirected and blocking_policy(context, host)):
                 return context.result(None)
             about = host.service
             built, refers_to = listeners.outbound_listener(context, name, at, host, parsed.port)

@@ -184,8 +184,7 @@ def call_cluster(name: str) -> Cluster:
 def inward(cluster: Cluster, interception: InterceptionSettings) -> Cluster:
     """Makes the inbound cluster connect from within the application's network namespace, if it has
     one."""
-    if not interception.network:
-        return cluster
-    source = _within(Address("127.0.0.1", 0), interception.network)
-    cluster.upstream_bind_config.CopyFrom(BindConfig(source_address=source.socket_address))
+    if interception.network:
+        source = _within(Address("127.0.0.1", 0), interception.network)
+        cluster.upstream_bind_config.CopyFrom(BindConfig(source_address=source.socket_address))
     return cluster

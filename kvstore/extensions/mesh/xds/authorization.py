@@ -18,8 +18,7 @@ from kvstore.frontends.grpc.interface import StreamWriter, report_denial
 from kvstore.model.interface import SERVICES_PREFIX, ServiceName
 from kvstore.registry.interface import may_read
 from kvstore.store.node.interface import Users
-from kvstore.store.statemachine import Principal as User
-from kvstore.store.statemachine import UserPermissions
+from kvstore.store.statemachine import Principal, UserPermissions
 
 _RESTRICTED_TYPES: Final = (ResourceType.CLUSTER, ResourceType.ENDPOINTS)
 """The types that reveal instance addresses. Routes are sent to all clients, even if they name
@@ -40,7 +39,9 @@ class _Reader:
 class ClientAccess:
     """The permissions of one xDS client."""
 
-    def __init__(self, users: Users, user: User | None, writer: StreamWriter | None = None) -> None:
+    def __init__(
+        self, users: Users, user: Principal | None, writer: StreamWriter | None = None
+    ) -> None:
         """Raises EtcdError if authentication is enabled and there is no user. Denials are reported
         to `writer`."""
         self._writer = writer

@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Container, Generator, Iterable
+from itertools import chain
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from kvstore.extensions.mesh.envoy.names import INBOUND
@@ -137,7 +138,8 @@ class ResourceCache:
         self._by_routes: dict[str, dict[CacheEntry, None]] = {}
         self._by_rules: dict[str, dict[CacheEntry, None]] = {}
         self._by_workload: dict[Workload, dict[CacheEntry, None]] = {}
-        self._unbuilt: dict[CacheEntry, None] = {}
+        self.unbuilt: dict[CacheEntry, None] = {}
+        """Entries that were never built, so their dependencies are unknown."""
         self._failed: dict[CacheEntry, None] = {}
         """Entries whose last build raised an exception, so their dependencies are unknown."""
         self._urgent: deque[CacheEntry] = deque()
@@ -153,8 +155,6 @@ class ResourceCache:
         self._notifications: deque[tuple[CacheSubscriber, CacheEntry]] = deque()
         self._unused: deque[CacheEntry] = deque()
         """Entries to evict. They never get a subscriber again."""
-        self.build_count = 0
-        """Total number of builds."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -178,7 +178,7 @@ class ResourceCache:
             entry = self._entries[reference, client] = CacheEntry(reference, client)
             if reference.name.startswith(INBOUND) or client.gateway:
                 self._authz_entries[entry] = None
-            self._unbuilt[entry] = None
+            self.unbuilt[entry] = None
             self._queue(entry)
         entry.subscribers[subscriber] = None
         return entry
@@ -192,7 +192,7 @@ class ResourceCache:
     def _evict(self, entry: CacheEntry) -> None:
         if self._entries.get((entry.reference, entry.client)) is entry:
             del self._entries[entry.reference, entry.client]
-        for table in (self._authz_entries, self._unbuilt, self._failed):
+        for table in (self._authz_entries, self.unbuilt, self._failed):
             table.pop(entry, None)
         self._index(entry, entry.result, _UNBUILT)
 
@@ -234,15 +234,8 @@ class ResourceCache:
 
     def workload_dependents(self, test: Callable[[Workload], bool]) -> dict[CacheEntry, None]:
         """Returns the entries that depend on the PeerAuthentications of the matching workloads."""
-        affected: dict[CacheEntry, None] = {}
-        for workload, entries in self._by_workload.items():
-            if test(workload):
-                affected.update(entries)
-        return affected
-
-    def unbuilt(self) -> Collection[CacheEntry]:
-        """Returns the entries whose dependencies are unknown, because they were never built."""
-        return self._unbuilt
+        matching = [entries for workload, entries in self._by_workload.items() if test(workload)]
+        return dict.fromkeys(chain.from_iterable(matching))
 
     # ---- changes -------------------------------------------------------------------------------
 
@@ -355,7 +348,6 @@ class ResourceCache:
             self._others.append(entry)  # rebuild it after the current build finishes
         elif entry.is_stale and entry.subscribers:
             entry.is_stale = False
-            self.build_count += 1
             steps = builder.steps(entry.reference.type, entry.reference.name, entry.client)
             self._step(_Build(entry, steps, set()))
 
@@ -385,7 +377,7 @@ class ResourceCache:
         entry, changed = build.entry, build.changed
         before, was_built = entry.result, entry.is_built
         self._index(entry, before, result)
-        self._unbuilt.pop(entry, None)
+        self.unbuilt.pop(entry, None)
         if (before.resource, before.refers_to) == (result.resource, result.refers_to) and was_built:
             entry.result = result
         else:

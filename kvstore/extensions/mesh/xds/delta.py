@@ -44,13 +44,8 @@ class DeltaSession(XdsSession):
         for name, version in initial_versions.items():
             state.sent[name] = state.acked[name] = version
             state.due[name] = None
-        if (
-            is_first
-            and state.kind in WILDCARD_TYPES
-            and not (request.subscribe or request.unsubscribe)
-        ):
-            self._subscribe_wildcard(state)
-        if WILDCARD in request.subscribe:
+        names_nothing = is_first and not (request.subscribe or request.unsubscribe)
+        if WILDCARD in request.subscribe or (names_nothing and state.kind in WILDCARD_TYPES):
             self._subscribe_wildcard(state)
         names = [name for name in request.subscribe if name != WILDCARD]
         self._subscribe(state, names, initial_versions)

@@ -82,7 +82,7 @@ class ChangeScope(NamedTuple):
         """Returns the entries that their subscribers may no longer share in the same way."""
         if not self.regrouped:
             return ()
-        return [*cache.config_dependents(self.regrouped, self.regrouped), *cache.unbuilt()]
+        return [*cache.config_dependents(self.regrouped, self.regrouped), *cache.unbuilt]
 
     def changes_listeners(self, client: XdsClient) -> bool:
         """Returns whether the set of a client's own listeners may have changed."""
@@ -111,23 +111,21 @@ def scope_of_change(before: Policies, after: Policies) -> ChangeScope | None:
         versions = [each for each in (was, now) if each is not None]
         if isinstance(versions[0].spec, _AUTH_POLICIES):
             access = True
-            continue
-        if isinstance(versions[0].spec, (PeerAuthentication, ServiceEntry)):
+        elif isinstance(versions[0].spec, (PeerAuthentication, ServiceEntry)):
             peers += of_kind(versions, PeerAuthentication)
             entries += of_kind(versions, ServiceEntry)
-            continue
-        if slices := of_kind(versions, EndpointSlice):
+        elif slices := of_kind(versions, EndpointSlice):
             services = (ServiceName(each.name.namespace, each.spec.service) for each in slices)
             touched[DestinationRule].update(
                 host_of_service(it, after.domain).name for it in services
             )
-            continue
-        named = [set(_hosts_of(each)) for each in versions]
-        if not all(named):
-            return None
-        touched[type(versions[0].spec)].update(*named)
-        if len(named) == 1 or named[0] != named[1]:
-            regrouped.update(*named)
+        else:
+            named = [set(_hosts_of(each)) for each in versions]
+            if not all(named):
+                return None
+            touched[type(versions[0].spec)].update(*named)
+            if len(named) == 1 or named[0] != named[1]:
+                regrouped.update(*named)
     if traits_of(before) != traits_of(after):
         return None
     aliases, hosts = _names_of(entries, before, after)

@@ -169,16 +169,11 @@ class XdsStream:
             self._needs_inbound = any(name.startswith(INBOUND) for name in names)
             self._check_identity()
         if kind is ResourceType.CLUSTER:
-            self._learn_calls(names)
-
-    def _learn_calls(self, clusters: Iterable[str]) -> None:
-        """Infers further upstream services of the client from cluster names."""
-        client = self.client
-        assert client is not None
-        node = with_announced_upstreams(client.node, clusters)
-        if node is not client.node:
-            self.client = client._replace(node=node)
-            self.resubscribe()
+            assert self.client is not None
+            node = with_announced_upstreams(self.client.node, names)
+            if node is not self.client.node:
+                self.client = self.client._replace(node=node)
+                self.resubscribe()
 
     def _check_identity(self) -> None:
         """Raises EtcdError if the client requests inbound configuration that its user may not
@@ -276,8 +271,7 @@ class XdsStream:
         entry = self._entry_for(reference)
         if not entry.is_built:
             return None
-        access = self.access
-        return entry if access.permit(entry.result, reference.type) else _HIDDEN
+        return entry if self.access.permit(entry.result, reference.type) else _HIDDEN
 
     def _entry_for(self, reference: Reference) -> CacheEntry:
         entry = self._previous.get(reference) if self._previous else None
@@ -366,17 +360,16 @@ class XdsStream:
     def reauthorize(self) -> None:
         """Re-authorizes the client after a change to users or roles."""
         try:
-            differs = self.access.reauthorize()
-            if differs:
-                self._check_identity()
+            if not self.access.reauthorize():
+                return
+            self._check_identity()
         except EtcdError as error:
             self._writer.finish(error)
             return
-        if differs:
-            self.resubscribe()
-            for reference in list(self._entries):
-                self.session.on_resource(reference)
-            self._wake()
+        self.resubscribe()
+        for reference in list(self._entries):
+            self.session.on_resource(reference)
+        self._wake()
 
     def close(self) -> None:
         """Releases all subscriptions after the client has disconnected."""
@@ -486,7 +479,6 @@ class EndpointSubscriber(NamedTuple):
     def has_acked(self, revision: int) -> bool:
         """Returns whether the client has ACKed the service's latest endpoints, which are at least
         as new as `revision`."""
-        del revision
         return self.stream.has_acked_endpoints(self.service)
 
 

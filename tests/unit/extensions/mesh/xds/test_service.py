@@ -198,7 +198,6 @@ async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path:
             "metadata": {"name": "cart"},
             "spec": {"host": "cart", "workloadSelector": {"matchLabels": {"app": "order"}}},
         }
-        made = discovery.cache.build_count
         with patch.object(discovery.cache, "work", return_value=True):
             key = b"/kvstore/mesh/destinationrule/shop/cart"
             await put(member.node, key, json.dumps(resource).encode())
@@ -212,7 +211,7 @@ async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path:
                     )
                 )
             )
-            assert discovery.cache.build_count == made
+            assert any(it.reference.type in kinds for it in discovery.cache.unbuilt)
             assert [each.has_acked(0) for each in followers(member)] == [False]
         await until_async(lambda: [each.has_acked(0) for each in followers(member)] == [True])
         client.cancel()
