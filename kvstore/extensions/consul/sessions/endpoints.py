@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from kvstore.base.audit_notes import note_kind
 from kvstore.base.bounded_cache import BoundedCache
@@ -49,22 +49,6 @@ _SECONDS_BELOW: Final = 1000
 """A lock delay below this value is in seconds; any other is in nanoseconds."""
 
 
-class _SessionList(NamedTuple):
-    revision: int
-    sessions: Sequence[dict[str, Any]]
-
-
-class _Renewed(NamedTuple):
-    """A session's last renewal. The renewal itself checks `authorized` again."""
-
-    client: Principal | None
-    authorized: Principal | None
-    """The client with the permission that it needs."""
-    lease: int
-    created: int
-    body: bytes
-
-
 class SessionEndpoints:
     """Endpoints under `/v1/session/`."""
 
@@ -78,10 +62,6 @@ class SessionEndpoints:
     ) -> None:
         self._checks = checks
         self._index = index
-        self._renewed: BoundedCache[bytes, _Renewed] = BoundedCache(
-            size_max=_NODES_BYTES_MAX, size_of=lambda each: 1000 + 4 * len(each.body)
-        )
-        """The recently renewed sessions, by their encoded KeyValue."""
         self._nodes: BoundedCache[str, str] = BoundedCache(
             size_max=_NODES_BYTES_MAX, size_of=lambda node: 200 + len(node)
         )
@@ -136,7 +116,7 @@ class SessionEndpoints:
         note_key(_key(id_))
         if self._authorizer.rules is None:
             self._node.users.permit_writing(PRINCIPAL.get(), _key(id_))
-        if (await self._find(id_)).sessions:
+        if await self._find(id_):
             await self._leases.revoke(lease_of(req.name))
         return ConsulResult(True)
 
@@ -144,25 +124,29 @@ class SessionEndpoints:
         """Restarts a session's TTL."""
         note_kind(None)
         id_ = req.require_name("session")
-        pair = None if req.has("pretty") else self._index.pair(_key(id_))
-        if pair is None or (known := self._renewed.get(pair)) is None:
-            return await self._find_and_renew(id_, pair)
-        client = PRINCIPAL.get()
-        if client is known.client and known.authorized is not client:
-            # An ACL token has a new principal after any change to tokens or policies.
-            PRINCIPAL.set(known.authorized)
-        elif self._is_hidden(id_) or self._authorizer.rules is not None:
-            return await self._find_and_renew(id_, pair)
-        if not await self._node.renewals.renew(known.lease, PRINCIPAL.get()):
-            raise _not_found(id_)
-        if len(known.body) < limits.GZIP_BYTES_MIN and not req.index:
-            key, again = _key(id_), partial(self._renew_again, known, PRINCIPAL.get())
+        key, lease = _key(id_), lease_of(id_)
+        pair = self._index.pair(key)
+        if self._authorizer.rules is not None:  # only an authorized request keeps the lease alive
+            node = self._nodes.get(id_)
+            if node is not None and self._authorizer.allows("session", node):
+                self._authorizer.require("session", node)
+            else:
+                await self._find(id_, stale=True)
+        with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
+            # A session never changes, and the leader decides whether its lease still exists.
+            session = await self._find(id_, stale=True) or await self._find(id_)
+            if session is None or not await self._leases.renew(lease):
+                raise ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
+        body = json_body([session], pretty=req.has("pretty"))
+        if pair is not None and len(body) < limits.GZIP_BYTES_MIN and not req.index:
+            again = partial(self._renew_again, lease, body, PRINCIPAL.get())
             offer_callback(req.request, again, lambda: self._index.pair(key) == pair)
-        return ConsulResult(body=known.body, index=known.created)
+        return ConsulResult(body=body, index=session["CreateIndex"])
 
     def _renew_again(
         self,
-        known: _Renewed,
+        lease: int,
+        response: bytes,
         principal: Principal | None,
         _body: bytes,
         _peer: str,
@@ -175,32 +159,10 @@ class SessionEndpoints:
             if isinstance(result := 0 if outcome.cancelled() else outcome.result(), EtcdError):
                 done(None, None if is_denied(result) else result)
             else:
-                done((lambda: known.body) if result else None, None)
+                done((lambda: response) if result else None, None)
 
-        (renewal := self._node.renewals.start(known.lease, principal)).add_done_callback(finished)
+        (renewal := self._node.renewals.start(lease, principal)).add_done_callback(finished)
         return renewal.cancel
-
-    async def _find_and_renew(self, id_: str, pair: bytes | None) -> ConsulResult:
-        client, lease = PRINCIPAL.get(), lease_of(id_)
-        if self._authorizer.rules is not None:  # only an authorized request keeps the lease alive
-            if (node := self._nodes.get(id_)) is not None and self._authorizer.allows(
-                "session", node
-            ):
-                self._authorizer.require("session", node)
-            else:
-                await self._find(id_, stale=True)
-        with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
-            # A session never changes, and the leader decides whether its lease still exists.
-            found = await self._find(id_, stale=True)
-            found = found if found.sessions else await self._find(id_)
-            renewed = found.sessions and await self._leases.renew(lease)
-        if not renewed:
-            raise _not_found(id_)
-        created = found.sessions[0]["CreateIndex"]
-        if pair is not None:
-            body = json_body(found.sessions, pretty=False)
-            self._renewed.put(pair, _Renewed(client, PRINCIPAL.get(), lease, created, body))
-        return ConsulResult(found.sessions, created)
 
     async def info(self, req: ConsulRequest) -> ConsulResult:
         """Returns one session."""
@@ -217,34 +179,30 @@ class SessionEndpoints:
     async def _list_sessions(
         self, req: ConsulRequest, ranges: Ranges, node: str = ""
     ) -> ConsulResult:
-        async def build() -> RevisionedResult:
-            found = await self._read(ranges, node)
-            body = await serialize(found.sessions, pretty=req.has("pretty"))
-            return found.revision, ConsulResult(body=body)
-
+        build = partial(self._read, req, ranges, node)
         return await self._watches.blocking_query(req, ranges, build)
 
     # ---- store access --------------------------------------------------------------------
 
-    async def _find(self, id_: str, *, stale: bool = False) -> _SessionList:
-        """Returns a session that the client is about to change, if it exists."""
-        revision, (stored,) = await read_values(self._node, [_key(id_)], stale=stale)
+    async def _find(self, id_: str, *, stale: bool = False) -> dict[str, Any] | None:
+        """Returns the JSON of a session that the client is about to change, if it exists."""
+        _, (stored,) = await read_values(self._node, [_key(id_)], stale=stale)
         if (
             self._is_hidden(id_)
             or stored is None
             or (session := Session.read(stored.value)) is None
         ):
-            return _SessionList(revision, [])
+            return None
         self._authorizer.require("session", session.node)
         self._nodes.put(id_, session.node)
-        return _SessionList(revision, [session.to_json(stored.modified)])
+        return session.to_json(stored.modified)
 
     def _is_hidden(self, id_: str) -> bool:
         """Returns whether the client is a user who may not read a session."""
         user = self._context.authenticator.permissions()
         return not (user is None or user.rules or user.readable.covers(_key(id_), b""))
 
-    async def _read(self, ranges: Ranges, node: str = "") -> _SessionList:
+    async def _read(self, req: ConsulRequest, ranges: Ranges, node: str) -> RevisionedResult:
         """Returns the sessions visible to the client, optionally only those of one node."""
         requests = [RangeRequest(key=key, range_end=end) for key, end in ranges]
         revision, (result,) = await read_ranges(self._node, requests, stale=True)
@@ -258,11 +216,7 @@ class SessionEndpoints:
                 and is_record_visible(permissions, "session", session.node, kv.key)
             ):
                 sessions.append(session.to_json(kv.mod_revision))
-        return _SessionList(revision, sessions)
-
-
-def _not_found(id_: str) -> ApiError:
-    return ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
+        return revision, ConsulResult(body=await serialize(sessions, pretty=req.has("pretty")))
 
 
 def _key(id_: str) -> bytes:
