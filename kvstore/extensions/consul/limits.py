@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.extensions.consul.model.checks import DEFAULT_TIMEOUT_S
-
 WAIT_DEFAULT_S: Final = 300.0
 WAIT_MAX_S: Final = 600.0
 """Default and maximum wait time of a blocking query."""
@@ -23,8 +21,6 @@ GZIP_BYTES_MIN: Final = 1400
 ZIPPED_INLINE_BYTES_MAX: Final = 64 * 1024
 """Larger responses are compressed in a thread."""
 
-CHECK_TIMEOUT_S: Final = DEFAULT_TIMEOUT_S
-"""Default timeout of a check."""
 CHECKED_TTL_S: Final = 30
 """An instance with cluster-run checks becomes critical if no member runs them for this long."""
 REMOVAL_AFTER_MIN_S: Final = 60

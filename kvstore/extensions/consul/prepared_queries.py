@@ -44,7 +44,7 @@ from kvstore.extensions.consul.model.prepared_queries import (
     stored_query,
     ttl_s_of,
 )
-from kvstore.extensions.consul.storage import read_ranges, unchanged_since, write
+from kvstore.extensions.consul.storage import read_ranges, read_values, unchanged_since, write
 from kvstore.frontends.grpc.interface import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext, parse_body
@@ -127,9 +127,8 @@ class QueryEndpoints:
         await self._context.registry.writes.run((QUERIES,), attempt)
 
     async def _is_session(self, id_: str) -> bool:
-        request = RangeRequest(key=SESSIONS + bytes_of(id_.lower()), keys_only=True)
-        _, (result,) = await read_ranges(self._node, [request], stale=True)
-        return bool(result.kvs)
+        _, (stored,) = await read_values(self._node, [SESSIONS + bytes_of(id_.lower())], stale=True)
+        return stored is not None
 
     def _require_write(self, query: Query) -> None:
         """No rule covers a query without a name. It needs only the permission to execute it."""

@@ -170,14 +170,12 @@ async def write_encoded(node: Node, payload: bytes, cost: int, term: int = 0) ->
     return result.revision if result.body.startswith(_SUCCEEDED) else 0
 
 
-async def submit(node: Node, kind: CommandKind, request: Any) -> tuple[int, bytes]:
-    """Submits a command as the client and returns the revision and response. Raises client-facing
-    errors."""
+async def submit(node: Node, kind: CommandKind, request: Any) -> None:
+    """Submits a command as the client. Raises client-facing errors."""
     try:
-        result = await node.write_async(kind, request.SerializeToString(), PRINCIPAL.get())
+        await node.write_async(kind, request.SerializeToString(), PRINCIPAL.get())
     except EtcdError as error:
         raise not_written(error) from None
-    return result.revision, result.body
 
 
 # ---- leases --------------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 A record's key is its kind and ID, such as `policy/ID`. Its rules are those that apply in this
 datacenter, and its document holds the remaining fields of Consul's JSON. A built-in record is
-stored when it is first changed or linked to.
+stored when it is first changed or linked to. As in Consul, an invalid record gets status 500.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from kvstore.extensions.consul.acl.rules import (
     service_identity,
 )
 from kvstore.extensions.consul.http.body_fields import ACL_RECORDS, read
+from kvstore.extensions.consul.http.response import server_error
 from kvstore.frontends.grpc.interface import MemberBarrier, check_quota
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -101,11 +102,6 @@ _BUILTINS: Final = {
         ),
     )
 }
-
-
-def _invalid(text: str) -> ApiError:
-    """Consul reports invalid records with status 500."""
-    return ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, text)
 
 
 class AclStore:
@@ -181,9 +177,9 @@ class AclStore:
             await self._node.linearize()
             before = self.find(kind, id_)
             if is_new and (before is not None or self._with_alias(alias_of(id_))):
-                raise _invalid("Invalid Token: AccessorID is already in use")
+                raise server_error("Invalid Token: AccessorID is already in use")
             if before is None and not (is_new or importing):
-                raise _invalid(f"Cannot find {kind} {json.dumps(id_[:100])}")
+                raise server_error(f"Cannot find {kind} {json.dumps(id_[:100])}")
             links = self._links(fields)
             record = AclRecord(f"{kind}/{id_}", "", msgpack.packb(rules), links, 0, "")
             document = _document(fields, before, importing=importing)
@@ -202,7 +198,7 @@ class AclStore:
         """Deletes a record if it exists."""
         key = f"{kind}/{id_.lower()}"
         if key in _BUILTINS:
-            raise _invalid(f"Delete operation not permitted on a built-in {kind}")
+            raise server_error(f"Delete operation not permitted on a built-in {kind}")
         for _ in range(limits.ACL_WRITE_ATTEMPTS):
             await self._node.linearize()
             record = self._get(key)
@@ -255,7 +251,7 @@ class AclStore:
         removed = {each.key: each for each in (*replaced, *expired)}
         count = sum(map(len, table.shards)) // 2 - len(removed)
         if before is None and count >= limits.ACL_RECORDS_MAX:
-            raise _invalid(
+            raise server_error(
                 f"cannot store more than {limits.ACL_RECORDS_MAX} tokens, roles and policies; "
                 "delete unused ones"
             )
@@ -305,7 +301,7 @@ class AclStore:
         try:
             rules, ignored = await asyncio.to_thread(parse_rules, text)
         except ValueError as error:
-            raise _invalid(f"Failed to parse ACL rules: {error}") from None
+            raise server_error(f"Failed to parse ACL rules: {error}") from None
         warning = f"unknown settings have no effect: {', '.join(ignored)!a:.200}" if ignored else ""
         if warning:
             _LOG.warning("Consul policy %.130r: %s", fields.get("Name"), warning)
@@ -319,12 +315,14 @@ class AclStore:
         for each in fields.get("ServiceIdentities", ()):
             name = _identity_name("Service", each)
             if fields.get("Local") and each.get("Datacenters"):
-                raise _invalid(f'Service identity "{name}" of a local token cannot set Datacenters')
+                raise server_error(
+                    f'Service identity "{name}" of a local token cannot set Datacenters'
+                )
             rules += service_identity(name) if self._applies(each) else []
         for each in fields.get("NodeIdentities", ()):
             name = _identity_name("Node", each)
             if not each.get("Datacenter"):
-                raise _invalid(f'Node identity "{name}" is missing the Datacenter field')
+                raise server_error(f'Node identity "{name}" is missing the Datacenter field')
             rules += node_identity(name) if each["Datacenter"] == self._datacenter else []
         return rules
 
@@ -336,7 +334,9 @@ class AclStore:
                 found = self.find(kind, id_) if id_ else self.find_by_name(kind, name)
                 if found is None:
                     wanted = json.dumps((id_ or name)[:256])
-                    raise _invalid(f"No such ACL {kind} with {'ID' if id_ else 'name'} {wanted}")
+                    raise server_error(
+                        f"No such ACL {kind} with {'ID' if id_ else 'name'} {wanted}"
+                    )
                 keys[found.key] = None
         return tuple(keys)
 
@@ -345,16 +345,16 @@ class AclStore:
         kind, name = record.key.partition("/")[0], document.get("Name", "")
         title, builtin = kind.title(), _BUILTINS.get(record.key)
         if not _NAMES[kind].fullmatch(name) or (name.startswith("builtin/") and not builtin):
-            raise _invalid(
+            raise server_error(
                 f"Invalid {title}: invalid Name {json.dumps(name[:300])}; use letters, digits, '-' "
                 "and '_'"
             )
         if (other := self.find_by_name(kind, name)) is not None and other.key != record.key:
-            raise _invalid(f'Invalid {title}: A {title} with Name "{name}" already exists')
+            raise server_error(f'Invalid {title}: A {title} with Name "{name}" already exists')
         if builtin is not None:
             text = json.loads(builtin.document)["Rules"]
             if not importing and (document["Rules"] != text or "Datacenters" in document):
-                raise _invalid(
+                raise server_error(
                     "Changing the Rules or Datacenters of a built-in policy is not permitted"
                 )
             record, document["Rules"] = builtin, text
@@ -372,7 +372,7 @@ class AclStore:
         """Completes a token, and its `document`."""
         now_ms, secret = self._node.wall_ms(), fields.get("SecretID") or HIDDEN
         if secret == HIDDEN and before is None:
-            raise _invalid("Invalid Token: SecretID is missing")
+            raise server_error("Invalid Token: SecretID is missing")
         alias = before.alias if before and secret == HIDDEN else alias_of(secret)
         expires_ms = _expiration_ms(fields, now_ms)
         old = json.loads(before.document) if before else {}
@@ -385,10 +385,10 @@ class AclStore:
                 "ExpirationTime": expires_ms in (0, before.expires_ms),
             }
             if changed := [name for name, same in unchanged.items() if not same]:
-                raise _invalid(f"Changing a token's {changed[0]} is not permitted")
+                raise server_error(f"Changing a token's {changed[0]} is not permitted")
             expires_ms = before.expires_ms
         elif expires_ms and not importing and expires_ms - now_ms not in limits.ACL_TOKEN_TTLS_MS:
-            raise _invalid(
+            raise server_error(
                 "ExpirationTime must be between 1m0s and 24h0m0s in the future "
                 f"(was {(expires_ms - now_ms) / 1000:g}s)"
             )
@@ -396,7 +396,7 @@ class AclStore:
         in_use = other is not None and other.key != record.key and not self._has_expired(other)
         # Accessors are not secret.
         if in_use or self.find("token", secret) or record.key == f"token/{secret.lower()}":
-            raise _invalid("Invalid Token: SecretID is already in use")
+            raise server_error("Invalid Token: SecretID is already in use")
         return record._replace(alias=alias, expires_ms=expires_ms)
 
 
@@ -415,9 +415,9 @@ def _new_uuid(field: str, fields: Fields) -> str:
     """Validates an ID or secret that the client has chosen, or generates one."""
     value: str = fields.get(field) or str(uuid4())
     if not _UUID.fullmatch(value):
-        raise _invalid(f"Invalid Token: {field} is not a valid UUID")
+        raise server_error(f"Invalid Token: {field} is not a valid UUID")
     if value.startswith(RESERVED):
-        raise _invalid(f'Invalid Token: UUIDs with the prefix "{RESERVED}" are reserved')
+        raise server_error(f'Invalid Token: UUIDs with the prefix "{RESERVED}" are reserved')
     return value
 
 
@@ -438,7 +438,7 @@ def _document(fields: Fields, before: AclRecord | None, *, importing: bool) -> F
 def _identity_name(kind: str, identity: Fields) -> str:
     name: str = identity.get(f"{kind}Name", "")
     if not _IDENTITY_NAME.fullmatch(name):
-        raise _invalid(
+        raise server_error(
             f"{kind} identity {json.dumps(name[:300])} has an invalid name; use lowercase letters, "
             "digits, '-' and '_'"
         )
@@ -451,5 +451,5 @@ def _expiration_ms(fields: Fields, now_ms: int) -> int:
     if not text or text.startswith("0001-01-01T00:00:00"):  # Go's zero time
         return max(1, now_ms + round(ttl_s * 1000)) if ttl_s else 0
     if ttl_s:
-        raise _invalid("Invalid Token: set either ExpirationTTL or ExpirationTime")
+        raise server_error("Invalid Token: set either ExpirationTTL or ExpirationTime")
     return max(1, milliseconds(text))

@@ -31,11 +31,6 @@ class ChangeIndex:
         self.closed = False
         """Once set, requests no longer block."""
 
-    @property
-    def waiting(self) -> int:
-        """The number of blocked requests."""
-        return sum(map(len, self._waiting.values()))
-
     def index(self, topic: Topic) -> int:
         """Returns a revision at or after the topic's last change."""
         return self._indexes.get(topic, self._floor)

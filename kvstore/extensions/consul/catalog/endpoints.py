@@ -40,7 +40,7 @@ from kvstore.extensions.consul.http.body_fields import (
 from kvstore.extensions.consul.http.forwarding import WrongDatacenterError
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, server_error
-from kvstore.extensions.consul.http.row_filter import RowFilter, filter_of
+from kvstore.extensions.consul.http.row_filter import filter_of
 from kvstore.extensions.consul.model.instance_data import is_agent_managed
 from kvstore.extensions.consul.model.services import instance_of, tags_of
 from kvstore.frontends.http.api_base import ApiError
@@ -55,7 +55,6 @@ from kvstore.model.interface import (
 )
 from kvstore.registry.interface import may_read
 
-Rows = list[dict[str, Any]]
 _TRUE: Final = ConsulResult(True)
 
 
@@ -75,8 +74,8 @@ class CatalogEndpoints:
             ("GET", "catalog/services"): self._services,
             ("GET", "catalog/service/"): self._service,
             ("GET", "catalog/nodes"): self._nodes,
-            ("GET", "catalog/node/"): self._node,
-            ("GET", "catalog/node-services/"): self._node_services,
+            ("GET", "catalog/node/"): partial(self._node, False),
+            ("GET", "catalog/node-services/"): partial(self._node, True),
         }
 
     # ---- reads ---------------------------------------------------------------------------
@@ -109,7 +108,11 @@ class CatalogEndpoints:
                         sorted({tag for each in visible for tag in tags_of(each)}),
                     )
                 if filtered:
-                    rows = await self._rows_of(req, service, predicate)
+                    # As in Consul, a list of service names needs no permission on nodes.
+                    entries = await self._reader.of_service(req, service, on_hidden_nodes=True)
+                    rows = await rows_of(
+                        entries, lambda each: service_row(*each, self._datacenter), predicate
+                    )
                     if not rows:
                         continue
                     tags = sorted({tag for row in rows for tag in row["ServiceTags"]})
@@ -126,14 +129,6 @@ class CatalogEndpoints:
     async def _service(self, req: ConsulRequest) -> ConsulResult:
         predicate = await filter_of(req, filtering.CATALOG_SERVICE)
         return await self._reader.service_query(req, "catalog", predicate)
-
-    async def _rows_of(
-        self, req: ConsulRequest, service: ServiceName, predicate: RowFilter | None
-    ) -> Rows:
-        """Returns the service's instances that match the request. As in Consul, a list of service
-        names needs no permission on nodes."""
-        found = await self._reader.of_service(req, service, on_hidden_nodes=True)
-        return await rows_of(found, lambda each: service_row(*each, self._datacenter), predicate)
 
     async def _nodes(self, req: ConsulRequest) -> ConsulResult:
         predicate = await filter_of(req, filtering.NODES)
@@ -161,36 +156,22 @@ class CatalogEndpoints:
             lambda: (NODES,) if req.permissions is None or req.permissions.rules else EVERYTHING,
         )
 
-    async def _node(self, req: ConsulRequest) -> ConsulResult:
+    async def _node(self, as_list: bool, req: ConsulRequest) -> ConsulResult:
+        """Returns a node with its services, in a list or by ID, if the client may read it."""
+
         async def build() -> dict[str, Any] | None:
-            found = await self._on_node(req)
-            if found is None:
-                return None
-            node, services = found
-            return {"Node": node, "Services": by_id(services, "ID", "Service")}
+            req.require_name("node name")
+            predicate = await filter_of(req, filtering.SERVICES)
+            node = self._view.node(req.name)
+            if node is None or not self._reader.is_node_visible(req, req.name):
+                return {"Node": None, "Services": None} if as_list else None
+            rows = await rows_of(self._reader.on_node(req, req.name), node_service, predicate)
+            services = rows if as_list else by_id(rows, "ID", "Service")
+            return {"Node": node_row(node, self._datacenter), "Services": services}
 
         return await self._reader.blocking_query(
             req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
         )
-
-    async def _node_services(self, req: ConsulRequest) -> ConsulResult:
-        async def build() -> dict[str, Any]:
-            node, services = await self._on_node(req) or (None, None)
-            return {"Node": node, "Services": services}
-
-        return await self._reader.blocking_query(
-            req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
-        )
-
-    async def _on_node(self, req: ConsulRequest) -> tuple[dict[str, Any], Rows] | None:
-        """Returns a node and its services, or None if no such node is visible to the client."""
-        req.require_name("node name")
-        predicate = await filter_of(req, filtering.SERVICES)
-        node = self._view.node(req.name)
-        entries = self._reader.on_node(req, req.name)
-        if node is None or not self._reader.is_node_visible(req, req.name):
-            return None
-        return node_row(node, self._datacenter), await rows_of(entries, node_service, predicate)
 
     # ---- writes --------------------------------------------------------------------------
 

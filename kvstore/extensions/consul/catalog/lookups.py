@@ -402,7 +402,3 @@ class ServiceReader:
             return _sized(SharedBody(renderer.body(query, matches)))
 
         return await self._cache.load(query, depends_on, build) if caches else (await build())[0]
-
-
-Selecting = ServiceReader
-"""Alias for backward compatibility."""

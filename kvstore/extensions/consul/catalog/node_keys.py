@@ -101,10 +101,6 @@ class NodeKeys:
         """Returns the names of the nodes that were registered with this ID."""
         return self._names_by_id.get(node_id, ())
 
-    def is_alive(self, node: str, check_id: str) -> bool:
-        """Returns whether a TTL check's lease is still alive."""
-        return (node, check_id) in self._leases
-
     # ---- following the catalog -----------------------------------------------------------
 
     async def run(self) -> None:
@@ -220,7 +216,7 @@ class NodeKeys:
     # ---- TTL checks ------------------------------------------------------------------------
 
     def lease_of(self, node: str, check_id: str) -> int:
-        """Returns the ID of a TTL check's own lease, or 0 if it has none."""
+        """Returns the ID of a TTL check's own lease, or 0 if it has none or has expired."""
         lease = self._leases.get((node, check_id))
         return lease.id if lease is not None else 0
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
@@ -220,21 +220,17 @@ def _string_map(raw: Any) -> Mapping[str, str] | None:
     return {key: str(value) for key, value in as_object(raw).items()} or None
 
 
-def _checks(raw: Any) -> Sequence[NodeCheck]:
-    found = []
+def _checks(raw: Any) -> Iterator[NodeCheck]:
     for each in raw if isinstance(raw, list) else ():
         definition = CheckDefinition.from_json(as_object(each).get("definition"))
         if definition is not None:
             status, since_ms = str(each.get("status")), each.get("since_ms")
-            found.append(
-                NodeCheck(
-                    definition,
-                    status if status in ("passing", "warning") else "critical",
-                    str(each.get("output", "")),
-                    since_ms if type(since_ms) is int else 0,
-                )
+            yield NodeCheck(
+                definition,
+                status if status in ("passing", "warning") else "critical",
+                str(each.get("output", "")),
+                since_ms if type(since_ms) is int else 0,
             )
-    return found
 
 
 def node_id(name: str) -> str:

@@ -41,6 +41,7 @@ from kvstore.extensions.consul.model.services import (
 from kvstore.frontends.grpc.interface import delete_op, put_op, unchanged
 from kvstore.model.instances import Instance, check, encode
 from kvstore.model.interface import (
+    WEIGHT_MAX,
     InstanceName,
     ValidationError,
     instance_key,
@@ -53,7 +54,7 @@ from kvstore.registry.interface import CatalogEntry, address_and_ports, after_re
 
 T = TypeVar("T")
 READING: Final = "get"
-_WEIGHT_MAX: Final = 65_535
+
 ResultBuilder = Callable[[int], dict[str, Any]]
 """Builds a result object once the transaction's revision is known."""
 PermissionCheck = Callable[[bytes, bool], None]
@@ -64,7 +65,7 @@ True."""
 def catalog_service(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Applies the catalog's defaults to a service. Unlike an agent, it ignores invalid weights."""
     weights = {"Passing": 0, "Warning": 0, **fields.get("Weights", {})}
-    if weights["Passing"] < 1 or weights["Warning"] < 0 or max(weights.values()) > _WEIGHT_MAX:
+    if weights["Passing"] < 1 or weights["Warning"] < 0 or max(weights.values()) > WEIGHT_MAX:
         weights = {}
     return {**fields, "ID": fields.get("ID") or fields.get("Service", ""), "Weights": weights}
 
@@ -428,10 +429,10 @@ class PendingCatalog:
             if changes or instance_name in self._read_instances:
                 revision = found.revision if found is not None else 0
                 request.compare.append(unchanged(key, revision))
-            if instance is None and changes:
-                request.success.append(delete_op(key))
-            elif instance is not None and changes:
-                request.success.append(put_op(key, encode(instance), instance.lease))
+            if changes:
+                request.success.append(
+                    put_op(key, encode(instance), instance.lease) if instance else delete_op(key)
+                )
         return request
 
     def removed_ttl_checks(self) -> list[tuple[str, str]]:

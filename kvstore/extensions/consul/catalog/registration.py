@@ -20,8 +20,7 @@ from typing import TypeAlias, TypeVar
 from kvstore.base.audit_notes import note
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.consul.acl.access import Authorizer
-from kvstore.extensions.consul.catalog.node_keys import NodeKeys
-from kvstore.extensions.consul.catalog.node_keys import NodeUpdate as ChangeNode
+from kvstore.extensions.consul.catalog.node_keys import NodeKeys, NodeUpdate
 from kvstore.extensions.consul.catalog.nodes import ALIVE, ALIVE_AGENT, MAINTENANCE, ConsulNode
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.checks.definitions import CheckDefinition, CheckRequest
@@ -533,7 +532,7 @@ class Registrar:
         self.authorizer.require("node", node)
         await self.change_node(node, change)
 
-    async def change_node(self, name: str, change: ChangeNode) -> ConsulNode | None:
+    async def change_node(self, name: str, change: NodeUpdate) -> ConsulNode | None:
         """Updates a node's record and then propagates the change to its services. Returns the
         record that it replaced."""
         before = await self._keys.change(name, change, self._registry)

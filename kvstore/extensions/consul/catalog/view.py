@@ -328,8 +328,7 @@ class ConsulView:
         """Queues catalog changes for indexing. None means that anything may have changed."""
         if deltas is None:
             revision = self._catalog.revision
-            for name in self._instances:
-                self._changed[name] = revision
+            self._changed.update(dict.fromkeys(self._instances, revision))
             for service in self._catalog.services.values():
                 if service.name.namespace == DEFAULT_NAMESPACE:
                     for entry in service.entries.values():
@@ -449,9 +448,7 @@ class ConsulView:
         self, label: str, before: _VisibleInstance | None, after: _VisibleInstance | None
     ) -> None:
         """Updates the service's name and tag counts."""
-        service = self._services.get(label)
-        if service is None:
-            service = self._services[label] = _ServiceCounts()
+        service = self._services.setdefault(label, _ServiceCounts())
         for visible, by in ((after, 1), (before, -1)):
             distinct = len(service.names) + len(service.tags)
             if visible is not None:

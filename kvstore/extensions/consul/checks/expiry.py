@@ -144,7 +144,7 @@ class CheckReaper:
     def _expired_checks(self, instance: Instance) -> list[CheckDefinition]:
         """Returns the service's expired TTL checks, excluding its heartbeat check."""
         node = node_of(instance)
-        return [each for each in leased_checks(instance) if not self._keys.is_alive(node, each.id)]
+        return [each for each in leased_checks(instance) if not self._keys.lease_of(node, each.id)]
 
     async def _fail(self, entry: CatalogEntry, expired: Iterable[CheckDefinition]) -> None:
         for check in expired:
@@ -172,7 +172,7 @@ class CheckReaper:
         check = node.check(check_id) if node is not None else None
         if node is None or check is None or check.status == "critical":
             return node
-        if not check.definition.ttl_s or self._keys.is_alive(node.name, check_id):
+        if not check.definition.ttl_s or self._keys.lease_of(node.name, check_id):
             return node
         output = AGENT_FAILED if check_id == ALIVE else EXPIRED
         return node.after_check_update(check_id, "critical", output, self._member.wall_ms())

@@ -106,10 +106,7 @@ def checks_of(
         found.append(CheckState(CheckDefinition(id_, name, "maintenance", reason), "critical"))
         return found
     status = consul_status(instance.status)
-    worst = _node_status(instance)
-    for state in found:
-        if STATUSES.index(state.status) > STATUSES.index(worst):
-            worst = state.status
+    worst = max([_node_status(instance), *[each.status for each in found]], key=STATUSES.index)
     if status and STATUSES.index(status) < STATUSES.index(worst):
         # A status override takes precedence over the check results.
         return [each._replace(status=status) for each in found]

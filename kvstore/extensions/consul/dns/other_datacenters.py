@@ -117,8 +117,7 @@ class RemoteAnswerBuilder:
         """Returns the datacenters to fail over to, in order, for a name with no local result."""
         if isinstance(parsed.query, QueryExecution):
             return parsed.query.failover_targets(self._federation)
-        fails_over = self._federation.fails_over and self._may_fail_over(parsed, service)
-        return self._federation.failover() if fails_over else []
+        return self._federation.failover() if self._may_fail_over(parsed, service) else []
 
     def _may_fail_over(self, parsed: ParsedName, service: Instances | None) -> bool:
         if parsed.service is None or parsed.service.namespace != DEFAULT_NAMESPACE:

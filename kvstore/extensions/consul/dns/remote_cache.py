@@ -28,6 +28,7 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
@@ -68,43 +69,26 @@ class RemoteQueryResult(NamedTuple):
     """The query's DNS TTL, or None if it sets none."""
 
 
+@dataclass(slots=True, eq=False)
 class RemoteService:
     """Cache entry for a remote service or prepared query."""
 
-    __slots__ = (
-        "instances",
-        "is_fresh",
-        "name",
-        "query_result",
-        "remote",
-        "task",
-        "used_at",
-        "version",
-        "waiters",
-    )
-
-    def __init__(
-        self,
-        remote: RemoteDatacenter,
-        name: ServiceName,
-        query_result: RemoteQueryResult | None = None,
-    ) -> None:
-        self.remote = remote
-        self.name = name
-        """Name of the service or prepared query."""
-        self.query_result = query_result
-        """The prepared query's result, or None if this entry is a service."""
-        self.instances: Sequence[Instance] | None = None
-        """The routable instances, or None if unknown."""
-        self.is_fresh = True
-        """False if the data is stale because the datacenter is unreachable."""
-        self.waiters: list[Callable[[], None]] | None = []
-        """Callbacks of queries waiting for the first fetch. None once it has completed or the wait
-        has timed out."""
-        self.version = next(_versions)
-        """Changes whenever answers built from this entry may change."""
-        self.used_at = 0.0
-        self.task: asyncio.Task[None] | None = None
+    remote: RemoteDatacenter
+    name: ServiceName
+    """Name of the service or prepared query."""
+    query_result: RemoteQueryResult | None = None
+    """The prepared query's result, or None if this entry is a service."""
+    instances: Sequence[Instance] | None = None
+    """The routable instances, or None if unknown."""
+    is_fresh: bool = True
+    """False if the data is stale because the datacenter is unreachable."""
+    waiters: list[Callable[[], None]] | None = field(default_factory=list)
+    """Callbacks of queries waiting for the first fetch. None once it has completed or the wait has
+    timed out."""
+    version: int = field(default_factory=lambda: next(_versions))
+    """Changes whenever answers built from this entry may change."""
+    used_at: float = 0.0
+    task: asyncio.Task[None] | None = None
 
     def current_version(self) -> int:
         """Returns `version`, and marks the entry as recently used."""

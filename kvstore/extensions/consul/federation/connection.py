@@ -107,14 +107,12 @@ class Connection(asyncio.Protocol):
 
     async def body(self, max_bytes: int) -> bytes:
         """Returns the whole body. Raises `BadResponseError` if it exceeds `max_bytes` bytes."""
-        chunks: list[bytes] = []
-        size = 0
-        while read_chunk := await self.read_chunk():
-            chunks.append(read_chunk)
-            size += len(read_chunk)
-            if size > max_bytes:
+        body = bytearray()
+        while chunk := await self.read_chunk():
+            body += chunk
+            if len(body) > max_bytes:
                 raise BadResponseError(f"response is larger than {max_bytes} bytes")
-        return b"".join(chunks)
+        return bytes(body)
 
     def close(self) -> None:
         """Aborts the connection. Pending reads fail with an error."""

@@ -21,9 +21,6 @@ class Datacenters(Collector):
     are sent only on demand."""
 
     def __init__(self, settings: DatacentersSettings) -> None:
-        self._failover = settings.failover
-        self.fails_over = bool(settings.failover)
-        """Whether failover to instances in other datacenters is enabled."""
         self._settings = settings
         self._tls_contexts = TlsContextLoader(settings.ca_file)
         self._uses_tls = any(
@@ -52,7 +49,7 @@ class Datacenters(Collector):
             await self._tls_contexts.context()
         for remote in self.remotes.values():
             await remote.token()
-        if self._failover == (NEAREST,):
+        if self._settings.failover == (NEAREST,):
             self._measure()
 
     async def close(self) -> None:
@@ -66,10 +63,10 @@ class Datacenters(Collector):
     # ---- by distance -----------------------------------------------------------------------
 
     def failover(self) -> list[RemoteDatacenter]:
-        """Returns the failover datacenters in order of preference."""
-        if self._failover == (NEAREST,):
+        """Returns the failover datacenters in order of preference, which may be none."""
+        if self._settings.failover == (NEAREST,):
             return self.nearest()
-        return [self.remotes[name] for name in self._failover]
+        return [self.remotes[name] for name in self._settings.failover]
 
     def nearest(self) -> list[RemoteDatacenter]:
         """Returns the remote datacenters sorted by round-trip time. Unmeasured ones come last, in

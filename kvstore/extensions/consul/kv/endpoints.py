@@ -51,8 +51,7 @@ class KvEndpoints:
         if not tree:
             req.require_name("key name")
         if not req.index:
-            if not req.has("stale"):
-                await self._store.linearize()
+            await self._watches.min_revision(req)  # confirms the leader
             revision, result = await self._read(req, key)
             return self._watches.repeatable(revision, result, stale=req.has("stale"))
         if not tree:

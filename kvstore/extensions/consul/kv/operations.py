@@ -19,7 +19,7 @@ from kvstore.extensions.consul.model.keys import (
     StoredEntry,
     key_text,
 )
-from kvstore.store.statemachine import Job, run
+from kvstore.store.statemachine import Job
 
 
 class PreconditionError(Exception):
@@ -88,12 +88,9 @@ class PendingKeys:
         """Returns a key's entry after the operations so far."""
         return self.written[key] if key in self.written else self.found[key].entry
 
-    def run(self, operations: Sequence[KvOperation]) -> KvOutcome:
-        """Runs the operations in order. If any is rejected up front, none is run."""
-        return run(self.steps(operations))
-
     def steps(self, operations: Sequence[KvOperation]) -> Job[KvOutcome]:
-        """Like `run`, but yields after each key."""
+        """Runs the operations in order, and yields after each key. If any is rejected up front,
+        none is run."""
         results: list[tuple[int, ConsulEntry, bool]] = []
         errors = [
             (position, rejection)

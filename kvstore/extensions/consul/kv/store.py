@@ -133,7 +133,6 @@ class KeyStore:
 
     def __init__(self, context: ServerContext, delays: LockDelays) -> None:
         self._node = context.node
-        self.linearize = context.node.linearize
         self._writes: WritePath = context.registry.writes
         self._authenticator: HttpAuthenticator = context.authenticator
         self._authorizer = Authorizer(context)
@@ -240,7 +239,7 @@ class KeyStore:
         if self._denied(operations):
             return False
         self._note(operations, None, denied=False)
-        await self.linearize()
+        await self._node.linearize()
         return True
 
     def indexed_reads(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
@@ -345,10 +344,8 @@ class KeyStore:
     async def _read_auxiliary(
         self, start: bytes, prefix: bytes, charge: ChargeBytes, revision: int
     ) -> dict[bytes, StoredValue]:
-        pairs: dict[bytes, StoredValue] = {}
-        async for _, kvs in read_pages(self._node, start + prefix, charge, revision=revision):
-            pairs.update((kv.key[len(start) :], stored_value(kv)) for kv in kvs)
-        return pairs
+        pages = read_pages(self._node, start + prefix, charge, revision=revision)
+        return {kv.key[len(start) :]: stored_value(kv) async for _, kvs in pages for kv in kvs}
 
     # ---- writing -------------------------------------------------------------------------
 
@@ -484,7 +481,12 @@ class KeyStore:
             revision, values = await self.index.read(parts)
         rest = iter(values)
         found = {key: assemble_entry(key, next(rest), next(rest), next(rest)) for key in keys}
-        parsed_sessions = {each: _session(next(rest)) for each in sessions}
+        live_sessions = {
+            id_: session
+            for id_ in sessions
+            if (record := next(rest)) is not None
+            and (session := Session.read(record.value)) is not None
+        }
         delayed = {key for key in locked if self._delays.is_delayed(key, next(rest))}
         auxiliary_prefixes = {each for each in prefixes if next(rest)}
         if trees := [each.key for each in operations if each.verb == "get-tree"]:
@@ -494,9 +496,6 @@ class KeyStore:
         if self._authenticator.enabled:
             async for key, stored in time_sliced(found.items()):
                 found[key] = self._without_undeletable(key, stored)
-        live_sessions = {
-            id_: session for id_, session in parsed_sessions.items() if session is not None
-        }
         return revision, PendingKeys(found, live_sessions, delayed.__contains__, auxiliary_prefixes)
 
     def _without_undeletable(self, key: bytes, found: StoredEntry) -> StoredEntry:
@@ -543,10 +542,6 @@ def _first_keys(
 
 def _versions(values: Sequence[StoredValue | None]) -> list[int]:
     return [0 if each is None else each.modified for each in values]
-
-
-def _session(stored: StoredValue | None) -> Session | None:
-    return None if stored is None else Session.read(stored.value)
 
 
 # ---- building the store transaction --------------------------------------------------------------

@@ -129,14 +129,13 @@ def find_query(queries: Iterable[Query], name_or_id: str) -> Query | None:
     best: Query | None = None
     for query in queries:
         name = query["Name"]
-        is_template = bool(query["Template"]["Type"])
-        if not is_template and (query["ID"] in (name_or_id, lowered) or name == name_or_id):
+        if query["Template"]["Type"]:
+            if lowered.startswith(name.lower()) and (best is None or len(name) > len(best["Name"])):
+                best = query
+        elif query["ID"] in (name_or_id, lowered) or name == name_or_id:
             return query
-        if not is_template:
-            if name.lower() == lowered:
-                case_insensitive_match = case_insensitive_match or query
-        elif lowered.startswith(name.lower()) and (best is None or len(name) > len(best["Name"])):
-            best = query
+        elif name.lower() == lowered:
+            case_insensitive_match = case_insensitive_match or query
     if case_insensitive_match is not None or best is None:
         return case_insensitive_match
     try:

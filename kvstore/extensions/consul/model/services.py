@@ -272,10 +272,8 @@ def _more(service: Mapping[str, Any], address: str, port: int) -> dict[str, Any]
         for field in _VERBATIM_FIELDS
         if field in service and _is_set(service[field])
     }
-    if "TaggedAddresses" not in more:
-        return more
     tagged = _map(more, "TaggedAddresses")
-    derived = _tagged(address, port)
+    derived = _tagged(address, port) if tagged else {}
     own = {name: each for name, each in tagged.items() if derived.get(name) != each}
     if own:
         more["TaggedAddresses"] = own

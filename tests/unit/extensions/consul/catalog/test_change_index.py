@@ -37,17 +37,20 @@ async def test_only_waiters_with_older_index_wake() -> None:
         await index.wait(topic, client_index, 60)
         return topic, client_index
 
+    def waiting() -> int:
+        return sum(map(len, index._waiting.values()))
+
     waits = [("a", 5), ("a", 1_000), ("b", 5)] + [("a", 6)] * 200
     tasks = [asyncio.ensure_future(wait(*each)) for each in waits]
     await asyncio.sleep(0)
-    assert index.waiting == len(tasks)
+    assert waiting() == len(tasks)
     index.advance(("a",), 6)
     assert await tasks[0] == ("a", 5)
-    assert index.waiting == len(tasks) - 1
+    assert waiting() == len(tasks) - 1
     index.advance(("a",), 7)
     assert len(await asyncio.gather(*tasks[3:])) == 200
-    assert index.waiting == 2
+    assert waiting() == 2
     index.close()
     await asyncio.gather(*tasks[1:3])
     await index.wait("a", 1_000, 60)
-    assert index.waiting == 0
+    assert waiting() == 0

@@ -14,6 +14,7 @@ from kvstore.extensions.consul.model.keys import (
     lease_of,
     new_id,
 )
+from kvstore.store.statemachine import run
 
 LEASE = 0x7DC9A20BCB56F602
 HOLDER = new_id(LEASE, 5)
@@ -27,7 +28,7 @@ def written(found: dict[bytes, StoredEntry], *operations: KvOperation, **more: A
     """Returns the transaction's conditions and writes as strings."""
     sessions = {HOLDER: Session(HOLDER, behavior="delete")}
     draft = PendingKeys(found, sessions, lambda _key: False, **more)
-    outcome = draft.run(operations)
+    outcome = run(draft.steps(operations))
     assert not outcome.errors, outcome.errors
     request = transaction(draft, b"/", 9)
     if request is None:
