@@ -43,30 +43,21 @@ def trace_methods(table: MethodTable, sampler: Sampler) -> None:
             method.handler = _stream(method, sampler)
 
 
-class _Span:
-    """The span of one call."""
-
-    def __init__(self, trace: RequestTrace, method: Method, call: Call) -> None:
-        self.trace = trace
-        self._method = method
-        self._call = call
-
-    def finish(self, error: BaseException | None) -> None:
-        """Records the status code. Error messages are omitted, because they can quote requests."""
-        if self._call.cancelled or isinstance(error, asyncio.CancelledError | GeneratorExit):
-            code = Code.CANCELLED
-        elif error is None:
-            code = Code.OK
-        else:
-            code = error.code if isinstance(error, EtcdError) else Code.INTERNAL
-        method = self._method
-        attributes: dict[str, int | str] = {
-            "rpc.system": "grpc",
-            "rpc.service": method.service,
-            "rpc.method": method.name,
-            "rpc.grpc.status_code": int(code),
-        }
-        self.trace.finish(method.path[1:], attributes, failed=code in _SERVER_ERRORS)
+def _finish(trace: RequestTrace, method: Method, call: Call, error: BaseException | None) -> None:
+    """Records the status code. Error messages are omitted, because they can quote requests."""
+    if call.cancelled or isinstance(error, asyncio.CancelledError | GeneratorExit):
+        code = Code.CANCELLED
+    elif error is None:
+        code = Code.OK
+    else:
+        code = error.code if isinstance(error, EtcdError) else Code.INTERNAL
+    attributes: dict[str, int | str] = {
+        "rpc.system": "grpc",
+        "rpc.service": method.service,
+        "rpc.method": method.name,
+        "rpc.grpc.status_code": int(code),
+    }
+    trace.finish(method.path[1:], attributes, failed=code in _SERVER_ERRORS)
 
 
 def _unary(method: UnaryMethod, sampler: Sampler) -> UnaryHandler:
@@ -76,10 +67,10 @@ def _unary(method: UnaryMethod, sampler: Sampler) -> UnaryHandler:
         trace = None if isinstance(call, AwaitableCall) else sample(call.metadata)
         if trace is None:
             return handler(call)
-        span, outer = _Span(trace, method, call), call.observer
+        outer = call.observer
 
         def observe(source: Call, body: bytes, error: EtcdError | None) -> None:
-            span.finish(error)
+            _finish(trace, method, call, error)
             if outer is not None:
                 outer(source, body, error)
 
@@ -100,9 +91,9 @@ async def _await(response: Coroutine[Any, Any, bytes], trace: RequestTrace) -> b
 def _stream(method: StreamMethod, sampler: Sampler) -> StreamHandler:
     handler = method.handler
 
-    async def relay(call: Call, span: _Span) -> AsyncIterator[bytes]:
+    async def relay(call: Call, trace: RequestTrace) -> AsyncIterator[bytes]:
         try:
-            with TraceScope((span.trace,)):
+            with TraceScope((trace,)):
                 messages = handler(call)
                 try:
                     async for message in messages:
@@ -111,12 +102,12 @@ def _stream(method: StreamMethod, sampler: Sampler) -> StreamHandler:
                     if isinstance(messages, AsyncGenerator):
                         await messages.aclose()
         except BaseException as error:
-            span.finish(error)
+            _finish(trace, method, call, error)
             raise
-        span.finish(None)
+        _finish(trace, method, call, None)
 
     def traced(call: Call) -> AsyncIterator[bytes]:
         trace = None if isinstance(call, AwaitableCall) else sampler.sample(call.metadata)
-        return handler(call) if trace is None else relay(call, _Span(trace, method, call))
+        return handler(call) if trace is None else relay(call, trace)
 
     return traced
