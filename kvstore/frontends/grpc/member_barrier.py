@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.tasks import poll_until
 from kvstore.errors import Code, EtcdError
 
 if TYPE_CHECKING:
@@ -53,9 +54,6 @@ class MemberBarrier:
     async def _handle_applied(self, revision: Any) -> bool:
         if type(revision) is not int:
             raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
-        deadline = self._node.clock() + RESPONSE_TIMEOUT_S
-        while self._node.revision < revision:
-            if self._node.clock() > deadline:
-                return False
-            await asyncio.sleep(_POLL_INTERVAL_S)
-        return True
+        return await poll_until(
+            lambda: self._node.revision >= revision, _POLL_INTERVAL_S, RESPONSE_TIMEOUT_S
+        )
