@@ -202,7 +202,7 @@ class MemberLoop:
         """
         alone = self._wrote_entries <= 1 and len(self.core.proposals) <= 1
         if alone and not (self._scheduled or self._turning or self._writing):
-            self._turn()
+            self.turn_now()
         else:
             self.wake()
 
@@ -219,10 +219,6 @@ class MemberLoop:
             if error != LEADER_CHANGED or self._loop.time() >= deadline:
                 raise EtcdError(error.code, error.message, outcome_known=error.outcome_known)
 
-    def turn_now(self) -> None:
-        """Runs a turn immediately, for callers that need its results."""
-        self._turn()
-
     def is_turning(self) -> bool:
         """Returns whether a turn is in progress."""
         return self._turning
@@ -233,9 +229,10 @@ class MemberLoop:
         # Only the scheduled turn may clear this flag. If direct turns cleared it too, each would
         # add another turn to every loop iteration for as long as there is work.
         self._scheduled = False
-        self._turn()
+        self.turn_now()
 
-    def _turn(self) -> None:
+    def turn_now(self) -> None:
+        """Runs a turn immediately."""
         if not self._running:
             return
         self._turning = True
@@ -417,7 +414,7 @@ class MemberLoop:
             self._send(replies)
         if core.has_work or (core.applier.busy and self._applies_now(stored=True)):
             self._stored = True
-            self._turn()
+            self.turn_now()
 
     def _from_thread(self, call: Callable[[], None]) -> None:
         """Schedules `call` and a turn from any thread. Does nothing if the loop is closed."""

@@ -459,14 +459,13 @@ class MemberCore:
 
     # ---- the turn --------------------------------------------------------------------------
 
-    def turn(self, send: Callable[[list[Message]], None] | None = None) -> Work:
+    def turn(self, send: Callable[[list[Message]], None]) -> Work:
         """Passes the queued input to Raft, and returns the work for the driver.
 
-        With `send`, messages are sent as soon as they are ready, so that peers can process them
+        Messages go to `send` as soon as they are ready, so that peers can process them
         during the rest of the turn.
         """
         raft = self.raft
-        messages: list[Message] = []
         targets: list[int] = []
         fetches: list[Fetch] = []
         persist: Persist | None = None
@@ -482,9 +481,7 @@ class MemberCore:
             if not raft.has_ready():
                 break
             ready = raft.ready()
-            if send is None:
-                messages.extend(ready.messages)
-            elif ready.messages:
+            if ready.messages:
                 send(ready.messages)
             targets.extend(ready.snapshot_targets)
             fetches.extend(ready.fetches)
@@ -500,7 +497,7 @@ class MemberCore:
                     break  # Start the WAL write first; the rest can wait for the next turn.
         self.rounds.release(self.applier.applied_index)
         batch = None if persist is None else self._encode(persist)
-        return Work(messages, persist, batch, targets, fetches)
+        return Work(persist, batch, targets, fetches)
 
     def _take_persist(self, persist: Persist) -> Persist | None:
         """Marks a persist as in flight, or completes it if it needs no disk write (rule 4)."""
@@ -633,8 +630,6 @@ class MemberCore:
 class Work:
     """The I/O that one turn requests."""
 
-    messages: list[Message]
-    """Messages to send now."""
     persist: Persist | None
     """The state to persist, after which the driver calls `persisted`. If it has a `snapshot`, the
     driver first installs that and calls `installed`, which returns the batch to write."""

@@ -212,7 +212,7 @@ class SoloMember:
         """Runs the core until it is idle."""
         core = self.core
         for _ in range(_ITERATIONS_MAX):
-            work = core.turn()
+            work = core.turn(lambda _messages: None)
             if work.persist is not None:
                 assert work.batch is not None, "a single member receives no snapshots"
                 self.wal.write(work.batch, True)

@@ -88,9 +88,6 @@ class Lessor:
         """Called when a lease's deadline has passed. The lease stays alive while it returns
         True."""
 
-    def __len__(self) -> int:
-        return len(self._deadlines)
-
     def promote(self, leases: Iterable[tuple[int, int]], now: float) -> None:
         """Starts tracking (lease ID, TTL) pairs, each with its full TTL plus an election
         timeout."""

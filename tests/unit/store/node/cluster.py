@@ -154,8 +154,9 @@ class Peer:
     def work(self) -> bool:
         """Runs one turn of the driver. Returns whether anything happened."""
         core = self.core
-        work = core.turn()
-        for message in work.messages:
+        messages: list[Message] = []
+        work = core.turn(messages.extend)
+        for message in messages:
             assert message.sender == self.id
             self.cluster.send(message)
         if work.persist is not None:
@@ -174,7 +175,7 @@ class Peer:
         busy = core.apply_slice()
         core.jobs.step()
         core.hub.pump()
-        return bool(busy or wrote or work.messages or work.persist or core.has_work)
+        return bool(busy or wrote or messages or work.persist or core.has_work)
 
     def finish_write(self) -> bool:
         if self._unwritten is None:

@@ -468,7 +468,7 @@ def test_lease_expires_with_its_keys_unless_renewed() -> None:
     cluster.settle()
     assert read.value.count == 0
     assert renew(cluster, 7).value == 0
-    assert len(leader.core.lessor) == 0
+    assert len(leader.core.lessor._deadlines) == 0
 
 
 def test_new_leader_extends_every_lease_by_its_ttl_plus_an_election_timeout() -> None:

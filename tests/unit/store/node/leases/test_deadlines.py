@@ -45,7 +45,7 @@ def test_only_the_leader_tracks_deadlines() -> None:
     lessor, _ = lessor_with({})
     lessor.demote()
     lessor.granted(1, 5, 0.0)
-    assert len(lessor) == 0
+    assert len(lessor._deadlines) == 0
     assert lessor.due(100.0) == []
     assert renewed(lessor, 1, 0.0) == [(None, NOT_PRIMARY_LESSOR)]
 
@@ -75,7 +75,7 @@ def test_expiry_of_a_revoked_lease_is_not_proposed() -> None:
     lessor, leases = lessor_with({1: 2, 2: 2})
     del leases[1]
     assert lessor.due(4.0) == [2]
-    assert len(lessor) == 1
+    assert len(lessor._deadlines) == 1
 
 
 def test_losing_leadership_fails_pending_renewals() -> None:
@@ -194,7 +194,7 @@ def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
     assert lessor.due(5.2) == []
     del leases[1]
     lessor.revoked(1)
-    assert len(lessor) == 0
+    assert len(lessor._deadlines) == 0
 
 
 def test_number_of_held_leases_checked_per_tick_is_limited() -> None:
