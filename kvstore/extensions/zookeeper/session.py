@@ -7,8 +7,9 @@ replicated together, but a leader change can neither reorder them nor lose one i
 If the outcome of a step is unknown, the connection closes. Reconnecting gives the session a new
 epoch, so an entry of the old connection that is still in flight has no effect afterwards.
 
-A client can log in only after the handshake. Until then, a connection that resumes a session has
-one renewal of its lease. It serves only the login, and closes well before that renewal runs out.
+A client can log in only after the handshake, and some send requests first. Until the login, any
+connection is served as one without permissions. If it resumes a session, only its handshake renews
+the lease, and it closes as soon as the session is overdue or has ended.
 """
 
 from __future__ import annotations
@@ -264,7 +265,11 @@ class Session(Pipeline):
                 self.close("the session has expired, or its password is wrong")
                 return
             if not self._may_renew(request.session_id, record):
-                self._deny_resume()
+                self.client.warn(
+                    "resuming a session requires a user with permission for the whole prefix; "
+                    "check the client's credentials and roles"
+                )
+                self.close("the client has resumed its session without a valid login")
                 return
             if not self.client.may_read:
                 # Only a write can raise the lease's TTL.
@@ -321,22 +326,15 @@ class Session(Pipeline):
     def _may_renew(self, session_id: int, record: SessionRecord) -> bool:
         """Returns whether a client that has the session's password may resume and renew it.
 
-        Without access, it may for one timeout from its first attempt on this member. That period
-        restarts when the session moves, and with a new leader, which renews all leases anyway.
+        Without access, it may for the lease's TTL from its first attempt on this member, by when
+        the session would otherwise have expired. That period restarts when the session moves, and
+        with a new leader, which renews all leases anyway.
         """
         if self.client.may_read:
             return True
         now, period = self._node.clock(), (record.epoch, self._node.term)
         deadlines = self._host.login_deadlines.setdefault(session_id, {})
-        return now < deadlines.setdefault(period, now + record.timeout_ms / 1000)
-
-    def _deny_resume(self) -> None:
-        """Closes the connection, because any response would restart the client's timeout."""
-        self.client.warn(
-            "resuming a session requires a user with permission for the whole prefix; check the "
-            "client's credentials and roles"
-        )
-        self.close("the client has resumed its session without a valid login")
+        return now < deadlines.setdefault(period, now + self._ttl_s(record.timeout_ms))
 
     def _take_over(self, then: Callable[[], None]) -> None:
         """Opens the session or moves it to this connection."""
@@ -415,8 +413,6 @@ class Session(Pipeline):
                 "or set --zookeeper-require-auth=none"
             )
             self._fail_auth(Code.SESSION_CLOSED_REQUIRE_SASL)
-        elif self._resumes and not self.epoch:
-            self._deny_resume()
         elif kind is Write or kind is Multi:
             if not (client.may_write and self.epoch):
                 self._spawn(self._deny(self._node.users.state))
@@ -686,7 +682,7 @@ class Session(Pipeline):
                 self._complete(lambda: finish(read_outcome(result.body).code))
 
         if not self.epoch:
-            finish()
+            finish(Code.NO_AUTH if self._resumes else 0)
             return
         self._busy = self.closing = True
         payload = close_session_payload(self._tree.prefix, self.id, self.epoch)

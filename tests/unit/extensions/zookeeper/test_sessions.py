@@ -456,15 +456,48 @@ async def test_a_resume_renews_the_session_before_its_login(tmp_path: Path) -> N
             assert (await client.call(zk.get_data("/"))).error == 0
 
 
-@pytest.mark.parametrize("first", [zk.PING, zk.CLOSE, zk.get_data("/")])
+@pytest.mark.parametrize(
+    ("first", "error"), [(zk.PING, 0), (zk.get_data("/"), -102), (zk.create("/a"), -102)]
+)
 @on_loop
-async def test_a_resumed_connection_serves_only_its_login(tmp_path: Path, first: bytes) -> None:
+async def test_requests_may_precede_the_login_of_a_resumed_connection(
+    tmp_path: Path, first: bytes, error: int
+) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        owner = await FakeClient(server).connect(4000)
+        client = await resume_before_login(server, owner.connected)
+        client.pipeline(first)
+        assert not client.closed
+        assert (await client.receive(1))[0].error == error
+        assert not owner.closed
+        client.may_read = client.may_write = True
+        assert (await client.call(zk.add_auth("a:b"))).error == 0
+        assert (await client.call(zk.create("/a"))).error == 0
+        assert owner.closed
+
+
+@on_loop
+async def test_requests_without_a_login_do_not_extend_a_resumed_connection(tmp_path: Path) -> None:
+    async with serving(tmp_path, "a") as (_, (server,)):
+        session = (await FakeClient(server).connect(4000)).connected
+        client = await resume_before_login(server, session)
+        for _ in range(2):
+            await asyncio.sleep(1.2)
+            assert (await client.call(zk.PING)).error == 0
+        await asyncio.sleep(0.3)
+        client.pipeline(zk.PING)
+        assert client.closed and not client.frames
+        assert session.session in server.tree.node.machine.leases
+
+
+@on_loop
+async def test_closing_a_resumed_session_requires_a_login(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         owner = await FakeClient(server).connect(4000)
         client = await resume_before_login(server, owner.connected)
         assert (await client.call(zk.add_auth("a:wrong"))).error == 0
-        client.pipeline(first)
-        assert client.closed and client.warnings and not client.frames
+        assert (await client.call(zk.CLOSE)).error == -102
+        assert client.closed
         assert (await owner.call(zk.create("/a"))).error == 0
 
 
@@ -491,7 +524,7 @@ async def test_resuming_without_a_login_does_not_keep_a_session_forever(tmp_path
         session = (await FakeClient(server).connect(4000)).connected
         began = accepted_at = node.clock()
         while session.session in node.machine.leases:
-            assert node.clock() - began < 10
+            assert node.clock() - began < 11
             if not (await resume_before_login(server, session)).closed:
                 accepted_at = node.clock()
             await asyncio.sleep(0.5)
@@ -505,9 +538,10 @@ async def test_resuming_without_a_login_does_not_keep_a_session_forever(tmp_path
 async def test_a_new_leader_restarts_the_time_for_a_login(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
         session = (await FakeClient(leader).connect(4000)).connected
-        for accepted in (True, True, False):
+        # The lease's TTL is 5 s.
+        for delay_s, accepted in ((0, True), (4.2, True), (1, False)):
+            await asyncio.sleep(delay_s)
             assert (await resume_before_login(leader, session)).closed != accepted
-            await asyncio.sleep(2.1 if accepted else 0)
         await nodes.have_lead(follower.tree.node)
         await nodes.leader_of_all()
         assert not (await resume_before_login(leader, session)).closed
