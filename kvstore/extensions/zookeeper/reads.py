@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from kvstore.extensions.zookeeper import jute, messages
+from kvstore.extensions.zookeeper.pipeline import Client
 from kvstore.extensions.zookeeper.watches import CHILDREN, DATA, KINDS, PERSISTENT, RECURSIVE
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import (
@@ -34,6 +35,7 @@ class Reader(Protocol):
     """The connection that reads."""
 
     id: int
+    client: Client
     identities: list[Identity]
 
     def watch(self, path: str, mode: int) -> None:
@@ -115,6 +117,8 @@ def _multi_read(reader: Reader, tree: TreeView, request: messages.MultiRead) -> 
                 body = _get_data(reader, tree, read._replace(watch=False))
         except ZnodeError as error:
             code = int(error.code)
+        if code == Code.NO_AUTH and (audit := reader.client.audit) is not None:
+            audit(read, code, tree.revision, (), 0)
         results.append(jute.multi_read_result(read, code, body))
         size += len(body)
         if size > MAX_MULTI_READ_BYTES:

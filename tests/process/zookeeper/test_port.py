@@ -201,6 +201,14 @@ def test_audit_log_links_an_ephemeral_node_to_the_end_of_its_session(member: Mem
     assert acl.id.id not in member.audit_log.read_text()
 
 
+def test_denied_part_of_a_read_only_multi_is_audited(member: Member) -> None:
+    with member.connect() as client:
+        assert not client.call(frames.create("/unreadable", acl=((2, "world", "anyone"),))).error
+        client.call(frames.multi_read([frames.get_data("/absent"), frames.get_data("/unreadable")]))
+    until(lambda: member.audited(kind="denied", operation="getData", path="/unreadable"))
+    assert not member.audited(operation="getData", path="/absent")
+
+
 def test_client_without_a_user_can_neither_read_nor_store(secured: Member) -> None:
     with secured.connect() as client:
         requests = [frames.get_data("/"), frames.add_persistent_watch("/"), frames.create("/no")]
