@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from http.client import HTTPConnection
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -160,169 +160,70 @@ def test_a_key_is_checked_for_the_selected_destination(site: Site) -> None:
 
 
 ADMIN = {"exact": "admin.shop.test"}
-SPELLINGS: dict[str, tuple[Any, str, dict[str, int]]] = {
-    # the match, whether its route is open, and the status for each host, path or `x-role` lines
+ONE = {"exact": "1"}
+LONG = "\N{GRINNING FACE}" * 1_023
+SPELLINGS: dict[str, tuple[Any, list[str], list[str]]] = {
+    # the match, the hosts or paths that it accepts only with a key check, and some it rejects
     "host": (
         {"authority": ADMIN},
-        "false",
-        {"admin.shop.test": 401, "ADMIN.shop.test": 401, "admin.shop.test:80": 401}
-        | {"www.shop.test": 200, "WWW.shop.test:80": 200, "xadmin.shop.test": 200},
+        ["ADMIN.shop.test", "admin.shop.test:80"],
+        ["WWW.shop.test:80", "xadmin.shop.test", "admin.shop.test.shop.test"],
     ),
-    "host expression": (
-        {"authority": {"regex": r"^admin[0-9]\.shop\.test$"}},
-        "false",
-        {"admin1.shop.test": 401, "Admin1.shop.test:80": 401, "admin.shop.test:80": 200},
-    ),
-    "open host": (
-        {"authority": ADMIN},
-        "true",
-        {"admin.shop.test": 200, "ADMIN.shop.test:80": 401},
-    ),
-    "negated host": (
-        {"withoutHeaders": {":authority": ADMIN}},
-        "true",
-        {"admin.shop.test": 401, "ADMIN.shop.test": 401, "WWW.shop.test:80": 200},
+    "host header": ({"headers": {":authority": ADMIN}}, ["Admin.shop.test:1"], ["a.shop.test"]),
+    "host prefix": ({"authority": {"prefix": "adm"}}, ["ADMIN.shop.test:80"], ["ad.shop.test"]),
+    "host with a port": (
+        {"authority": {"exact": "a.shop.test:80"}},
+        ["A.shop.test:80"],
+        ["a.shop.test", "a.shop.test:8080"],
     ),
     "query": (
-        {"queryParams": {"admin": {"exact": "1"}}},
-        "false",
-        {"/?admin=1": 401, "/?admin=%31": 401, "/?%61dmin=1": 401, "/?admin=0&admin=1": 401}
-        | {"/?admin=0&admin=10": 200, "/?admin=a%20b&q=%31": 200, "/?xadmin=1": 200},
+        {"queryParams": {"admin": ONE}},
+        ["/?admin=%31", "/?%61dmin=1", "/?q&ad%6Din=%31&admin=0", "/?admin=%31&admin=1"],
+        ["/?admin=10", "/?ADMIN=1", "/?next=/a?%61dmin=1", "/?x%61dmin=1", "/?%61dmin=10"],
     ),
-    "query expression": (
-        {"queryParams": {"admin": {"regex": "^(1|yes)$"}}},
-        "false",
-        {"/?admin=yes": 401, "/?admin=%79es": 401, "/?admin&admin=1": 401, "/?admin=0&q=%31": 200},
+    "repeated parameter": ({"queryParams": {"a": ONE}}, [], ["/?a=0&a=1", "/?a=0&a=1&b%5B%5D=%20"]),
+    "two parameters": (
+        {"queryParams": {"a": ONE, "b": {"prefix": "x y"}, "c": {"regex": "[0-9]"}}},
+        ["/?b=x+yz&a=1&c=1", "/?c=1&%62=x%20y&a=1"],
+        ["/?%61=1&c=1", "/?%61=1&b=x+y&c=x", "/?a=1&b=x%2By&c=1"],
     ),
-    "escapes in an expression": (
-        {"queryParams": {"user": {"regex": r"(?i)admin\b.*|\pL{2}\x40[0-9]+|a%2Fb"}}},
-        "false",
-        {"/?user=%41dmin%40x": 401, "/?user=%C3%A9a%40%31": 401, "/?user=a/b": 401}
-        | {"/?user=bob%40example.com": 200, "/?user=red+shoes": 200, "/?user=ab%40x": 200},
+    "escapes in the match": (
+        {"queryParams": {"a%5B%5D": {"exact": "%C3%A9%26b"}}},
+        ["/?a[]=%c3%a9%26b", "/?a%5b%5d=%C3%A9%26%62"],
+        ["/?a[]=%C3%A9&b"],
     ),
-    "end of a value": (
-        {"queryParams": {"user": {"regex": ".{1,200}admin"}}},
-        "false",
-        {"/?user=a%26%61dmin": 401, "/?user=bob&role=admin": 200},
-    ),
-    "query in :path": (
-        {"headers": {":path": {"regex": ".*[?&]admin=1.*"}}},
-        "false",
-        {"/?admin=1": 401, "/?admin=%31": 401, "/?admin=%32": 200, "/?next=%3Fadmin%3D1": 200},
-    ),
-    "port in an expression": (
-        {"authority": {"regex": r"(a\.shop\.test:8080|b\.shop\.test:(?:80|443))"}},
-        "false",
-        {"a.shop.test": 401, "a.shop.test:1": 401, "b.shop.test": 401, "c.shop.test:8080": 200},
-    ),
-    **{
-        f"open header by {how}": (
-            {"headers": {"x-role": {how: "demo"}}},
-            "true",
-            {"demo": 200, "demo demo": 200, "corp demo": 401, "demo corp": 401, "demo dem": 401},
-        )
-        for how in ("exact", "prefix", "regex")
-    },
-    "negated header": (
-        {"withoutHeaders": {"x-role": {"exact": "demo"}}},
-        "false",
-        {"demo": 200, "corp": 401, "corp demo": 401, "demo demos": 401},
-    ),
-    "present parameter": (
-        {"queryParams": {"admin": {}}},
-        "false",
-        {"/?admin": 401, "/?%61dmin": 401, "/?%61dmin=x": 401, "/?administrator=1": 200},
-    ),
-    "open query": (
-        {"queryParams": {"view": {"exact": "all"}}},
-        "true",
-        {"/?view=all&a=1&a=2&viewer=1": 200, "/?view=all&%76iew=x": 401, "/?view=%61ll": 401},
-    ),
-    "header": (
-        {"headers": {"x-role": {"exact": "admin"}}},
-        "false",
-        {"admin": 401, "user,admin": 401, "user,administrator": 200},
-    ),
+    "present parameter": ({"queryParams": {"a": {}}}, ["/?%61", "/?%61=x"], ["/?%61b=1"]),
+    "empty value": ({"queryParams": {"a": {"exact": ""}}}, ["/?%61", "/?%61="], ["/?%61=1"]),
+    "longest value": ({"queryParams": {"a": {"exact": LONG}}}, [f"/?a={quote(LONG)}"], ["/?a=1"]),
+    "too long a value": ({"queryParams": {"a": {"exact": LONG * 3}}}, [], ["/", "/?a=1"]),
+    "long expression": ({"queryParams": {"q": {"regex": ".{600,}"}}}, [], ["/", "/?q=shoes"]),
 }
 
 
-def send(site: Site, text: str, key: str = "") -> int:
-    """Sends a path, a host, or one `x-role` line for each word."""
-    is_path = text.startswith("/")
-    is_host = not is_path and "." in text
-    with closing(HTTPConnection("127.0.0.1", site.gateway.port, timeout=20)) as connection:
-        connection.putrequest("GET", text if is_path else "/", skip_host=True)
-        connection.putheader("host", text if is_host else "www.shop.test")
-        for each in () if is_path or is_host else text.split():
-            connection.putheader("x-role", each)
-        if key:
-            connection.putheader("x-api-key", key)
-        connection.endheaders()
-        return connection.getresponse().status
-
-
 @pytest.mark.parametrize("case", SPELLINGS)
-def test_another_spelling_does_not_skip_the_key_check(site: Site, case: str) -> None:
-    match, is_open, expected = SPELLINGS[case]
+def test_a_route_with_a_key_matches_equivalent_spellings(site: Site, case: str) -> None:
+    match, equivalent, different = SPELLINGS[case]
 
-    def apply(others_are_open: str) -> None:
-        first = route("first", match, "*.shop.test", "a", open=is_open)
-        others = route("others", {"uri": {"prefix": "/"}}, "*.shop.test", open=others_are_open)
-        site.apply(first, others)
+    def send(texts: list[str], **headers: str) -> list[tuple[int, list[str]]]:
+        requests = [("www.shop.test", it) if it[0] == "/" else (it, "/") for it in texts]
+        return [
+            (site.status({"host": it, **headers}, path), site.called()) for it, path in requests
+        ]
 
-    def with_key() -> list[tuple[int, list[str]]]:
-        site.called()
-        return [(send(site, each, "good"), site.called()) for each in expected]
-
-    apply("true" if is_open == "false" else "false")
-    assert {each: send(site, each) for each in expected} == expected
-    served = with_key()
-    apply(is_open)
-    assert {send(site, each) for each in expected} == {200 if is_open == "true" else 401}
-    assert served == with_key()
-    assert {code for code, _ in served} == {200}
+    others = route("others", {"uri": {"prefix": "/"}}, "*.shop.test")
+    site.apply(route("first", match, "*.shop.test", "a", open="false"), others)
+    assert send(equivalent) == [(401, [])] * len(equivalent)
+    assert send(equivalent, **{"x-api-key": "good"}) == [(200, ["a"])] * len(equivalent)
+    assert send(different) == [(200, ["payment"])] * len(different)
+    site.apply(route("first", match, "*.shop.test", "a"), others)
+    assert send(equivalent) == [(200, ["payment"])] * len(equivalent)
 
 
-def test_only_a_route_that_could_match_makes_a_request_ambiguous(site: Site) -> None:
-    def at(prefix: str, action: Any = None, **query: str) -> Any:
-        params = {name: {"exact": value} for name, value in query.items()}
-        match = {"uri": {"prefix": prefix}, "queryParams": params}
-        return {"match": [match], **(action or {"route": [{"destination": {"host": "a"}}]})}
-
-    hidden = {"directResponse": {"status": 404}}
-    routes = [
-        at("/shop/cart", hidden, debug="1"),
-        at("/shop", tag="sale"),
-        at("/shop/internal", hidden),
-        at("/shop", hidden, tag="secret"),
-        at("/shop"),
-        at("/", hidden),
-    ]
-    spec = {"hosts": ["*.shop.test"], "gateways": ["shop"], "http": routes}
-    site.apply(resource("VirtualService", "shop", spec))
-    expected = {
-        "/shop?tag=sale&tag=new": 200,
-        "/shop?debug=%31": 200,
-        "/shop/internal?tag=sale": 200,
-        "/shop/internal?tag=sale&tag=new": 401,
-        "/shop?tag=sale&tag=secret": 401,
-        "/shop/cart?debug=%31": 401,
-    }
-    assert {each: send(site, each) for each in expected} == expected
-
-
-def test_another_spelling_keeps_the_limits_and_the_key_parameter(site: Site) -> None:
-    def by(name: str, **annotations: str) -> str:
-        return route(name, {"queryParams": {name: {"exact": "1"}}}, **annotations)
-
-    site.apply(
-        by("small", max_body="10"),
-        by("rare", limit="1/hour"),
-        by("keyed", open="false", key_parameter="key"),
-        route("others", {"uri": {"prefix": "/"}}),
-    )
-    assert [site.status(path="/?small=%31", body=b"x" * it) for it in (10, 11)] == [200, 413]
-    assert site.status(path="/?small=%32", body=b"x" * 11) == 200
-    assert [site.status(path=f"/?rare={it}") for it in ("%31", "1", "2")] == [200, 429, 200]
-    assert site.status(path="/?small=%31&keyed=%31") == 401
-    assert site.status(path="/?keyed=%31&key=good") == 200
+def test_another_spelling_keeps_the_limit_and_the_key_parameter(site: Site) -> None:
+    annotations = {"open": "false", "key_parameter": "key", "max_body": "10"}
+    keyed = route("keyed", {"queryParams": {"a": ONE}}, "shop.test", "a", **annotations)
+    site.apply(keyed, route("others", {"uri": {"prefix": "/"}}))
+    for path in ("/?a=1", "/?a=%31", "/?%61=1"):
+        assert site.status(path=path) == 401
+        assert (site.status(path=f"{path}&key=good"), site.called()) == (200, ["a"])
+        assert site.status(path=f"{path}&key=good", body=b"x" * 11) == 413

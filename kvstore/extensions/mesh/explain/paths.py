@@ -9,9 +9,9 @@ from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     RouteEntry,
     ambiguous_for_host,
     ambiguous_for_prefix,
-    in_order,
     rewrite_probes,
 )
+from kvstore.extensions.mesh.envoy.gateway.spellings import with_spellings
 from kvstore.extensions.mesh.explain.rules import Attributes, claim_values
 from kvstore.extensions.mesh.resources.common_types import StringMatch, is_match
 from kvstore.extensions.mesh.resources.routing import HttpMatch
@@ -30,7 +30,8 @@ def is_ambiguous_for_routes(
     path = seen.path or ""
     if any(is_match(each, path) for each in ambiguous_for_host(entries, is_gateway_open)):
         return True
-    entry = next((it for it in in_order(entries) if _selects(it.matches[0], seen)), None)
+    routes = with_spellings(entries, is_gateway_open)
+    entry = next((it for it, more in routes if _selects(it.matches[0], more, seen)), None)
     if entry is None:
         return False
     (match,) = entry.matches
@@ -41,8 +42,9 @@ def is_ambiguous_for_routes(
     return any(is_match(it, path) for it in ambiguous_for_prefix(entry.rewrite, match, patterns))
 
 
-def _selects(match: HttpMatch, seen: Attributes) -> bool:
-    """Whether a request matches a route. The scheme is not known, and always matches."""
+def _selects(match: HttpMatch, more: Sequence[StringMatch], seen: Attributes) -> bool:
+    """Whether a request matches a route, and `more` conditions on `:path`. The scheme is not known,
+    and always matches."""
     headers = seen.headers or {}
     parameters = headers[":path"].partition("?")[2].split("&")
     # Envoy takes the first value, and does not decode it.
@@ -50,6 +52,7 @@ def _selects(match: HttpMatch, seen: Attributes) -> bool:
     case = "(?i)" if match.ignore_uri_case else ""
     conditions: Sequence[tuple[StringMatch | None, Sequence[str | None], bool]] = (
         (match.method, [headers[":method"]], True),
+        *((it, [headers[":path"]], True) for it in more),
         (match.authority, [headers[":authority"]], True),
         *((it, [headers.get(name)], True) for name, it in match.headers.items()),
         *((it, [headers.get(name)], False) for name, it in match.without_headers.items()),

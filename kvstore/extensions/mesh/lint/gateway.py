@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import product
 
 from kvstore.extensions.mesh.credential_references import MODES_WITHOUT_CREDENTIALS
+from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
+from kvstore.extensions.mesh.envoy.gateway.spellings import has_uncovered_spellings
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
 from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
@@ -45,6 +48,8 @@ def check_gateways(policies: Policies, directory: HostDirectory) -> Iterator[Lin
                 yield LintWarning(gateway, f"spec.servers[{at}].hosts[{host_at}]", text)
     yield from _check_ports(policies, running)
     yield from _check_denials(policies, proxies)
+    for is_gateway_open in (False, True):
+        yield from _check_spellings(policies, is_gateway_open)
     for service in _user_written(policies.virtual_services):
         yield from _check_annotations(service)
         yield from _check_served(service, policies)
@@ -183,6 +188,27 @@ def _check_denials(
                 text = "the rule closes all connections to TCP ports of gateways"
                 hint = "where its HTTP conditions are ignored; set operation.ports"
                 yield LintWarning(each, f"spec.rules[{at}]", f"{text} ({min(ports)}), {hint}")
+
+
+def _check_spellings(policies: Policies, is_gateway_open: bool) -> Iterator[LintWarning]:
+    """Warns if a condition that clients can evade decides whether a destination needs a key."""
+    uses = [
+        (service, at, (host.name, target.destination.host), RouteEntry(service, route))
+        for service in policies.virtual_services
+        if set(service.spec.all_gateways()) - {MESH}
+        for at, route in enumerate(service.spec.http)
+        for host, target in product(service.spec.hosts, route.route)
+    ]
+    known = {(hosts, entry.requires_key(is_gateway_open)) for _, _, hosts, entry in uses}
+    for service, at, hosts, entry in uses:
+        is_mixed = (hosts, True) in known and (hosts, False) in known
+        if is_mixed and any(map(has_uncovered_spellings, entry.matches)):
+            text = (
+                f"{hosts[1]} has routes with and without an API key, and a client can evade this "
+                "match by repeating or escaping a header or parameter; separate them by path"
+            )
+            field = "" if service.parts else f"spec.http[{at}].match"
+            yield LintWarning(service.parts[0] if service.parts else service, field, text)
 
 
 def _check_annotations(service: MeshResource[VirtualService]) -> Iterator[LintWarning]:

@@ -448,3 +448,33 @@ def test_lint_does_not_compare_every_policy_with_every_instance(prefix: str) -> 
         return Counted.looks
 
     assert looks(30) <= 6 * looks(5)
+
+
+@pytest.mark.parametrize(
+    ("match", "open_to", "warns"),
+    [
+        ("queryParams: {a: {exact: '1'}}", "payment", True),
+        ("headers: {x-role: {prefix: a}}", "payment", True),
+        ("headers: {':path': {exact: /a}}", "payment", True),
+        ("withoutHeaders: {x-role: {exact: a}}", "payment", True),
+        ("authority: {regex: 'a.*'}", "payment", True),
+        ("queryParams: {a: {exact: '1'}}", "order", False),
+        ("authority: {exact: a.b.c}, headers: {x-role: {}}", "payment", False),
+        ("uri: {prefix: /a}", "payment", False),
+    ],
+)
+def test_a_key_check_that_can_be_evaded(match: str, open_to: str, warns: bool) -> None:
+    text = f"""\
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {{name: a, annotations: {{kvstore/open: public}}}}
+spec:
+  hosts: [a.b.c]
+  gateways: [edge]
+  http:
+  - {{match: [{{{match}}}], {TO}}}
+  - {{name: public, route: [{{destination: {{host: {open_to}}}}}]}}
+"""
+    found = check(read(text, "f", Scope("shop")).resources, SERVICES)
+    fields = [each.field for each in found if "with and without an API key" in each.text]
+    assert fields == (["spec.http[0].match"] if warns else [])

@@ -42,7 +42,6 @@ PATTERN_CACHE_SIZE: Final = 8_192
 _PATTERN_STEPS_MAX: Final = REGEX_STEPS_MAX // 4
 """Program size above which a pattern counts as one that checks every segment. The rest of Envoy's
 limit is for the expression around it."""
-_ANCHORS: Final = ("^", "$", r"\A", r"\z")
 _DENIALS: Final = range(400, 500)
 _NEXT_SEGMENT: Final = r"(?a)^\\?/((?:(?:[\w-]|\\[.-]|\([\w|-]+\))(?![?*{]))*)"
 """Matches a slash at the start of a regular expression, and the words that must follow it."""
@@ -94,6 +93,10 @@ class RouteEntry(NamedTuple):
     def rewrites_path(self) -> bool:
         """Whether the backend gets another path."""
         return bool(self.rewrite.uri or self.rewrite.uri_regex_rewrite)
+
+    def with_match(self, match: HttpMatch) -> RouteEntry:
+        """Returns this route with a single match."""
+        return RouteEntry(self.resource, replace(self.route, match=(match,)))
 
     def requires_key(self, is_gateway_open: bool) -> bool:
         """Returns whether this route requires an API key."""
@@ -277,7 +280,7 @@ def _splits(pattern: StringMatch) -> list[tuple[str, str]]:
     host.
     """
     found = []
-    tokens = [it for it in regex_tokens(pattern.regex) if it != "$"]
+    tokens = [it for it in _regex_tokens(pattern.regex) if it != "$"]
     slashes = (at for at, it in enumerate(tokens) if it in ("/", r"\/") and at > 1)
     for at in (len(tokens) - 1, *slashes):
         before = f"(?i){_halves(tokens, at)[0]}"
@@ -310,7 +313,7 @@ def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
     """Yields the expression as two groups, once for each edge of a group that the substitution puts
     next to a slash or at the end. A final slash separates the whole match from what follows it.
     Edges that can only be next to a slash of the original path are omitted."""
-    tokens = regex_tokens(regex.match)
+    tokens = _regex_tokens(regex.match)
     groups = [at for at, it in enumerate(tokens) if it == "("]
     text = regex.rewrite.replace("\\\\", "/")
     edges = {groups[int(it)] + 1 for it in "".join(re.findall(r"/((?:\\\d)+)", text))[1::2]}
@@ -323,15 +326,7 @@ def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
             yield "({})({})".format(*_halves(tokens, at))
 
 
-def enclosed(before: str, regex: str, after: str) -> StringMatch:
-    """Returns a pattern for a match of `regex` between two other expressions, or for any value if
-    Envoy would reject that."""
-    inner = "".join("(?:)" if it in _ANCHORS else it for it in regex_tokens(regex))
-    found = f"{before}{inner}{after}"
-    return StringMatch(Match.REGEX, found if _is_within(found, REGEX_STEPS_MAX) else r"\C*")
-
-
-def regex_tokens(regex: str) -> list[str]:
+def _regex_tokens(regex: str) -> list[str]:
     """Splits an RE2 expression, enclosed in group 0. Every capturing group opens with `(`."""
     plain = re.sub(r"\\Q(.*?)(?:\\E|$)|\\.", lambda it: re.escape(it[1] or "") or it[0], regex)
     token = (
@@ -390,8 +385,7 @@ def in_order(entries: Iterable[RouteEntry]) -> list[RouteEntry]:
         if catch_alls and catch_alls[-1].resource.key == entry.resource.key:
             continue
         for match in entry.matches:
-            single = RouteEntry(entry.resource, replace(entry.route, match=(match,)))
-            (catch_alls if is_catch_all(match) else found).append(single)
+            (catch_alls if is_catch_all(match) else found).append(entry.with_match(match))
     return found + catch_alls[:1]
 
 

@@ -40,7 +40,7 @@ from kvstore.extensions.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_rate_limits
 from kvstore.extensions.mesh.envoy.gateway.paths import normalize_route, rewrite_checks
-from kvstore.extensions.mesh.envoy.gateway.spellings import Ambiguity, with_ambiguities
+from kvstore.extensions.mesh.envoy.gateway.spellings import with_spellings
 from kvstore.extensions.mesh.envoy.matching import header_match
 from kvstore.extensions.mesh.envoy.messages import Message
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, by_grpc
@@ -100,8 +100,9 @@ class GatewayRoutes:
         found = list(self._path_guards(entries))
         has_catch_all, parameter = False, ""
         patterns = paths_for_host(entries, self._policy_paths, domains)
-        for entry, ambiguities in with_ambiguities(entries, self._is_open):
+        for entry, conditions in with_spellings(entries, self._is_open):
             (match,), (built,) = entry.matches, self._builder.routes(entry.route)
+            built.match.headers.extend(header_match(":path", it) for it in conditions)
             _match_claims(built.match, match)
             self._certificates.add_to_route(entry.resource, built)
             checks = rewrite_checks(rewrite_probes(entry.rewrite, match, patterns))
@@ -109,13 +110,13 @@ class GatewayRoutes:
                 _ambiguous(built.match, header_match(":path", StringMatch(Match.REGEX, paths)))
                 for paths in reversed(ambiguous_for_prefix(entry.rewrite, match, patterns))
             ]
-            found += _taking_keys(guards, entry)
-            for each in ambiguities:
-                copies = self._finished(entry, _narrowed(built, each), checks, each)
-                found += _taking_keys(copies, each.rival, entry)
-            found += _taking_keys(self._finished(entry, built, checks, Ambiguity(entry)), entry)
-            parameter = entry.annotations.key_parameter or parameter
-            has_catch_all = is_catch_all(match)
+            annotations = entry.annotations
+            for each in (*guards, *self._finished(entry, built, checks)):
+                if annotations.key_parameter or annotations.key_header:
+                    take_from_url(each, annotations.key_parameter, annotations.key_header)
+                found.append(each)
+            parameter = annotations.key_parameter or parameter
+            has_catch_all = is_catch_all(match) and not conditions
         if parameter and not has_catch_all:
             # Without a route, the key would stay in the URL and appear in traces.
             found.append(no_route())
@@ -132,31 +133,27 @@ class GatewayRoutes:
         for paths in ambiguous_for_host(entries, self._is_open):
             yield _ambiguous(RouteMatch(safe_regex={"regex": paths}))
 
-    def _finished(
-        self, entry: RouteEntry, built: Route, checks: list[Message], ambiguity: Ambiguity
-    ) -> Iterator[Route]:
-        """Adds the checks of a route, and those of its rival."""
+    def _finished(self, entry: RouteEntry, built: Route, checks: list[Message]) -> Iterator[Route]:
+        """Adds the checks of a route, and yields it after the variants that precede it."""
         annotations = entry.annotations
-        limited = [entry] if ambiguity.requires_key else [entry, ambiguity.rival]
         if message := annotations.maintenance or self._maintenance_message(entry.route):
             yield under_maintenance(built.match, message)
             return
-        requires_key = ambiguity.requires_key or entry.requires_key(self._is_open)
+        requires_key = entry.requires_key(self._is_open)
         if requires_key:
             self._require_key(built, entry.route)
         elif not self._is_open:
             require_no_key(built)
         if built.HasField("route"):
-            owners = {it.checks(self._is_open).rate_limit_owner: it for it in limited}
-            for each in () if requires_key else owners.values():
-                add_rate_limits(built, each.resource, each.annotations)
+            if not requires_key:
+                add_rate_limits(built, entry.resource, annotations)
             if entry.route.retries != DEFAULT_RETRIES:
                 built.request_headers_to_remove.append(RETRY_HEADER)
             if checks:
                 set_last_filters(built, checks)
             yield _for_grpc(built)
-            if sizes := [size for it in limited if (size := it.annotations.body_bytes_max)]:
-                yield from _limits(built, min(sizes), checks)
+            if annotations.body_bytes_max:
+                yield from _limits(built, annotations.body_bytes_max, checks)
         yield built
 
     def _require_key(self, built: Route, route: HttpRoute) -> None:
@@ -187,25 +184,6 @@ class GatewayRoutes:
             resource = virtual_service_of(policies, host, caller).resource
             self._closed[host] = resource.spec.annotations.maintenance if resource else ""
         return self._closed[host]
-
-
-def _narrowed(built: Route, ambiguity: Ambiguity) -> Route:
-    """Returns a copy of a route for its ambiguous requests."""
-    found = Route()
-    found.CopyFrom(built)
-    found.match.headers.extend(ambiguity.headers)
-    _match_claims(found.match, *ambiguity.rival.matches)
-    return found
-
-
-def _taking_keys(routes: Iterable[Route], *entries: RouteEntry) -> Iterator[Route]:
-    """Makes routes accept API keys in the first parameter and header that the entries name."""
-    parameter = next(filter(None, (it.annotations.key_parameter for it in entries)), "")
-    header = next(filter(None, (it.annotations.key_header for it in entries)), "")
-    for each in routes:
-        if parameter or header:
-            take_from_url(each, parameter, header)
-        yield each
 
 
 def _limits(built: Route, max_bytes: int, checks: Iterable[Message]) -> Iterator[Route]:

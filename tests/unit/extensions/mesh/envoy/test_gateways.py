@@ -945,3 +945,10 @@ def test_equivalent_gateways_share_resources() -> None:
     endpoints = ResourceType.ENDPOINTS, "outbound|8080||payment.shop.svc.cluster.local"
     near = replace(sidecar(), region="", zone="")
     assert shared(*endpoints, 1) == translation.sharing(*endpoints, near)
+
+
+def test_a_route_for_escaped_names_is_no_catch_all() -> None:
+    http = "{match: [{queryParams: {a: {exact: '1'}}}], route: [{destination: {host: payment}}]}"
+    spec = f"{TWO.partition('http:')[0]}http: [{http}]"
+    last = routes(ALL, annotated("key-parameter", "key", spec))[-1]
+    assert last["name"] == "no_route" and "key_in_url" in last["typed_per_filter_config"]

@@ -157,3 +157,32 @@ def test_explain_applies_the_setting(mode: str, path: str, reason: str) -> None:
     verdict = decide(enforcer, Request(path=path))
     assert verdict.outcome is (Outcome.DENIED if reason else Outcome.ALLOWED)
     assert verdict.reason.startswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("query", "is_open", "outcome"),
+    [
+        ("a=1", True, Outcome.DENIED),
+        ("a=%31", True, Outcome.ALLOWED),
+        ("a=%31", False, Outcome.DENIED),
+        ("%61=1", False, Outcome.DENIED),
+        ("a=0&a=1", False, Outcome.ALLOWED),
+    ],
+)
+def test_explain_selects_a_route_by_its_spellings(query: str, is_open: bool, outcome) -> None:
+    match = "{uri: {prefix: /static}, queryParams: {a: {exact: '1'}}}"
+    to = "route: [{destination: {host: a}}]"
+    routes = f"[{{match: [{match}], rewrite: {{uri: /public/}}, {to}}}, {{{to}}}]"
+    resource = document("vs", f"hosts: [a]\nhttp: {routes}")
+    entries = [RouteEntry(resource, each) for each in resource.spec.http]
+    enforcer = Enforcer(
+        Attributes(frozenset((80,)), True, ""),
+        [],
+        JwtRules([], []),
+        MeshSettings(),
+        parse_host("gateway", Scope("shop")),
+        is_gateway=True,
+        routes=entries,
+        is_open=is_open,
+    )
+    assert decide(enforcer, Request(path=f"/static../x?{query}")).outcome is outcome
