@@ -32,6 +32,8 @@ class ImportReporter:
         """By type, the names of the items whose copy or absence would change someone's access."""
         self.unfinished: set[str] = set()
         """The types of items whose copy has started and is not complete."""
+        self.last_plan: ImportPlan | None = None
+        """The latest reported result for the instances."""
         self._format = output_format
         self._prefix = "dry run, no changes made: " if dry_run else ""
         self._reported: set[_Line] = set()
@@ -57,6 +59,7 @@ class ImportReporter:
 
     def report(self, plan: ImportPlan, *, totals: bool) -> None:
         """Prints changes to stdout and, if `totals` is set, totals to stderr."""
+        self.last_plan = plan
         recurring = set(_recurring_lines(plan))
         lines = [*_changes(plan), *sorted(recurring - self._reported)]
         self._reported = recurring

@@ -200,6 +200,21 @@ async def test_instances_do_not_wait_for_keys(cluster: Cluster) -> None:
 
 
 @in_real_time("starts processes")
+@pytest.mark.parametrize(
+    ("token", "message"), [("secret", b"1 instances were left out"), ("x", b"has not been read")]
+)
+async def test_an_incomplete_migration_is_reported(cluster: Cluster, token, message) -> None:
+    async with FakeConsul("secret").running() as consul:
+        await consul.register("odd", "odd", Address="no address")
+        source = ("--from=consul", consul.url, f"--source-token={token}")
+        async with following(cluster, *source) as process:
+            assert await (process.stdout if token == "secret" else process.stderr).readline()
+            process.send_signal(signal.SIGINT)
+            _, err = await process.communicate()
+        assert message in err and b"migration complete" not in err
+
+
+@in_real_time("starts processes")
 async def test_consul_is_synced_until_an_application_has_migrated(cluster: Cluster) -> None:
     async with FakeConsul().running() as consul, AsyncClient(cluster.endpoints) as here:
         for number in (1, 2, 3):

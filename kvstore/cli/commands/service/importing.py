@@ -165,6 +165,11 @@ async def _follow(
             f"{remaining} imported instances remain; run this command again to resume, or remove "
             "them with `kvstore service import --clean`"
         )
+        return
+    reporter.check_left_out()
+    if reporter.last_plan is None:
+        print_notes("the source has not been read; run this command again to resume")
+    elif skipped := reporter.last_plan.skipped:
+        print_notes(f"{len(skipped)} instances were left out; do not stop the source yet")
     else:
-        reporter.check_left_out()
         print_notes("migration complete: no imported instances remain")
