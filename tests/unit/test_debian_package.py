@@ -125,6 +125,13 @@ def test_scripts_never_start_a_stopped_member(tmp_path: Path) -> None:
         assert not {"start", "restart"} & host.run("postinst", "configure", previous)
 
 
+@pytest.mark.parametrize(("exists", "flag"), [("true", "--gid=kvstore"), ("false", "--user-group")])
+def test_a_new_user_joins_an_existing_group(tmp_path: Path, exists: str, flag: str) -> None:
+    host = Host(tmp_path)
+    (tmp_path / "bin/getent").write_text(f'#!/bin/sh\n[ "$1" = group ] && {exists}\n')
+    assert host.run("postinst", "configure", "") & {"--gid=kvstore", "--user-group"} == {flag}
+
+
 def test_purge_keeps_the_data_of_a_running_member(tmp_path: Path) -> None:
     assert not {"rm", "userdel"} & Host(tmp_path / "a").run("postrm", "purge", code=1)
     assert {"rm", "userdel"} <= Host(tmp_path / "b", running=False).run("postrm", "purge")
