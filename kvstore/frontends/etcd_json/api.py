@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from functools import partial
@@ -15,6 +16,7 @@ import kvstore.pb.rpc_pb2
 import kvstore.pb.v3election_pb2
 import kvstore.pb.v3lock_pb2  # noqa: F401
 from kvstore.base.audit_notes import note_api, note_error, note_kind
+from kvstore.base.tasks import running
 from kvstore.errors import CANCELED, PERMISSION_DENIED, Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.etcd_json.decoding import read
@@ -26,7 +28,7 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
-from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, take_buffered
+from kvstore.frontends.http.bodies import BodyTooLargeError, body_chunks, parse_body, take_buffered
 from kvstore.frontends.http.fast_path import exchange_of, offer_callback
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
@@ -36,8 +38,6 @@ from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.security.settings import certificate_user
 from kvstore.store.node.callbacks import Done, converted
 
-_NOT_FOUND = EtcdError(Code.NOT_FOUND, "Not Found")
-_NOT_POST = EtcdError(Code.UNIMPLEMENTED, "Method Not Allowed")
 _ACQUIRING_PATHS = ("lock/lock", "election/campaign")
 _COMMON_NAME_ERROR = "CommonName of client sending a request against gateway will be ignored and not used as expected\n"  # noqa: E501
 
@@ -95,14 +95,13 @@ class EtcdJsonApi(HttpApi):
         path = request.match_info["path"]
         route = self._routes.get(path)
         if route is None:
-            raise _NOT_FOUND
+            raise EtcdError(Code.NOT_FOUND, "Not Found")
         if path not in READ_ONLY_PATHS and (denial := self._origin_denial(request)):
             raise EtcdError(Code.PERMISSION_DENIED, f"kvstore: {denial}")
-        upgrade = request.headers.get("Upgrade", "").lower()
-        if request.method == "GET" and upgrade == "websocket":
+        if request.method == "GET" and request.headers.get("Upgrade", "").lower() == "websocket":
             return await self._serve_websocket(request, route)
         if request.method != "POST":
-            raise _NOT_POST
+            raise EtcdError(Code.UNIMPLEMENTED, "Method Not Allowed")
         return await self._call(request, route)
 
     async def _call(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
@@ -146,7 +145,7 @@ class EtcdJsonApi(HttpApi):
                 if method.name == "LeaseKeepAlive" and caller.timeout_s is None:
                     self._offer_keep_alive(request, route, caller.metadata)
             else:
-                requests = self._payloads(route, self._bodies.objects(request, caller, data))
+                requests = self._payloads(route, caller, body_chunks(request), data)
                 await self._calls.session(method, requests, caller, lines.send)
         except EtcdError as error:
             detach(error)
@@ -180,9 +179,12 @@ class EtcdJsonApi(HttpApi):
             offer_callback(request, keep_alive, lambda: not (user and self._auth_enabled()))
 
     async def _serve_websocket(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
-        """Serves a method over a WebSocket, with one message per text frame in both directions."""
+        """Serves a method over a WebSocket, with one response per text message."""
         caller = authorize(caller_of(request), request, self._origins)
-        socket = await accept(request, self._bodies.max_bytes_for(caller))
+        socket = web.WebSocketResponse(
+            protocols=(_PROTOCOL,), max_msg_size=self._bodies.max_bytes_for(caller), compress=False
+        )
+        await socket.prepare(request)
         is_stream = not isinstance(route.method, UnaryMethod)
 
         async def send(message: bytes) -> None:
@@ -200,24 +202,34 @@ class EtcdJsonApi(HttpApi):
         return socket
 
     async def _run(
-        self, route: JsonRoute, caller: CallerInfo, bodies: AsyncIterator[bytes], send: Send
+        self, route: JsonRoute, caller: CallerInfo, messages: AsyncIterator[bytes], send: Send
     ) -> None:
-        """Runs a method of any kind, reading its requests from `bodies`."""
-        method = route.method
-        if isinstance(method, BidiMethod):
-            requests = self._payloads(route, bodies)
-            await self._calls.session(method, requests, caller, send)
-            return
-        payload = await self._payload(route, await anext(bodies, b""))
-        if isinstance(method, StreamMethod):
-            await self._calls.stream(method, payload, caller, send)
+        """Runs a method of any kind until it finishes or the client closes the socket.
+
+        `messages` is read for as long as the call runs, because aiohttp handles Ping and Close
+        frames only during a read.
+        """
+
+        async def call(payload: bytes) -> None:
+            if isinstance(route.method, StreamMethod):
+                await self._calls.stream(route.method, payload, caller, send)
+            else:
+                method = cast("UnaryMethod", route.method)
+                await send(await self._calls.unary(method, payload, caller))
+
+        if isinstance(route.method, BidiMethod):
+            requests = self._payloads(route, caller, messages)
+            await self._calls.session(route.method, requests, caller, send)
         else:
-            await send(await self._calls.unary(cast("UnaryMethod", method), payload, caller))
+            payload = await self._payload(route, await anext(messages))
+            with running(call(payload), _discard(messages)) as tasks:
+                await next(asyncio.as_completed(tasks))
 
     async def _payloads(
-        self, route: JsonRoute, bodies: AsyncIterator[bytes]
+        self, route: JsonRoute, caller: CallerInfo, parts: AsyncIterator[bytes], start: bytes = b""
     ) -> AsyncIterator[bytes]:
-        async for text in bodies:
+        """Yields a bidirectional method's requests from a body or from WebSocket messages."""
+        async for text in self._bodies.objects(parts, caller, start):
             yield await self._payload(route, text)
 
     async def _payload(self, route: JsonRoute, text: bytes) -> bytes:
@@ -436,11 +448,6 @@ def _response(error: EtcdError, text: str) -> web.Response:
 
 _PROTOCOL = "Bearer"
 _TOKEN_COOKIE = "token"
-_ORIGIN_DENIED = EtcdError(
-    Code.PERMISSION_DENIED,
-    "kvstore: WebSocket connections from this origin are not allowed; see --cors",
-)
-_NO_TEXT = EtcdError(Code.INVALID_ARGUMENT, "json: WebSocket messages must be text")
 
 
 def authorize(caller: CallerInfo, request: web.Request, origins: Collection[str]) -> CallerInfo:
@@ -452,7 +459,10 @@ def authorize(caller: CallerInfo, request: web.Request, origins: Collection[str]
     """
     origin = request.headers.get("Origin")
     if origin is not None and origins and "*" not in origins and origin not in origins:
-        raise _ORIGIN_DENIED
+        raise EtcdError(
+            Code.PERMISSION_DENIED,
+            "kvstore: WebSocket connections from this origin are not allowed; see --cors",
+        )
     scheme, _, token = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
     token = request.cookies.get(_TOKEN_COOKIE) or (token.strip() if scheme == _PROTOCOL else "")
     if not token:
@@ -461,18 +471,18 @@ def authorize(caller: CallerInfo, request: web.Request, origins: Collection[str]
     return CallerInfo(metadata, caller.peer, caller.timeout_s)
 
 
-async def accept(request: web.Request, max_bytes: int) -> web.WebSocketResponse:
-    """Completes the WebSocket handshake."""
-    socket = web.WebSocketResponse(protocols=(_PROTOCOL,), max_msg_size=max_bytes, compress=False)
-    await socket.prepare(request)
-    return socket
-
-
 async def text_messages(socket: web.WebSocketResponse) -> AsyncIterator[bytes]:
     """Yields the client's messages. Raises EtcdError when the client closes the socket, because it
     stops reading too."""
     async for message in socket:
         if message.type is not WSMsgType.TEXT:
-            raise _NO_TEXT
+            raise EtcdError(Code.INVALID_ARGUMENT, "json: WebSocket messages must be text")
         yield message.data.encode()
+        del message  # an idle socket must not retain it
     raise CANCELED
+
+
+async def _discard(messages: AsyncIterator[bytes]) -> None:
+    """Reads messages without retaining them, until that raises."""
+    while True:
+        await anext(messages)

@@ -15,7 +15,7 @@ from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.http2.requests import parse_timeout
 from kvstore.frontends.grpc.in_process import CallerInfo
-from kvstore.frontends.http.bodies import BODY_TIMEOUT, body_chunks, read_body
+from kvstore.frontends.http.bodies import BODY_TIMEOUT, read_body
 from kvstore.frontends.http.time_slicing import TimeSlice
 
 _METADATA_PREFIX = "grpc-metadata-"
@@ -61,7 +61,7 @@ class BodyReader:
         return await read_body(request, self._max_bytes, partial(self._authenticate, caller))
 
     async def objects(
-        self, request: web.Request, caller: CallerInfo, start: bytes
+        self, chunks: AsyncIterator[bytes], caller: CallerInfo, start: bytes
     ) -> AsyncIterator[bytes]:
         """Yields the JSON objects of a streamed body as they are received. `start` is the part that
         has been read. Raises EtcdError."""
@@ -70,7 +70,6 @@ class BodyReader:
             yield text
         reservation = BufferReservation()
         time_slice = TimeSlice()
-        chunks = body_chunks(request)
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         try:

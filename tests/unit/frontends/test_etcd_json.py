@@ -480,3 +480,44 @@ def test_origins_listed_in_cors_may_read_streams_and_open_websockets() -> None:
         assert refused.value.status == 403
 
     served(test, origins=(PAGE,))
+
+
+@pytest.mark.parametrize(
+    ("path", "name"),
+    [
+        ("lock/lock", "/v3lockpb.Lock/Lock"),
+        ("election/campaign", "/v3electionpb.Election/Campaign"),
+    ],
+)
+@pytest.mark.parametrize("closes", [True, False])
+def test_websocket_is_read_while_its_call_waits(path: str, name: str, closes: bool) -> None:
+    async def test(api: Service) -> None:
+        for lease in (1, 2):
+            await api.call_raw("lease/grant", {"TTL": 600, "ID": lease})
+        await api.call_raw(path, {"name": b64("a"), "lease": 1})
+        async with api.session.ws_connect(f"{api.url}/v3/{path}", autoping=False) as waiter:
+            await waiter.send_json({"name": b64("a"), "lease": 2})
+            await waiter.send_str("later messages are discarded")
+            await waiter.ping()
+            assert (await waiter.receive()).type is aiohttp.WSMsgType.PONG
+            if closes:
+                await waiter.close()
+                assert waiter.close_code == aiohttp.WSCloseCode.OK
+                await until_async(lambda: api.table.get(name).handled[Code.CANCELLED])
+            await api.call_raw("lease/revoke", {"ID": 1})
+            if not closes:
+                assert "header" in await waiter.receive_json()
+        await asyncio.sleep(5)
+        _, found = await api.call_raw("kv/range", {"key": b64("a/2")})
+        assert ("kvs" in found) is not closes
+
+    served(test)
+
+
+def test_websocket_message_may_contain_several_requests() -> None:
+    async def test(api: Service) -> None:
+        async with api.session.ws_connect(api.url + "/v3/lease/keepalive") as page:
+            await page.send_str('{"ID":1}\n{"ID":2}')
+            assert [(await page.receive_json())["result"]["ID"] for _ in range(2)] == ["1", "2"]
+
+    served(test)
