@@ -335,7 +335,12 @@ class Connection(Output):
         self._last_id = stream_id
         self._opened += 1
         request, timeout_s = self._decoder.read(block)
-        if request.method is None or len(self.streams) >= self._max_streams or self.draining:
+        if (
+            request.method is None
+            or len(self.streams) >= self._max_streams
+            or self.draining
+            or stream_id in self._canceled
+        ):
             self._reject(flags, stream_id, request)
             return
         if self.queued_bytes and self.congested:
@@ -376,7 +381,7 @@ class Connection(Output):
             self.reset(stream_id, ErrorCode.STREAM_CLOSED)
         elif not flags & frames.END_STREAM or fields is None or not trailers_are_valid(fields):
             self.reset(stream_id, ErrorCode.PROTOCOL_ERROR)
-        else:
+        elif stream_id not in self._canceled:
             stream.open = False
             stream.half_closed()
 

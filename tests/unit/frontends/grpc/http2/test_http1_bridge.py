@@ -158,6 +158,16 @@ def test_handler_is_canceled_when_client_resets(server: Running, app: App) -> No
         assert raw.is_alive()
 
 
+def test_request_that_arrives_with_its_reset_is_not_run(server: Running, app: App) -> None:
+    ended = frames.END_HEADERS | frames.END_STREAM
+    with Raw(server.target) as raw:
+        request = raw.headers(1, plain("/echo", "DELETE"), ended)
+        raw.send(request, frames.rst_stream(1, ErrorCode.CANCEL))
+        raw.send(raw.headers(3, plain("/lines", "GET"), ended))
+        assert raw.response(3)[0][":status"] == "200"
+        assert not app.seen
+
+
 def test_truncated_response_resets_the_stream(server: Running) -> None:
     with Raw(server.target) as raw:
         raw.send(raw.headers(1, plain("/torn", "GET"), frames.END_HEADERS | frames.END_STREAM))
