@@ -14,7 +14,7 @@ from kvstore.extensions.ui import representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, respond
 from kvstore.model.checks.interface import BadAddressError, split_address
-from kvstore.model.instances import Instance, Status, ValidationError, decode
+from kvstore.model.instances import ROUTABLE, Instance, Status, ValidationError, decode
 from kvstore.model.interface import DEFAULT_GRACE_S, InstanceName, check_instance_id, instance_key
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.interface import PRINCIPAL, CatalogEntry, permit_key, with_token
@@ -163,7 +163,7 @@ def _check_copy(requested: Instance, body: Mapping[str, Any], entry: CatalogEntr
     """Raises if replacing `entry` with a copy would lose stored data or an edit of the copy, or
     revive an instance that has failed."""
     name = requested.name
-    if body.get("silent") or body.get("stale"):
+    if requested.routable and (body.get("silent") or body.get("stale")):
         _conflict(
             name,
             "it had missed its heartbeats when it was read, and registering counts as one",
@@ -183,8 +183,8 @@ def _check_copy(requested: Instance, body: Mapping[str, Any], entry: CatalogEntr
     is_current = body["revision"] == entry.revision
     # The results of unchanged cluster-run checks take precedence over `reported`.
     is_checked = bool(stored.checks) and stored.checks == requested.checks
-    overwrites_status = requested.reported is not stored.reported and not is_checked
-    if overwrites_status and not (is_current and "reported" in body):
+    revives = requested.routable and stored.reported not in ROUTABLE and not is_checked
+    if revives and not (is_current and "reported" in body):
         _conflict(name, f"it now reports {stored.reported}", "Read it again, and send `reported`.")
     if is_current and (
         body.get("status") not in (None, "", stored.status, requested.reported)

@@ -261,6 +261,18 @@ async def test_instance_that_is_sent_back_loses_no_status(tmp_path: Path) -> Non
 
 
 @on_loop
+async def test_old_copy_may_report_a_failure_but_not_undo_one(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        old = (await register(opened, "p1", reported="STARTING", ttl_s=2))["instance"]
+        for status in ("UP", "DEGRADED", "DOWN", "OUT_OF_SERVICE"):
+            body = await register(opened, "p1", 200, **{**old, "reported": status})
+            assert body["instance"]["status"] == status
+        for status in ("UP", "DEGRADED"):
+            await register(opened, "p1", 409, **{**old, "reported": status})
+        await register(opened, "p1", 200, **{**old, "reported": "DOWN", "silent": True})
+
+
+@on_loop
 async def test_settings_in_a_registration_are_applied_or_rejected(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         rejected: tuple[dict[str, Any], ...] = (
