@@ -181,10 +181,7 @@ class EtcdJsonApi(HttpApi):
     async def _serve_websocket(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
         """Serves a method over a WebSocket, with one response per text message."""
         caller = authorize(caller_of(request), request, self._origins)
-        socket = web.WebSocketResponse(
-            protocols=(_PROTOCOL,), max_msg_size=self._bodies.max_bytes_for(caller), compress=False
-        )
-        await socket.prepare(request)
+        socket = await accept(request, self._bodies.max_bytes_for(caller))
         is_stream = not isinstance(route.method, UnaryMethod)
 
         async def send(message: bytes) -> None:
@@ -211,11 +208,10 @@ class EtcdJsonApi(HttpApi):
         """
 
         async def call(payload: bytes) -> None:
-            if isinstance(route.method, StreamMethod):
-                await self._calls.stream(route.method, payload, caller, send)
+            if isinstance(route.method, UnaryMethod):
+                await send(await self._calls.unary(route.method, payload, caller))
             else:
-                method = cast("UnaryMethod", route.method)
-                await send(await self._calls.unary(method, payload, caller))
+                await self._calls.stream(cast("StreamMethod", route.method), payload, caller, send)
 
         if isinstance(route.method, BidiMethod):
             requests = self._payloads(route, caller, messages)
@@ -392,10 +388,9 @@ OK_HEADERS: Mapping[str, str] = {
 }
 _OK_LINES: Final = "".join(f"\r\n{k}: {v}" for k, v in OK_HEADERS.items() if k not in TYPE_HEADERS)
 
-_CLIENT_CLOSED_REQUEST = 499
 _STATUS: Mapping[Code, int] = {
     Code.OK: HTTPStatus.OK,
-    Code.CANCELLED: _CLIENT_CLOSED_REQUEST,
+    Code.CANCELLED: 499,  # Client Closed Request
     Code.UNKNOWN: HTTPStatus.INTERNAL_SERVER_ERROR,
     Code.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
     Code.DEADLINE_EXCEEDED: HTTPStatus.GATEWAY_TIMEOUT,
@@ -447,7 +442,6 @@ def _response(error: EtcdError, text: str) -> web.Response:
 
 
 _PROTOCOL = "Bearer"
-_TOKEN_COOKIE = "token"
 
 
 def authorize(caller: CallerInfo, request: web.Request, origins: Collection[str]) -> CallerInfo:
@@ -464,11 +458,18 @@ def authorize(caller: CallerInfo, request: web.Request, origins: Collection[str]
             "kvstore: WebSocket connections from this origin are not allowed; see --cors",
         )
     scheme, _, token = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
-    token = request.cookies.get(_TOKEN_COOKIE) or (token.strip() if scheme == _PROTOCOL else "")
+    token = request.cookies.get("token") or (token.strip() if scheme == _PROTOCOL else "")
     if not token:
         return caller
     metadata = {**caller.metadata, "authorization": f"{_PROTOCOL} {token}"}
     return CallerInfo(metadata, caller.peer, caller.timeout_s)
+
+
+async def accept(request: web.Request, max_bytes: int) -> web.WebSocketResponse:
+    """Completes the WebSocket handshake."""
+    socket = web.WebSocketResponse(protocols=(_PROTOCOL,), max_msg_size=max_bytes, compress=False)
+    await socket.prepare(request)
+    return socket
 
 
 async def text_messages(socket: web.WebSocketResponse) -> AsyncIterator[bytes]:

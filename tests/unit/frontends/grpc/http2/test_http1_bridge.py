@@ -24,6 +24,7 @@ class App:
 
     def __init__(self) -> None:
         self.seen: dict[str, Any] = {}
+        self.forwarded = 0
         self.cancelled: Future[bool] = Future()
         self.go = asyncio.Event()
 
@@ -74,7 +75,12 @@ def app() -> App:
 @pytest.fixture
 def server(app: App) -> Iterator[Running]:
     made: list[Any] = []
-    with running(http1=lambda: made[0]()) as server:
+
+    def connect() -> Any:
+        app.forwarded += 1
+        return made[0]()
+
+    with running(http1=connect) as server:
 
         async def start() -> web.AppRunner:
             application = web.Application(client_max_size=WIDE)
@@ -165,7 +171,7 @@ def test_request_that_arrives_with_its_reset_is_not_run(server: Running, app: Ap
         raw.send(request, frames.rst_stream(1, ErrorCode.CANCEL))
         raw.send(raw.headers(3, plain("/lines", "GET"), ended))
         assert raw.response(3)[0][":status"] == "200"
-        assert not app.seen
+        assert (app.forwarded, app.seen) == (1, {})
 
 
 def test_truncated_response_resets_the_stream(server: Running) -> None:
