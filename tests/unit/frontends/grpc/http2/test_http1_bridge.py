@@ -24,6 +24,7 @@ class App:
 
     def __init__(self) -> None:
         self.seen: dict[str, Any] = {}
+        self.forwarded = 0
         self.cancelled: Future[bool] = Future()
         self.go = asyncio.Event()
 
@@ -74,7 +75,12 @@ def app() -> App:
 @pytest.fixture
 def server(app: App) -> Iterator[Running]:
     made: list[Any] = []
-    with running(http1=lambda: made[0]()) as server:
+
+    def connect() -> Any:
+        app.forwarded += 1
+        return made[0]()
+
+    with running(http1=connect) as server:
 
         async def start() -> web.AppRunner:
             application = web.Application(client_max_size=WIDE)
@@ -156,6 +162,16 @@ def test_handler_is_canceled_when_client_resets(server: Running, app: App) -> No
         assert raw.is_alive()
         until(lambda: app.cancelled.done() or raw.send(frames.rst_stream(1, ErrorCode.CANCEL)))
         assert raw.is_alive()
+
+
+def test_request_that_arrives_with_its_reset_is_not_run(server: Running, app: App) -> None:
+    ended = frames.END_HEADERS | frames.END_STREAM
+    with Raw(server.target) as raw:
+        request = raw.headers(1, plain("/echo", "DELETE"), ended)
+        raw.send(request, frames.rst_stream(1, ErrorCode.CANCEL))
+        raw.send(raw.headers(3, plain("/lines", "GET"), ended))
+        assert raw.response(3)[0][":status"] == "200"
+        assert (app.forwarded, app.seen) == (1, {})
 
 
 def test_truncated_response_resets_the_stream(server: Running) -> None:
