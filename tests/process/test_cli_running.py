@@ -154,7 +154,6 @@ def test_lost_lock_is_reported_and_terminates_the_command(where: str) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-@pytest.mark.parametrize(("cause", "code"), [("lost", 1), ("signal", 143)])
 @pytest.mark.parametrize(
     "script",
     [
@@ -163,18 +162,38 @@ def test_lost_lock_is_reported_and_terminates_the_command(where: str) -> None:
     ],
     ids=["child", "orphan"],
 )
-def test_work_of_a_script_stops_with_the_lock(
-    where: str, here: Client, script: str, cause: str, code: int
-) -> None:
+def test_work_of_a_script_stops_with_the_lock(where: str, here: Client, script: str) -> None:
     process = begin(where, "lock", "--ttl=4", "script", "--", "sh", "-c", script)
     assert process.stdout is not None
     assert process.stdout.readline() == "begun\n"
-    if cause == "lost":
-        here.lease_revoke(here.lock("script").contenders()[0].lease_id)
-    else:
-        process.terminate()
+    here.lease_revoke(here.lock("script").contenders()[0].lease_id)
     out, _ = process.communicate(timeout=within_s(15))  # a surviving process keeps the pipe open
-    assert (process.returncode, out) == (code, "")
+    assert (process.returncode, out) == (1, "")
+
+
+def test_descendants_survive_a_command_that_a_signal_kills(
+    where: str, here: Client, tmp_path: Path
+) -> None:
+    job = f"echo begun; until [ -e {tmp_path}/exit ]; do sleep 0.05; done; echo survived"
+    process = begin(where, "lock", "spared", "--", "sh", "-c", f"({job}) & wait")
+    assert process.stdout is not None
+    try:
+        assert process.stdout.readline() == "begun\n"
+        process.terminate()
+        assert process.wait(within_s(15)) == 143
+        assert not here.get_prefix("spared/").kvs
+    finally:
+        (tmp_path / "exit").touch()
+    assert process.communicate(timeout=within_s(15))[0] == "survived\n"
+
+
+def test_lock_reports_the_exit_code_if_its_parent_ignores_sigchld(where: str) -> None:
+    parent = (
+        "import os, signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); "
+        "os.execv(sys.argv[1], sys.argv[1:])"
+    )
+    argv = [sys.executable, "-c", parent, *COMMAND, where, "lock", "a", "--", "sh", "-c", "exit 7"]
+    assert subprocess.call(argv, cwd=ROOT, timeout=within_s(30)) == 7
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")

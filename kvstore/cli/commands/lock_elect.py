@@ -186,6 +186,7 @@ def run_while_held(
     """Runs the command and returns its exit code, or None if it was terminated because the lease
     was lost."""
     sys.stdout.flush()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN discards the exit code
     with _queued_signals() as signals:
         unrelated = _descendants()  # inherited through exec
         if sys.platform == "linux":  # keeps descendants below this process when their parents exit
@@ -202,8 +203,8 @@ def run_while_held(
             while signals:
                 process.send_signal(signals.pop(0))
             time.sleep(_POLL_S)
-        # A shell that a signal kills leaves its children running.
-        if code is None or code < 0 or lease.lost:
+        # Only a lost lease stops descendants, which may be daemons or still be shutting down.
+        if code is None or lease.lost:
             _stop(process, unrelated)
     return code if code is None or code >= 0 else 128 - code
 
@@ -278,12 +279,7 @@ def _queued_signals() -> Iterator[list[int]]:
 def _is_in_foreground() -> bool:
     """Returns whether this process is in the terminal's foreground process group."""
     try:
-        terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
+        with open("/dev/tty", "rb", buffering=0) as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
     except OSError:
         return False
-    try:
-        return os.tcgetpgrp(terminal) == os.getpgrp()
-    except OSError:
-        return False
-    finally:
-        os.close(terminal)
