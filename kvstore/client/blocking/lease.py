@@ -175,6 +175,7 @@ class LeaseRenewer:
             if self._thread is None and not self._closed:
                 self._thread = self._connection.spawn(self._run, "kvstore-keepalive")
             self._schedule.add(lease.id, lease.ttl_s, sent_at)
+            self.renewed(lease.id, lease.ttl_s, sent_at)  # for the lease's other objects
             self._leases.setdefault(lease.id, []).append(lease)
             self._changed.fire()
 

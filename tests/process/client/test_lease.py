@@ -138,6 +138,13 @@ def test_all_objects_of_a_lease_are_renewed_and_lost(client: Client) -> None:
     assert lost.wait(within_s(KEPT_S))
 
 
+def test_keep_alive_extends_the_other_objects_of_a_lease(client: Client) -> None:
+    with client.lease(600) as first:
+        second = client.keep_alive(first.id)  # postpones the next background renewal
+        second.release()
+        assert first._expires == second._expires
+
+
 def test_releasing_one_object_of_a_lease_keeps_the_others(client: Client) -> None:
     first, lost = client.lease(KEPT_S), threading.Event()
     first.on_lost(lost.set)
