@@ -187,6 +187,28 @@ def test_blocked_worker_does_not_delay_deregistration(count, cluster, client, tm
         server.wait()
 
 
+@slow
+@pytest.mark.parametrize(
+    ("option", "number"), [("--threads=2", signal.SIGQUIT), ("--max-requests=1", signal.SIGTERM)]
+)
+def test_blocked_exiting_worker_lets_the_instance_expire(
+    option, number, cluster, client, tmp_path
+) -> None:
+    command = f"gunicorn {option} --timeout=600 --graceful-timeout=600 {APPS}:plain()"
+    with (
+        socket.create_server(("127.0.0.1", 0)) as database,
+        WebServer(command, tmp_path, cluster.endpoints, OPTIONS=SHORT_TTL) as server,
+    ):
+        until(lambda: ports(client) == [server.port], "registration")
+        database.settimeout(within_s(10))
+        with socket.create_connection(("127.0.0.1", server.port), within_s(10)) as request:
+            request.sendall(b"GET /?%d HTTP/1.0\r\n\r\n" % database.getsockname()[1])
+            with database.accept()[0]:
+                server.process.send_signal(number)
+                until(lambda: ports(client) == [], "expiry")
+                assert server.process.poll() is None
+
+
 @pytest.mark.parametrize(
     ("result", "remaining_s"),
     [
