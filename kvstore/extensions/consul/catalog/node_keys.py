@@ -13,12 +13,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from itertools import islice
 from typing import NamedTuple
 from urllib.parse import unquote
 
 from kvstore.errors import NO_SPACE, EtcdError, detach
-from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.catalog.nodes import TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.extensions.consul.storage import Leases, submit
 from kvstore.frontends.grpc.interface import put_op
@@ -69,13 +68,9 @@ class NodeKeys:
         self._leases: dict[tuple[str, str], _Lease] = {}
         self._revisions: dict[bytes, int] = {}
         """The revision of each key that has been parsed."""
-        self._pending: dict[bytes, int] = {}
-        """Keys waiting to be parsed, with the revisions of their changes."""
-        self._arrived = 0
-        """How many keys have joined a backlog since the last batch. The next batch is that much
-        larger, so that the backlog shrinks at any rate of writes."""
-        self._scheduled = False
-        self._ready = asyncio.Event()
+        self.backlog: Backlog[bytes] = Backlog(self._parse)
+        """Keys waiting to be parsed."""
+        self._ready = self.backlog.drained
 
     @property
     def ready(self) -> bool:
@@ -88,9 +83,7 @@ class NodeKeys:
 
     def try_settle(self) -> bool:
         """Parses the pending keys now, unless there are many. Returns whether none is left."""
-        if 0 < len(self._pending) <= limits.INDEXED_PER_ITERATION:
-            self._parse_batch()
-        return not self._pending
+        return self.backlog.try_drain()
 
     async def refresh(self) -> None:
         """Waits until this copy reflects everything that the member has applied."""
@@ -121,34 +114,16 @@ class NodeKeys:
         """Queues changed keys for parsing. None means that any key may have changed."""
         if changes is None:
             keys = self._revisions.keys() | self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.keys()
-            self._pending = dict.fromkeys(keys, self._catalog.revision)
+            self.backlog.reset(keys, self._catalog.revision)
         else:
-            self._arrived += len(changes) if self._pending else 0
-            self._pending.update(changes)
-        self._schedule()
+            self.backlog.add(changes)
 
-    def _schedule(self) -> None:
-        if not self._pending:
-            self._ready.set()
-            return
-        self._ready.clear()
-        if not self._scheduled:
-            self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._parse_batch)
-
-    def _parse_batch(self) -> None:
-        self._scheduled = False
-        size, self._arrived = limits.INDEXED_PER_ITERATION + self._arrived, 0
-        try:
-            for key in list(islice(self._pending, size)):
-                revision = self._pending.pop(key)
-                stored = self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.get(key)
-                if stored is None:
-                    self._delete(key, revision)
-                elif stored.revision != self._revisions.get(key):
-                    self._put(key, stored)
-        finally:  # all requests wait for this, so continue even if a key raises
-            self._schedule()
+    def _parse(self, key: bytes, revision: int) -> None:
+        stored = self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.get(key)
+        if stored is None:
+            self._delete(key, revision)
+        elif stored.revision != self._revisions.get(key):
+            self._put(key, stored)
 
     def _put(self, key: bytes, stored: StoredKey) -> None:
         value, created, revision, _, lease = stored

@@ -16,12 +16,11 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.catalog.change_index import ChangeIndex, Topic
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
@@ -39,7 +38,6 @@ from kvstore.extensions.consul.model.services import (
     service_of,
     tags_of,
 )
-from kvstore.frontends.http.time_slicing import TimeSlice
 from kvstore.model.instances import Instance
 from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName
 from kvstore.registry.interface import Catalog, CatalogEntry, Delta, Subscription
@@ -224,10 +222,8 @@ class ConsulView:
         """Instances with a TTL check or a deregistration timeout, for `checks.expiry`."""
         self.agent_managed: dict[InstanceName, None] = {}
         """Instances from definition files, to which `checks.expiry` applies their node's state."""
-        self._changed: dict[InstanceName, int] = {}
-        """Instances waiting to be indexed, with the revisions of their changes."""
-        self._settled = asyncio.Event()
-        self._scheduled = False
+        self._backlog: Backlog[InstanceName] = Backlog(self._index, is_slow=True)
+        """Instances waiting to be indexed. Decoding one with much metadata is slow."""
         self._subscription: Subscription | None = None
 
     def start(self) -> None:
@@ -242,19 +238,15 @@ class ConsulView:
 
     def try_settle(self) -> bool:
         """Indexes the pending changes now, unless there are many. Returns whether none is left."""
-        if not self.keys.try_settle():
-            return False
-        if self._changed and len(self._changed) <= limits.INDEXED_PER_ITERATION:
-            self._index_batch()
-        return not self._changed
+        return self.keys.backlog.try_drain() and self._backlog.try_drain()
 
     async def settle(self) -> None:
         """Waits until every change applied before this call has been indexed."""
-        if self._settled.is_set() and self.keys.ready and self._catalog.ready:
+        if self._backlog.drained.is_set() and self.keys.ready and self._catalog.ready:
             return
         await self._catalog.wait_ready()
         await self.keys.wait_ready()
-        await self._settled.wait()
+        await self._backlog.drained.wait()
 
     # ---- queries -------------------------------------------------------------------------
 
@@ -327,43 +319,16 @@ class ConsulView:
     def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
         """Queues catalog changes for indexing. None means that anything may have changed."""
         if deltas is None:
-            revision = self._catalog.revision
-            for name in self._instances:
-                self._changed[name] = revision
+            names = list(self._instances)
             for service in self._catalog.services.values():
                 if service.name.namespace == DEFAULT_NAMESPACE:
-                    for entry in service.entries.values():
-                        self._changed[entry.name] = revision
-            self.change_index.advance_all(revision)
+                    names += [entry.name for entry in service.entries.values()]
+            self._backlog.reset(names, self._catalog.revision)
+            self.change_index.advance_all(self._catalog.revision)
         else:
-            for delta in deltas:
-                if delta.name.namespace == DEFAULT_NAMESPACE:
-                    self._changed[delta.name] = delta.revision
-        if self._changed:
-            self._settled.clear()
-            self._schedule()
-        else:
-            self._settled.set()
-
-    def _schedule(self) -> None:
-        if not self._scheduled:
-            self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._index_batch)
-
-    def _index_batch(self) -> None:
-        """Indexes one batch of changed instances and schedules the next."""
-        self._scheduled = False
-        time_slice = TimeSlice()
-        try:
-            for name in list(islice(self._changed, limits.INDEXED_PER_ITERATION)):
-                self._index(name, self._changed.pop(name))
-                if time_slice.expired:  # decoding an instance with much metadata is slow
-                    break
-        finally:  # all requests wait for this, so continue even if an instance raises
-            if self._changed:
-                self._schedule()
-            else:
-                self._settled.set()
+            self._backlog.add(
+                {x.name: x.revision for x in deltas if x.name.namespace == DEFAULT_NAMESPACE}
+            )
 
     def _index(self, name: InstanceName, revision: int) -> None:
         """Updates the indexes for one instance and advances the affected topics."""

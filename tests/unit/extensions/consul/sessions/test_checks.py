@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul.catalog.node_keys import NodeKeys
+from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.model.keys import Session
 from kvstore.extensions.consul.sessions.endpoints import read_session
 from tests.support.event_loops import on_loop
@@ -94,8 +94,12 @@ async def test_sessions_depend_on_changes_through_any_member(tmp_path: Path) -> 
 async def test_node_records_that_lag_behind_services(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    deliver, loop = NodeKeys._parse_batch, asyncio.get_running_loop()
-    monkeypatch.setattr(NodeKeys, "_parse_batch", lambda keys: loop.call_later(0.1, deliver, keys))
+    deliver, loop = Backlog._process_batch, asyncio.get_running_loop()
+
+    def delay_node_keys(backlog: Backlog[Any]) -> None:
+        loop.call_later(0 if backlog._is_slow else 0.1, deliver, backlog)
+
+    monkeypatch.setattr(Backlog, "_process_batch", delay_node_keys)
     async with serving(tmp_path, "a", "b", "c") as client:
         check = {"Node": "n1", "CheckID": "up", "Name": "up", "Status": "passing"}
         web = {"Service": {"Service": "web"}, "Check": {**check, "ServiceID": "web"}}
