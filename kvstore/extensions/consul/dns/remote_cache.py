@@ -40,7 +40,7 @@ from kvstore.base.metrics import by_label
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import as_object
 from kvstore.extensions.consul.dns.prepared_queries import NODE_META
-from kvstore.extensions.consul.federation.remote import RemoteDatacenter
+from kvstore.extensions.consul.federation.remote import RemoteDatacenter, has_leader
 from kvstore.extensions.consul.model.prepared_queries import ttl_s_of
 from kvstore.frontends.dns.interface import ANSWER_INSTANCES_MAX, Run
 from kvstore.model.instances import Instance, Status
@@ -211,11 +211,12 @@ class RemoteCache(Collector):
         try:
             while loop.time() - entry.used_at < limits.REMOTE_IDLE_S:
                 try:
-                    index, instances, query_result = await self._fetch(entry, index)
+                    index, instances, query_result, is_fresh = await self._fetch(
+                        entry, index if entry.is_fresh else 0
+                    )
                 except (OSError, ValueError) as error:
                     if not entry.remote.is_unreachable:
                         self._log_error(entry.remote, str(error))
-                    index = 0
                     if entry.instances is None or (
                         loop.time() - fetched_at > limits.REMOTE_MAX_STALE_S
                     ):
@@ -227,7 +228,7 @@ class RemoteCache(Collector):
                     continue
                 fetched_at = loop.time()
                 self._last_errors.pop(entry.remote.name, None)
-                entry.update(instances, query_result)
+                entry.update(instances, query_result, is_fresh=is_fresh)
                 self._wake(entry)
                 if counted < 0:
                     can_watch = index or entry.query_result is not None
@@ -239,7 +240,7 @@ class RemoteCache(Collector):
                 counted = len(instances)
                 await asyncio.sleep(
                     limits.REMOTE_POLL_DELAY_S
-                    if entry.query_result is None
+                    if entry.query_result is None and is_fresh
                     else limits.REMOTE_UNWATCHED_S
                 )
             else:
@@ -265,9 +266,9 @@ class RemoteCache(Collector):
 
     async def _fetch(
         self, entry: RemoteService, index: int
-    ) -> tuple[int, Sequence[Instance], RemoteQueryResult | None]:
-        """Blocks until the index changes, then returns it with the instances. Prepared queries
-        return immediately with index 0.
+    ) -> tuple[int, Sequence[Instance], RemoteQueryResult | None, bool]:
+        """Blocks until the index changes, then returns it with the instances and whether they are
+        fresh. Prepared queries return immediately with index 0.
 
         Raises OSError, or ValueError for an invalid response.
         """
@@ -275,13 +276,15 @@ class RemoteCache(Collector):
         if entry.query_result is not None:
             path = f"query/{name}/execute?limit={ANSWER_INSTANCES_MAX}&"
             try:
-                _, body = await self._get(entry.remote, path, limits.REMOTE_TIMEOUT_S)
+                response_headers, body = await self._get(
+                    entry.remote, path, limits.REMOTE_TIMEOUT_S
+                )
             except _RemoteStatusError as error:
                 if error.status != HTTPStatus.NOT_FOUND:
                     raise
-                return 0, (), RemoteQueryResult()
+                return 0, (), RemoteQueryResult(), True
             query_result, instances = await self._run_to_end(read_query_result(body, entry.name))
-            return 0, _in_order(instances), query_result
+            return 0, _in_order(instances), query_result, has_leader(response_headers)
         path, timeout_s = f"health/service/{name}?", limits.REMOTE_TIMEOUT_S
         if index:
             path += f"index={index}&wait={limits.REMOTE_BLOCKING_WAIT_S}s&"
@@ -290,7 +293,12 @@ class RemoteCache(Collector):
         instances = await self._run_to_end(read_instances(body, entry.name))
         text = response_headers.get("x-consul-index", "")
         newest = int(text) if text.isascii() and text.isdigit() and len(text) <= 20 else 0
-        return newest if newest >= index else 0, _in_order(instances), None
+        return (
+            newest if newest >= index else 0,
+            _in_order(instances),
+            None,
+            has_leader(response_headers),
+        )
 
     async def _get(
         self, remote: RemoteDatacenter, path: str, timeout_s: float

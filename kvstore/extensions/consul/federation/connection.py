@@ -71,8 +71,10 @@ class Connection(asyncio.Protocol):
     @property
     def is_free(self) -> bool:
         """Whether the connection can take another request."""
-        return self._transport is not None and (
-            self._parser is None or (self._parser.done and self._parser.keeps_alive)
+        return (
+            self._transport is not None
+            and len(self._body) <= BUFFER_BYTES  # or else reading is paused
+            and (self._parser is None or (self._parser.done and self._parser.keeps_alive))
         )
 
     def send(self, request: bytes, *, is_head: bool = False) -> None:

@@ -1,7 +1,8 @@
-"""Client for one remote datacenter's Consul API. Uses the first reachable server.
+"""Client for one remote datacenter's Consul API.
 
-Read-only requests fail over to the next server. A write is sent only once, on a new connection,
-because the server may be about to close an idle one.
+A server has failed if it does not respond, returns a 5xx status or reports that it has no leader.
+It then moves to the end of the list, and a read-only request fails over to the next server. A write
+is sent only once, on a new connection, because the server may be about to close an idle one.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ import os
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
+from http import HTTPStatus
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -33,8 +35,6 @@ from kvstore.security.interface import describe_error
 
 _LOG = logging.getLogger(__name__)
 _SAFE: Final = frozenset(("GET", "HEAD", "OPTIONS"))
-_FAILOVER_STATUSES: Final = frozenset((502, 503, 504))
-"""Statuses from a server, or a proxy in front of it, that is temporarily unavailable."""
 _READY_PATH: Final = "/v1/status/leader"
 """A cheap endpoint that needs no token."""
 _READY_BYTES_MAX: Final = 4096
@@ -73,7 +73,7 @@ class RemoteDatacenter:
         self.succeeded = 0
         self.failed = 0
         self._servers = [_Server(url) for url in urls]
-        """Ordered with the most recently successful server first."""
+        """Ordered with the most recently failed server last."""
         self._tls_contexts = tls_contexts
         self._token_file = token_file
         self._open: set[Connection] = set()
@@ -98,13 +98,8 @@ class RemoteDatacenter:
 
         `target` is the encoded path and query. Raises `DatacenterUnreachableError`.
         """
-        server, connection = await self._send_with_failover(
-            method, target, headers, body, timeout_s
-        )
-        try:
-            yield connection
-        finally:
-            self._release(server, connection)
+        with ExitStack() as stack:
+            yield await self._send_with_failover(stack, method, target, headers, body, timeout_s)
 
     async def measure(self) -> None:
         """Measures the round-trip time of a request."""
@@ -154,8 +149,16 @@ class RemoteDatacenter:
     # ---- requests ------------------------------------------------------------------------
 
     async def _send_with_failover(
-        self, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_s: float
-    ) -> tuple[_Server, Connection]:
+        self,
+        stack: ExitStack,
+        method: str,
+        target: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        timeout_s: float,
+    ) -> Connection:
+        """If all servers fail, returns the response with the lowest status, such as stale data.
+        `stack` releases the connections."""
         if self._closed:
             raise DatacenterUnreachableError("this member is shutting down")
         if len(self._open) >= REQUESTS_MAX:
@@ -163,31 +166,34 @@ class RemoteDatacenter:
                 f"too many in-flight requests to {self.name} (limit {REQUESTS_MAX})"
             )
         errors = []
-        servers = list(self._servers)
-        for server in servers:
+        responses: dict[int, Connection] = {}
+        for server in list(self._servers):
             request = encode_request(method, target, {"Host": server.name, **headers}, body)
+            connection = None
             try:
                 connection = await self._acquire(server, fresh=method not in _SAFE)
-            except OSError as error:
-                errors.append(f"{server.url}: {describe_os_error(error)}")
-                continue
-            try:
                 connection = await self._send(server, connection, request, method, timeout_s)
             except OSError as error:
+                self._demote(server)
                 errors.append(f"{server.url}: {describe_os_error(error)}")
-                if method not in _SAFE:
+                if connection is not None and method not in _SAFE:
                     self.failed += 1
                     raise DatacenterUnreachableError(
                         f"{errors[-1]}; the request may or may not have been executed"
                     ) from None
                 continue
-            status = (await connection.head()).status
-            if status in _FAILOVER_STATUSES and method in _SAFE and server is not servers[-1]:
-                errors.append(f"{server.url}: {status}")
-                self._drop(connection)
-                continue
-            self._succeeded(server)
-            return server, connection
+            stack.callback(self._release, server, connection)
+            status, fields = await connection.head()
+            is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            if not is_error and has_leader(fields):
+                return self._answered(connection)
+            self._demote(server)
+            responses.setdefault(status, connection)
+            # A blocking query has used up its wait time, and its client sends the next one anyway.
+            if method not in _SAFE or (timeout_s > RESPONSE_TIMEOUT_S and not is_error):
+                break
+        if responses:
+            return self._answered(responses[min(responses)])
         self.failed += 1
         reason = "; ".join(errors)
         if not self.is_unreachable and not self._closed:
@@ -196,12 +202,15 @@ class RemoteDatacenter:
             _LOG.warning("datacenter %s is unreachable: %s", self.name, reason)
         raise DatacenterUnreachableError(reason)
 
-    def _succeeded(self, server: _Server) -> None:
+    def _demote(self, server: _Server) -> None:
+        self._servers.sort(key=lambda each: each is server)
+
+    def _answered(self, connection: Connection) -> Connection:
         self.succeeded += 1
-        self._servers.sort(key=lambda each: each is not server)
         if self.is_unreachable:
             self.is_unreachable = False
             _LOG.info("datacenter %s is reachable again", self.name)
+        return connection
 
     async def _send(
         self,
@@ -253,6 +262,11 @@ class RemoteDatacenter:
     def _drop(self, connection: Connection) -> None:
         self._open.discard(connection)
         connection.close()
+
+
+def has_leader(headers: Mapping[str, str]) -> bool:
+    """Returns False if a response says that its server has no leader."""
+    return headers.get("x-consul-knownleader") != "false"
 
 
 def _now() -> float:

@@ -416,3 +416,15 @@ async def test_over_udp_and_tcp() -> None:
         await server.stop()
         cache.stop()
         await datacenters.close()
+
+
+@on_loop
+async def test_answers_without_a_leader_are_stale_until_there_is_one() -> None:
+    async with datacenter_setup() as (desk, dc2, _):
+        dc2.put("payment", row := dc2.instance("a"))
+        headers = {"X-Consul-Knownleader": "false", "X-Consul-Index": str(dc2.index)}
+        dc2.pages["/v1/health/service/payment"] = web.json_response([row], headers=headers)
+        assert (await desk.resolve(THERE)).endswith(" 1 IN A 10.2.0.1")
+        dc2.pages.clear()
+        await asyncio.sleep(limits.REMOTE_UNWATCHED_S)
+        await until_async(lambda: desk.text(THERE).endswith(" 5 IN A 10.2.0.1"))

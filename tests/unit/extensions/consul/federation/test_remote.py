@@ -21,7 +21,7 @@ from kvstore.extensions.consul.federation.datacenters import (
     DatacentersSettings,
 )
 from kvstore.extensions.consul.federation.remote import DatacenterUnreachableError, RemoteDatacenter
-from kvstore.extensions.consul.limits import IDLE_S, PROBE_INTERVAL_S
+from kvstore.extensions.consul.limits import BUFFER_BYTES, IDLE_S, PROBE_INTERVAL_S
 from tests.support.certificates import CertificateAuthority
 from tests.support.consul.fake import fake_consul
 from tests.support.consul.fake import unreachable_url as closed_port_url
@@ -100,10 +100,41 @@ async def test_fails_over_to_next_server(
         async with fake_consul() as other, remote_datacenter(other.url, there.url) as remote:
             other.error_response = 503, "no leader"
             assert (await get(remote))[2] == b"hello"
-            other.error_response = 500, "bad request"
+            other.error_response = there.error_response = 500, "bad request"
             remote._servers.reverse()
             assert (await get(remote))[0] == 500
         assert not caplog.records, "one reachable server is enough"
+
+
+@pytest.mark.parametrize("status", [200, 500])
+@on_loop
+async def test_server_without_a_leader_is_the_last_resort(
+    unreachable_url: str, status: int
+) -> None:
+    async with fake_consul() as isolated, fake_consul() as there:
+        headers = {"X-Consul-Knownleader": "false"} if status == 200 else {}
+        isolated.pages["/v1/x"] = web.Response(status=status, text="stale", headers=headers)
+        there.pages["/v1/x"] = web.Response(text="current")
+        for method, first in (("GET", b"current"), ("PUT", b"stale")):
+            isolated.requests.clear()
+            async with remote_datacenter(isolated.url, there.url) as remote:
+                bodies = [(await get(remote, method=method))[2] for _ in range(2)]
+                assert (bodies, len(isolated.requests)) == ([first, b"current"], 1)
+        async with remote_datacenter(isolated.url, unreachable_url) as remote:
+            assert (await get(remote))[::2] == (status, b"stale")
+        async with remote_datacenter(isolated.url, there.url) as remote:
+            async with remote.request("GET", "/v1/x", {}, timeout_s=300) as blocking:
+                assert await blocking.body(100) == (b"stale" if status == 200 else b"current")
+            assert (await get(remote))[2] == b"current"
+
+
+@on_loop
+async def test_unread_response_does_not_block_the_next_request() -> None:
+    async with fake_consul() as there, remote_datacenter(there.url) as remote:
+        there.pages["/v1/x"] = web.Response(body=bytes(BUFFER_BYTES + 1))
+        async with remote.request("GET", "/v1/x", {}) as connection:
+            await until_async(lambda: len(connection._body) > BUFFER_BYTES)
+        assert (await get(remote))[0] == 200
 
 
 @on_loop
@@ -150,6 +181,8 @@ async def test_reads_are_retried_but_writes_are_not() -> None:
         with pytest.raises(DatacenterUnreachableError, match="may or may not have been executed"):
             await get(remote, method="PUT")
         assert (len(requests), there.requests) == (1, [])
+        assert remote._servers[0].url == there.url
+        remote._servers.reverse()
         assert (await get(remote))[2] == b"hello"
         assert len(requests) == 2
     server.close()
