@@ -100,7 +100,7 @@ class ConsulAnswerBuilder(AnswerBuilder):
             answer.basis = NamedNodesDependency(answer.basis)
         node = intern(node_of(instance).lower())  # many cached answers name the same node
         answer.basis.names.append(node)
-        return node_address(self._node(node), kind) or node_address_of(instance)
+        return self._node_address(node, kind) or node_address_of(instance)
 
     def priority(self, instance: Instance, node: str) -> int:
         if node:
@@ -154,7 +154,7 @@ class ConsulAnswerBuilder(AnswerBuilder):
             if node_of(each).lower() == parsed.detail
         )
         fields = self._node(parsed.detail)
-        if stored := node_address(fields, kind):
+        if (fields or addresses) and (stored := self._node_address(parsed.detail, kind)):
             addresses = {stored: None}
         ttl_s = self.settings.ttl_s
         found = [each for text in addresses if (each := packed_address(text)) is not None]
@@ -172,6 +172,12 @@ class ConsulAnswerBuilder(AnswerBuilder):
         """Returns the record of a node, given its lowercase name."""
         key, value = self.services.records(NODES_PREFIX).get(name, (b"", b"{}"))
         return json_object(value) if self.services.may_read_key(key) else {}
+
+    def _node_address(self, name: str, kind: int) -> str:
+        """Returns a node's current address, or "" if it has no record. The DNS user must be able to
+        read the node or one of its instances, whose copy of the address can be outdated."""
+        _, value = self.services.records(NODES_PREFIX).get(name, (b"", b"{}"))
+        return node_address(json_object(value), kind)
 
     def _node_name(self, node: str) -> bytes | None:
         """Returns a node's DNS name, or None if it has none or is named after its address."""

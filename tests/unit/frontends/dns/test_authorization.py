@@ -103,3 +103,14 @@ def test_cache_survives_while_permissions_are_unchanged(desk: ResponderHarness) 
     assert desk.responder.cached == 0
     desk.work()
     assert codes(desk, PAYMENT) == ["NXDOMAIN"]
+
+
+def test_node_of_a_readable_service_has_its_current_address() -> None:
+    desk = ResponderHarness(FakeCatalog(instance(extra={"consul": {"node": "n1"}})), user="dns")
+    record = b'{"address":"10.0.7.7","meta":{"rack":"a"}}'
+    desk.catalog.nodes = {name: (name.encode(), record) for name in ("n1", "n2")}
+    desk.responder.update_permissions(users("finder"))
+    assert desk.text("n1.node.consul") == "NOERROR\nn1.node.consul. 5 IN A 10.0.7.7"
+    assert codes(desk, "n2.node.consul") == ["NXDOMAIN"]
+    desk.responder.update_permissions(users())
+    assert codes(desk, "n1.node.consul") == ["NXDOMAIN"]
