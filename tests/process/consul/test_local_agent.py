@@ -335,6 +335,15 @@ def test_files_that_become_invalid_do_not_prevent_the_takeover(site):
     assert "using the earlier ones" in agent.log()
 
 
+def test_takeover_from_another_local_agent(site):
+    site.write("a", service={"name": "web"})
+    first, second = site.start(), site.start("--wait-for-port", wait=False)
+    until(lambda: "ready to take over" in second.log(), "the agent waits", 30)
+    first.send(signal.SIGTERM)
+    until(lambda: "registered node" in second.log(), "the agent takes over", 30)
+    assert list(site.local.get("agent/services")) == ["web"]
+
+
 def test_removals_use_the_clients_token(site):
     site.secure()
     member = site.member

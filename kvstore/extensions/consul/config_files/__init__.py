@@ -89,7 +89,7 @@ class _DefinitionFiles(AgentAddon):
         click.option(
             "--wait-for-port",
             is_flag=True,
-            help="Wait until Consul's agent has released the ports, and then take over.",
+            help="Wait until another agent has released the ports, and then take over.",
         ),
     )
     agent_wide_options = ("listen_consul", *_LISTENER_OPTIONS)

@@ -238,14 +238,18 @@ class LocalAgent:
         ]
 
     def wait_for_ports(self) -> None:
-        """Blocks while another process has the ports. `open` reports any other error."""
+        """Blocks while another process has the ports or the state. `open` reports other errors."""
         while True:
             try:
-                return check_free([*self._listen, *self._listen_dns], "listen-consul")
+                check_free([*self._listen, *self._listen_dns], "listen-consul")
+                break
             except ServerStopError as error:
                 if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:
-                    return None
+                    return
             time.sleep(_PORT_POLL_S)
+        # An agent that stops releases its ports before it saves its state.
+        with suppress(OSError), self._path.with_suffix(".lock").open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
 
     async def open(self, prober: ProbeRunner) -> None:
         options, stack = self._options, self._stack
