@@ -194,7 +194,7 @@ class Authenticator:
         if self.auth.enabled and (stale := self._staleness.error) is not None:
             raise stale
         token = self.auth.acl.get(alias_of(secret) if secret else ANONYMOUS_ALIAS)
-        if token is not None and not 0 < token.expires_ms <= self._node.wall_ms():
+        if token is not None and self.auth.acl.is_usable(token, self._node.wall_ms()):
             return Principal(AuthMethod.ACL, token.key, token.created)
         if secret in (None, ANONYMOUS_SECRET):
             return certified

@@ -41,6 +41,7 @@ from kvstore.store.statemachine import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.acl import (
     ACL_CONFLICT,
     ANONYMOUS_ALIAS,
+    SUSPENDED,
     Access,
     AclRecord,
     Rule,
@@ -53,6 +54,8 @@ _Change: TypeAlias = tuple[str, int, AclRecord | None]
 
 HIDDEN: Final = "<hidden>"
 """Replaces a secret in responses. Clients send it back when they update a token."""
+DISABLED: Final = "disabled "
+"""An imported policy or role whose `Imported` field has this prefix suspends its tokens."""
 ID_FIELDS: Final = {"token": "AccessorID", "role": "ID", "policy": "ID"}
 LINK_FIELDS: Final = {"policy": "Policies", "role": "Roles"}
 RESERVED: Final = "00000000-0000-0000-0000-0000000000"
@@ -175,6 +178,8 @@ class AclStore:
         if is_new and kind == "token":
             fields["SecretID"] = _new_uuid("SecretID", fields)
         rules, warning = await self._rules_of(kind, fields)
+        if importing and str(fields.get("Imported")).startswith(DISABLED):
+            rules = [*rules, SUSPENDED]
         for attempt in range(limits.ACL_WRITE_ATTEMPTS):
             # Concurrent writes pick the same expired tokens, and would conflict in every attempt.
             expired = [] if attempt else await self._expired()

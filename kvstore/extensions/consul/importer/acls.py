@@ -3,7 +3,7 @@
 A copy's `Imported` field has the version of its original and the source's URL. Only copies are
 changed or removed. A token is copied with all its policies or not at all, because a missing policy
 may be the one that denies something. Tokens that were created here are never removed, so an
-outdated copy of a policy or role denies them whatever it covers.
+outdated copy of a policy or role suspends them until it is current again.
 
 Copying takes several milliseconds per record. While following, it proceeds in slices, each of which
 starts with the source's latest revocations.
@@ -27,8 +27,15 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.consul.acl.access import ANONYMOUS_ID
-from kvstore.extensions.consul.acl.rules import NAMED, parse_rules
-from kvstore.extensions.consul.acl.store import HIDDEN, ID_FIELDS, LINK_FIELDS, RESERVED, Fields
+from kvstore.extensions.consul.acl.rules import parse_rules
+from kvstore.extensions.consul.acl.store import (
+    DISABLED,
+    HIDDEN,
+    ID_FIELDS,
+    LINK_FIELDS,
+    RESERVED,
+    Fields,
+)
 from kvstore.extensions.consul.http.body_fields import ACL_RECORDS, read
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.pb import consul_pb2 as pb
@@ -190,29 +197,13 @@ class AclImporter:
                 if kind == "token" and is_copy:
                     await self._remove(kind, id_, before)
                 elif is_copy:
-                    await self._disable(kind, id_, local)
-                    # `_remove_missing` must keep the policies of a disabled role.
-                    for each in before.get("Policies", ()):
-                        source["policy"].setdefault(each["ID"], {})
+                    self._warn(
+                        f"all tokens with {_name(kind, id_, before)} are rejected until it is "
+                        "copied or unlinked"
+                    )
+                    before["Imported"] = DISABLED + self._http.base_url
+                    await self._write(kind, id_, before)
         return not self._visited[kind, id_]
-
-    async def _disable(self, kind: str, id_: str, local: _Records) -> None:
-        """Turns all rules of an outdated policy or role into denials. Deleting a rule could widen
-        access, because a less specific one would apply. A role gets policies of its own."""
-        record, mark = local[kind][id_], {"Imported": f"disabled {self._http.base_url}"}
-        self._warn(f"the earlier copy of {_name(kind, id_, record)} denies whatever it covers")
-        if record["Imported"] == mark["Imported"]:
-            return
-        for link in record.get("Policies", ()):
-            policy, new_id = (
-                local["policy"][link["ID"]],
-                str(uuid5(NAMESPACE_OID, id_ + link["ID"])),
-            )
-            link["ID"], names = new_id, {"ID": new_id, "Name": f"disabled-{new_id}"}
-            await self._write("policy", new_id, policy | _denials(policy) | names | mark)
-        no_identities = {"ServiceIdentities": None, "NodeIdentities": None}
-        record |= (_denials(record) if kind == "policy" else no_identities) | mark
-        await self._write(kind, id_, record)
 
     async def _compare_settings(self, datacenter: str) -> None:
         # Consul lists its own datacenter first.
@@ -307,7 +298,8 @@ class AclImporter:
             if other_id != id_ and other["Name"].lower() == name.lower():
                 if not self._is_own(other):
                     raise ValueError(f"another {kind} here has this name; rename one of them")
-                other |= {"Name": other_id, "Imported": f"outdated {self._http.base_url}"}
+                state = DISABLED if other["Imported"].startswith(DISABLED) else "outdated "
+                other |= {"Name": other_id, "Imported": state + self._http.base_url}
                 await self._write(kind, other_id, other)
 
     async def _remove_missing(self, kind: str, source: _Records, local: _Records) -> None:
@@ -350,18 +342,6 @@ class AclImporter:
 
 def _name(kind: str, id_: str, record: Fields) -> str:
     return f"{kind} {record.get('Name') or id_}"
-
-
-def _denials(policy: Fields) -> Fields:
-    """Returns the `Rules` of a policy, with every access replaced by a denial."""
-    rules: dict[str, Any] = {}
-    for resource, name, is_prefix, _ in parse_rules(policy["Rules"]).rules:
-        if resource in NAMED:
-            setting = f"{resource}_prefix" if is_prefix else resource
-            rules.setdefault(setting, {})[name.decode()] = {"policy": "deny"}
-        else:
-            rules[resource] = "deny"
-    return {"Rules": json.dumps(rules, ensure_ascii=False, separators=(",", ":"))}
 
 
 def _grants(token: Fields) -> bool:

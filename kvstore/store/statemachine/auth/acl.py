@@ -53,6 +53,10 @@ class Rule(NamedTuple):
     access: int
 
 
+SUSPENDED: Final = Rule("suspended", b"", False, _DENY)
+"""Members reject a token that has this rule, like an expired one. Applying an entry ignores it."""
+
+
 class RuleSet:
     """The merged rules of a token. Whatever no rule allows is denied."""
 
@@ -174,6 +178,11 @@ class AclTable(NamedTuple):
         linked = [record for key in token.links if (record := self.get(key))]
         nested = [record for each in linked for key in each.links if (record := self.get(key))]
         return _merged(frozenset(each.rules for each in (token, *linked, *nested)))
+
+    def is_usable(self, token: AclRecord, now_ms: int) -> bool:
+        """Returns whether a token has neither expired nor been suspended."""
+        _, access = self.rules_of(token).match(SUSPENDED.resource, SUSPENDED.name)
+        return access != _DENY and not 0 < token.expires_ms <= now_ms
 
     def replaced(
         self, removed: Iterable[AclRecord], added: Iterable[AclRecord], revision: int

@@ -153,7 +153,7 @@ async def test_policy_with_ignored_restrictions_needs_acceptance(tmp_path):
 @pytest.mark.integration
 @pytest.mark.parametrize("field", ["Policies", "Roles"])
 @on_loop
-async def test_an_outdated_copy_grants_nothing_and_still_restricts(tmp_path, field):
+async def test_an_outdated_copy_suspends_its_tokens(tmp_path, field):
     text = rules("key k write", "key own/k read") + '\noperator = "read"'
     policy = {"ID": str(uuid4()), "Name": "p", "Rules": text}
     role = {"ID": str(uuid4()), "Name": "r", "Policies": [policy]}
@@ -177,8 +177,14 @@ async def test_an_outdated_copy_grants_nothing_and_still_restricts(tmp_path, fie
         linked["Name"] = "taken"
         for _ in range(2):
             await copy(root, [policy], [], roles=[role])
-            assert await writable() == ["own/other"]
-            assert not (await root.get(f"acl/role/{role['ID']}")).get("ServiceIdentities")
+            assert await writable() == []
+        # Another record takes the name that the outdated copy still has.
+        other = {"ID": str(uuid4()), "Name": "p" if linked is policy else "r", "Rules": ""}
+        policies, roles = (
+            ([policy, other], [role]) if linked is policy else ([policy], [role, other])
+        )
+        await copy(root, policies, [], roles=roles)
+        assert await writable() == []
         linked["Name"] = "free"
         await copy(root, [policy], [], roles=[role])
         assert await writable() == ["k", "own/other"]
