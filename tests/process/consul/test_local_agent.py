@@ -1,5 +1,6 @@
 """`kvstore agent run --listen-consul`, as applications see it and compared with Consul."""
 
+import fcntl
 import json
 import os
 import signal
@@ -335,12 +336,15 @@ def test_files_that_become_invalid_do_not_prevent_the_takeover(site):
     assert "using the earlier ones" in agent.log()
 
 
-def test_takeover_from_another_local_agent(site):
+def test_takeover_waits_until_another_local_agent_has_saved_its_state(site):
     site.write("a", service={"name": "web"})
-    first, second = site.start(), site.start("--wait-for-port", wait=False)
-    until(lambda: "ready to take over" in second.log(), "the agent waits", 30)
-    first.send(signal.SIGTERM)
-    until(lambda: "registered node" in second.log(), "the agent takes over", 30)
+    (site.directory / "state").mkdir()
+    with (site.directory / "state" / "kvstore-agent.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        agent = site.start("--wait-for-port", wait=False)
+        until(lambda: "ready to take over" in agent.log(), "the agent waits", 30)
+        time.sleep(2)  # an agent that does not wait exits meanwhile
+    site.local.wait()
     assert list(site.local.get("agent/services")) == ["web"]
 
 
