@@ -1,5 +1,6 @@
 """`kvstore agent run --listen-consul`, as applications see it and compared with Consul."""
 
+import fcntl
 import json
 import os
 import signal
@@ -333,6 +334,18 @@ def test_files_that_become_invalid_do_not_prevent_the_takeover(site):
     site.local.wait()
     assert list(site.local.get("agent/services")) == ["web"]
     assert "using the earlier ones" in agent.log()
+
+
+def test_takeover_waits_until_another_local_agent_has_saved_its_state(site):
+    site.write("a", service={"name": "web"})
+    (site.directory / "state").mkdir()
+    with (site.directory / "state" / "kvstore-agent.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        agent = site.start("--wait-for-port", wait=False)
+        until(lambda: "ready to take over" in agent.log(), "the agent waits", 30)
+        time.sleep(2)  # an agent that does not wait exits meanwhile
+    site.local.wait()
+    assert list(site.local.get("agent/services")) == ["web"]
 
 
 def test_removals_use_the_clients_token(site):
