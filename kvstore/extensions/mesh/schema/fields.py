@@ -278,18 +278,14 @@ class PresentFields:
     def __init__(self, node: SourceNode, nodes: Mapping[str, SourceNode], reader: Reader) -> None:
         self._node = node
         self._nodes = nodes
-        self.reader = reader
+        self._reader = reader
 
     def __contains__(self, name: str) -> bool:
         return name in self._nodes
 
     def warn(self, name: str, text: str) -> None:
         """Warns about a field, or about the message if the field is not set."""
-        self.reader.warn(self._nodes.get(name, self._node), text)
-
-    def reject(self, name: str, text: str) -> None:
-        """Records an error and continues. To stop at an error, raise `FieldError` instead."""
-        self.reader.reject(self._nodes.get(name, self._node), text)
+        self._reader.warn(self._nodes.get(name, self._node), text)
 
 
 def _no_check(_value: Any, _present: PresentFields) -> None:
@@ -361,15 +357,9 @@ class Message:
                     has_errors = True
         if has_errors or self._is_incomplete(node, nodes, reader):
             raise InvalidFieldsError
-        return self._build(values, PresentFields(node, nodes, reader)), stored
-
-    def _build(self, values: dict[str, Any], present: PresentFields) -> Any:
-        before = sum(not each.is_warning for each in present.reader.problems)
-        value = self.build(*[present.reader.scope][: self.is_scoped], **values)
-        self.check(value, present)
-        if sum(not each.is_warning for each in present.reader.problems) > before:
-            raise InvalidFieldsError
-        return value
+        value = self.build(*[reader.scope][: self.is_scoped], **values)
+        self.check(value, PresentFields(node, nodes, reader))
+        return value, stored
 
     def _hint(self, written: str, reader: Reader) -> str:
         """Returns a suggestion to append to an unknown-field error."""
