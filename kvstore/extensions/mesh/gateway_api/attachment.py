@@ -115,7 +115,6 @@ class _Translator:
         self._resources = resources
         self._grants = Grants(resources)
         self._listeners = ListenerIndex(resources, self._grants)
-        self._routes = of_kind(resources, Route)
         self._services = {each.name: each for each in of_kind(resources, KubernetesService)}
         self._conditions: list[ResourceCondition] = []
         self._at: dict[tuple[ResourceName, Kind], list[_AtListener]] = defaultdict(list)
@@ -128,7 +127,7 @@ class _Translator:
 
     def translated(self) -> Translated:
         """Runs the translation."""
-        for route in self._routes:
+        for route in of_kind(self._resources, Route):
             for at, parent in enumerate(route.spec.parents):
                 field = f"spec.parentRefs[{at}]"
                 if parent.host:
@@ -141,15 +140,11 @@ class _Translator:
         attached = group_by_key(
             (name, each.resource) for (name, _), routes in self._at.items() for each in routes
         )
+        served = [each for each in self._listeners.all if each.is_served]
         return Translated(
             inside,
-            tuple(
-                generated
-                for each in self._listeners.all
-                if each.is_served
-                for generated in self._served(each)
-            ),
-            tuple(self._listeners.gateways()),
+            tuple(generated for each in served for generated in self._served(each)),
+            tuple(each.as_gateway() for each in served),
             encryption,
             (*self._listeners.conditions, *self._conditions, *invalid, *conditions),
             tuple(self._listeners.all),
@@ -201,7 +196,12 @@ class _Translator:
             text = f"{parent.to} does not exist or has no listener{which}"
             self._record_accepted(route, parent, field, "NoMatchingParent", text)
             return
-        allowed = [each for each in candidates if self._allows(each, route)]
+        allowed = [
+            each
+            for each in candidates
+            if route.kind in each.listener.kinds
+            and self._listeners.admits(each.listener.namespaces, route, each.owner)
+        ]
         if not allowed:
             text = (
                 f"allowedRoutes does not allow {route.kind} from namespace {route.name.namespace}"
@@ -232,12 +232,6 @@ class _Translator:
                 attached_routes.append(_AtListener(route, hosts))
         self._record_accepted(route, parent, field, "Accepted")
         self._record_resolved_refs(BackendValidator(route, self._grants), parent)
-
-    def _allows(self, bound: BoundListener, route: AnyResource) -> bool:
-        listener = bound.listener
-        return route.kind in listener.kinds and self._listeners.admits(
-            listener.namespaces, route, bound.owner
-        )
 
     def _conflicting_route(
         self, bound: BoundListener, route: MeshResource[Route], hosts: tuple[str, ...]
@@ -408,10 +402,9 @@ def _covering_names(host: str) -> Iterator[str]:
         yield "*"
 
 
-def _merged_annotations(annotations: Iterable[GatewayAnnotations]) -> GatewayAnnotations:
+def _merged_annotations(found: Sequence[GatewayAnnotations]) -> GatewayAnnotations:
     """Combines the annotations of several routes: the first API key override, all open routes, and
     maintenance only if all have it. Each route also keeps its own annotations."""
-    found = list(annotations)
     return GatewayAnnotations(
         next((each.is_open for each in found if each.is_open is not None), None),
         tuple(name for each in found for name in each.open_routes),
@@ -426,7 +419,7 @@ def _generated_resource(
     parts = by_age({each.key: each for each in resources}.values())
     first = parts[0]
     annotations = _merged_annotations(
-        each.spec.annotations for each in parts if isinstance(each.spec, Route)
+        [each.spec.annotations for each in parts if isinstance(each.spec, Route)]
     )
     return MeshResource(
         first.kind,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.parsing.strict_yaml import SourceNode
@@ -287,11 +287,9 @@ def _check_cors(cors: CorsPolicy, _present: PresentFields) -> None:
         raise FieldError("exposeHeaders", text)
 
 
-def _header_or_all(node: SourceNode, _reader: Reader) -> str:
-    return node.text() if node.text() == "*" else header_name(node.text())
-
-
-_HEADERS: Final = ListOf(Scalar("header", _header_or_all))
+_HEADERS: Final = ListOf(
+    Scalar("header", lambda node, _: "*" if node.text() == "*" else header_name(node.text()))
+)
 _CORS: Final = Message(
     "HTTPCORSFilter",
     "",
@@ -370,9 +368,8 @@ def _filter_message(title: str, others: str, *types: str) -> Message:
     return Message(title, "Each type at most once, except `RequestMirror`.", _filter, tuple(rows))
 
 
-def combine_filters(found: Iterable[tuple[str, Any]]) -> Filters:
+def combine_filters(found: Sequence[tuple[str, Any]]) -> Filters:
     """Combines the filters of a rule or backend. Raises `ValueError`."""
-    found = tuple(found)
     kinds = [kind for kind, _ in found if kind not in ("RequestMirror", "ExtensionRef")]
     if duplicate := next((kind for kind in kinds if kinds.count(kind) > 1), ""):
         raise ValueError(f"duplicate filter type {duplicate}; merge the two filters")

@@ -322,13 +322,6 @@ _VALIDATION: Final = Message(
 )
 
 
-def _frontend(
-    default: ClientValidation = NO_VALIDATION,
-    per_port: tuple[tuple[int, ClientValidation], ...] = (),
-) -> tuple[ClientValidation, dict[int, ClientValidation]]:
-    return default, dict(per_port)
-
-
 _PORT_TLS: Final = Message(
     "TLSPortConfig",
     "",
@@ -341,7 +334,7 @@ _PORT_TLS: Final = Message(
 _FRONTEND_TLS: Final = Message(
     "FrontendTLSConfig",
     "",
-    _frontend,
+    lambda default=NO_VALIDATION, per_port=(): (default, dict(per_port)),
     (
         Field("default", _VALIDATION, "for all ports", required=True),
         Field("perPort", ListOf(_PORT_TLS), "per-port settings"),

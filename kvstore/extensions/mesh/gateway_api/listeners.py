@@ -122,10 +122,6 @@ class ListenerIndex:
         namespace = child.name.namespace
         return allowed.includes(namespace, owner.name.namespace, self._labels.get(namespace))
 
-    def gateways(self) -> Iterator[MeshResource[Gateway]]:
-        """Returns all served listeners as Istio Gateways."""
-        return (each.as_gateway() for each in self.all if each.is_served)
-
     def siblings(self, bound: BoundListener) -> Iterator[Listener]:
         """Yields the Gateway's other HTTP listeners on the same port."""
         expected = (Protocol.HTTP, bound.listener.port)

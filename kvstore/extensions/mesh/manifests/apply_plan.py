@@ -124,9 +124,7 @@ def warnings(
     sources = {each.resource.key: each.source for each in applied}
     created = {each.key: each.created for each in active if each.key in sources}
     resources = [each for each in active if each.key not in sources]
-    for parsed in applied:
-        resource = parsed.resource
-        resources.append(replace(resource, created=created.get(resource.key, 0)))
+    resources += (replace(it.resource, created=created.get(it.resource.key, 0)) for it in applied)
     order = {source: at for at, source in enumerate(dict.fromkeys(sources.values()))}
     found = [
         Problem(source, each.line, each.field, each.text, True, str(each.resource))

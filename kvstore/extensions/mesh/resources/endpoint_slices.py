@@ -38,10 +38,6 @@ _ADDRESSES_MAX: Final = 100
 _FQDN: Final = "FQDN"
 
 
-def _port_name(node: SourceNode, _reader: Reader) -> str:
-    return node.text() and check_label(node.text(), "port")
-
-
 class SlicePort(NamedTuple):
     """A port on which all endpoints of a slice listen."""
 
@@ -50,7 +46,10 @@ class SlicePort(NamedTuple):
     name: Annotated[
         str,
         Field(
-            "name", Scalar("name", _port_name), "name of the Service's port, if any", before="port"
+            "name",
+            Scalar("name", lambda node, _: node.text() and check_label(node.text(), "port")),
+            "name of the Service's port, if any",
+            before="port",
         ),
     ] = ""
     transport: Annotated[

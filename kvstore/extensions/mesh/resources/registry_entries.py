@@ -58,9 +58,15 @@ PROTOCOLS: Final[Mapping[str, Protocol]] = {
 # ---- ports --------------------------------------------------------------------------------------
 
 
-def _entry_port(
-    number: int, name: str, protocol: Protocol | None = None, target: int = 0
+def _service_port(
+    number: int,
+    name: str = "",
+    transport: str = "TCP",
+    protocol: Protocol | None = None,
+    target: int | str = 0,
 ) -> ServicePort:
+    if transport != "TCP":
+        protocol = Protocol.UDP
     return ServicePort(number, name, protocol or protocol_of(name), target, protocol is not None)
 
 
@@ -72,7 +78,7 @@ def _check_port(port: ServicePort, present: PresentFields) -> None:
 _PORT: Final = Message(
     "ServicePort",
     "",
-    _entry_port,
+    _service_port,
     (
         Field("number", PORT, "port that callers use", required=True),
         Field("name", label("port"), "its prefix is the default `protocol`", required=True),
@@ -389,18 +395,6 @@ def _target(node: SourceNode, _reader: Reader) -> int | str:
             raise node.error(f"invalid port number {found}")
         return found
     return check_label(node.text(), "port")
-
-
-def _service_port(
-    number: int,
-    name: str = "",
-    transport: str = "TCP",
-    protocol: Protocol | None = None,
-    target: int | str = 0,
-) -> ServicePort:
-    if transport != "TCP":
-        protocol = Protocol.UDP
-    return ServicePort(number, name, protocol or protocol_of(name), target, protocol is not None)
 
 
 def _app_protocol(node: SourceNode, _reader: Reader) -> Protocol:

@@ -210,15 +210,15 @@ _CLAIM: Final = re.compile(r"@request\.auth\.claims(?:\.(.+)|((?:\[[^\[\]]+\])+)
 def _split_claims(
     matchers: Mapping[str, StringMatch],
 ) -> tuple[dict[str, StringMatch], dict[tuple[str, ...], StringMatch]]:
-    headers = {name: match for name, match in matchers.items() if not name.startswith("@")}
-    claims = {}
+    headers, claims = {}, {}
     for name, match in matchers.items():
-        if name.startswith("@"):
-            found = _CLAIM.fullmatch(name)
-            if found is None:
-                raise FieldError("headers", f"{name:.60}: expected @request.auth.claims[name]")
+        if not name.startswith("@"):
+            headers[name] = match
+        elif found := _CLAIM.fullmatch(name):
             path = found[1].split(".") if found[1] else found[2][1:-1].split("][")
             claims[tuple(path)] = match
+        else:
+            raise FieldError("headers", f"{name:.60}: expected @request.auth.claims[name]")
     return headers, claims
 
 
@@ -709,10 +709,6 @@ _METHODS: Final = {
 }
 
 
-def _origin(node: SourceNode, _reader: Reader) -> StringMatch:
-    return StringMatch(Match.EXACT, node.text())
-
-
 @dataclass(frozen=True, slots=True)
 class CorsPolicy:
     """A CORS policy. Headers for unset fields are not sent."""
@@ -722,7 +718,7 @@ class CorsPolicy:
         Field("allowOrigins", ListOf(TEXT_MATCH), "origins: `exact: https://shop.example.com`"),
         Field(
             "allowOrigin",
-            ListOf(Scalar("string", _origin)),
+            ListOf(Scalar("string", lambda node, _: StringMatch(Match.EXACT, node.text()))),
             "the same",
             replaced_by="allowOrigins: [{exact: …}]",
         ),
@@ -859,7 +855,7 @@ def _check_http_route(route: HttpRoute, present: PresentFields) -> None:
             "are not retried",
         )
     if route.rewrite and route.rewrite.uri:
-        _check_slashes(route, present)
+        _check_slashes(route.match, route.rewrite.uri, present)
 
 
 def _all_prefixes(matches: tuple[HttpMatch, ...]) -> bool:
@@ -868,12 +864,10 @@ def _all_prefixes(matches: tuple[HttpMatch, ...]) -> bool:
     )
 
 
-def _check_slashes(route: HttpRoute, present: PresentFields) -> None:
+def _check_slashes(matches: tuple[HttpMatch, ...], after: str, present: PresentFields) -> None:
     """Warns about mismatched trailing slashes: rewriting `/api` to `/` turns `/api/x` into
     `//x`."""
-    assert route.rewrite is not None
-    after = route.rewrite.uri
-    for match in route.match:
+    for match in matches:
         before = match.uri.text if match.uri and match.uri.how is Match.PREFIX else ""
         if not before or before == "/" or before.endswith("/") == after.endswith("/"):
             continue
@@ -1010,7 +1004,7 @@ def _check_virtual_service(service: VirtualService, present: PresentFields) -> N
         for other in names[:at] + names[at + 1 :]:
             if covers(other, name):
                 raise FieldError("hosts", f"{other} overlaps {name}; remove one of them")
-    _check_claims(service, present)
+    _check_claims(service)
     _check_order(service, present)
     for route in service.tls:
         for sni in (sni for match in route.match for sni in match.sni_hosts):
@@ -1029,7 +1023,7 @@ def _check_delegate(service: VirtualService, present: PresentFields) -> None:
         raise FieldError("http", "a delegate VirtualService cannot delegate again")
 
 
-def _check_claims(service: VirtualService, _present: PresentFields) -> None:
+def _check_claims(service: VirtualService) -> None:
     """Rejects JWT claim matches outside gateways. Only gateways verify tokens before routing."""
     for at, route in enumerate(service.http):
         for match in route.match:

@@ -680,14 +680,10 @@ _PORT_PARTS: Final = fields_of(TrafficPolicy, without="retryBudget")
 _NAMES: Final = tuple(each.name for each in _PORT_PARTS)
 
 
-def _port_policy(port: int, **parts: Any) -> tuple[int, TrafficPolicy]:
-    return port, TrafficPolicy(**parts)
-
-
 _PORT_POLICY: Final = Message(
     "PortTrafficPolicy",
     "Each replaces the whole policy on its port.",
-    _port_policy,
+    lambda port, **parts: (port, TrafficPolicy(**parts)),
     (
         Field(
             "port",
