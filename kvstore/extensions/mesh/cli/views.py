@@ -141,9 +141,8 @@ def _count(number: int, what: str) -> str:
 # ---- resources ----------------------------------------------------------------------------------
 
 
-def resource_table(resources: Iterable[Any]) -> TableView:
+def resource_table(resources: Sequence[Any]) -> TableView:
     """Returns a table of resources, with a status column if any has a status."""
-    resources = list(resources)
     has_status = any(each.status for each in resources)
     return TableView(
         ("kind", "namespace", "name", "target", "revision", *(("status",) if has_status else ())),

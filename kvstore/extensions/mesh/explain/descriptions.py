@@ -66,17 +66,15 @@ def format_labels(labels: Labels) -> str:
 def describe_subject(resource: AnyResource) -> str:
     """Describes the hosts or workloads to which a resource applies."""
     spec = resource.spec
-    if isinstance(spec, VirtualService):
-        return _listed(map(str, spec.hosts)) or "delegate routes"
-    if isinstance(spec, ServiceEntry):
-        return _listed(map(str, spec.hosts))
+    if isinstance(spec, VirtualService | ServiceEntry):
+        return ", ".join(map(str, spec.hosts)) or "delegate routes"
     if isinstance(spec, Endpoint):
         return spec.address
     if isinstance(spec, EndpointSlice):
         ready = sum(each.is_ready for each in spec.endpoints)
         return f"{spec.service or 'no Service'}: {ready} of {len(spec.endpoints)} endpoints ready"
     if isinstance(spec, Gateway):
-        return _listed(dict.fromkeys(str(host.name) for it in spec.servers for host in it.hosts))
+        return ", ".join(dict.fromkeys(str(host.name) for it in spec.servers for host in it.hosts))
     if isinstance(spec, DestinationRule | KubernetesService):
         return str(spec.host)
     if isinstance(spec, AnySpec):
@@ -215,11 +213,11 @@ def describe_rule(rule: AuthorizationRule) -> str:
 def _source(found: Source) -> str:
     accounts = [f"{each.service}.{each.namespace}" for each in found.service_accounts]
     parts = [
-        _listed((*map(_principal, found.principals), *accounts)),
-        _listed(_pattern(each) for each in found.request_principals),
-        _listed(f"namespace {_pattern(each)}" for each in found.namespaces),
-        _listed(f"domain {_pattern(each)}" for each in found.trust_domains),
-        _listed((*found.ip_blocks, *found.remote_ip_blocks)),
+        ", ".join((*map(_principal, found.principals), *accounts)),
+        ", ".join(_pattern(each) for each in found.request_principals),
+        ", ".join(f"namespace {_pattern(each)}" for each in found.namespaces),
+        ", ".join(f"domain {_pattern(each)}" for each in found.trust_domains),
+        ", ".join((*found.ip_blocks, *found.remote_ip_blocks)),
         _except(f"{each.service}.{each.namespace}" for each in found.not_service_accounts),
         _except(map(_principal, found.not_principals)),
         _except(_pattern(each) for each in found.not_request_principals),
@@ -245,10 +243,10 @@ def _pattern(found: StringMatch) -> str:
 
 def _operation(found: Operation) -> str:
     parts = [
-        _listed(map(_pattern, found.methods)),
-        _listed(map(_pattern, found.hosts)),
-        _listed(map(_pattern, found.paths)),
-        _listed(f"port {each}" for each in found.ports),
+        ", ".join(map(_pattern, found.methods)),
+        ", ".join(map(_pattern, found.hosts)),
+        ", ".join(map(_pattern, found.paths)),
+        ", ".join(f"port {each}" for each in found.ports),
         _except(map(_pattern, found.not_methods)),
         _except(map(_pattern, found.not_hosts)),
         _except(map(_pattern, found.not_paths)),
@@ -259,15 +257,11 @@ def _operation(found: Operation) -> str:
 
 def _condition(found: Condition) -> str:
     key = found.key + "".join(f"[{name}]" for name in found.names)
-    included = [f"is {_listed(map(_pattern, found.values))}"] if found.values else []
-    excluded = [f"is not {_listed(map(_pattern, found.not_values))}"] if found.not_values else []
+    included = [f"is {', '.join(map(_pattern, found.values))}"] if found.values else []
+    excluded = [f"is not {', '.join(map(_pattern, found.not_values))}"] if found.not_values else []
     return f"{key} {' and '.join(included + excluded)}"
 
 
-def _listed(words: Iterable[str]) -> str:
-    return ", ".join(words)
-
-
 def _except(words: Iterable[str]) -> str:
-    listed = _listed(words)
+    listed = ", ".join(words)
     return f"except {listed}" if listed else ""

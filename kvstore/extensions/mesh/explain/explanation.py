@@ -110,7 +110,9 @@ def explain(
     host = push.host(name, namespace)
     if host.is_pattern:
         raise ValidationError(f"{called!r:.100} is not a single host")
-    caller_service = _service(push, caller, namespace) if caller else None
+    caller_service = push.host(caller, namespace).service if caller else None
+    if caller and caller_service is None:
+        raise ValidationError(f"caller {caller!r:.100} is not a service name")
     context = TranslationContext(push, _client(push, caller_service, namespace))
     backend = _backend(context, host, port)
     routing = virtual_service_of(push.policies, host, context.caller)
@@ -164,13 +166,6 @@ def _egress(context: TranslationContext, host: Host) -> Iterator[ExplainFinding]
         yield ExplainFinding("outside", False, text)
 
 
-def _service(push: PushContext, text: str, namespace: str) -> ServiceName:
-    service = push.host(text, namespace).service
-    if service is None:
-        raise ValidationError(f"caller {text!r:.100} is not a service name")
-    return service
-
-
 def _client(push: PushContext, caller_service: ServiceName | None, namespace: str) -> XdsClient:
     """Returns an xDS client that represents the caller. It has the labels common to all instances
     of the service, and an identity if all of them have one. An unnamed caller has an identity."""
@@ -178,11 +173,8 @@ def _client(push: PushContext, caller_service: ServiceName | None, namespace: st
         return XdsClient(namespace, identity="any")
     service = push.services.get(caller_service)
     instances = [] if service is None else list(service.instances())
-    common = (
-        set(labels_of(instances[0]).items()) if instances else {("app", caller_service.service)}
-    )
-    for each in instances:
-        common &= set(labels_of(each).items())
+    label_sets = [set(labels_of(each).items()) for each in instances]
+    common = set.intersection(*label_sets) if instances else {("app", caller_service.service)}
     identity = "its own" if all(map(is_in_mesh, instances)) else ""
     return XdsClient(
         caller_service.namespace,

@@ -23,7 +23,6 @@ from kvstore.extensions.mesh.policy.workloads import labels_of
 from kvstore.extensions.mesh.resources.common_types import matches_labels
 from kvstore.extensions.mesh.resources.registry_entries import Resolution
 from kvstore.extensions.mesh.resources.routing import (
-    Destination,
     HttpRoute,
     Target,
     weighted_targets,
@@ -72,9 +71,7 @@ def summarize_routes(
     """Returns all routes in the order in which a proxy evaluates them."""
     others = routes.tcp_targets(backend.host)
     if backend.port.protocol.is_http:
-        http = routes.http or (
-            HttpRoute(route=(Target(Destination(backend.host)),), retries=context.retries),
-        )
+        http = routes.http_or_default(backend.host, context.retries)
         summaries = [_http_summary(context, backend, each) for each in http]
         detection = detection_of(context, backend) if routes.tcp or routes.http else None
         if detection and not outbound_obstacle(context, backend, detection):

@@ -100,8 +100,7 @@ class GrantClient:
                     self._authorizer.on_unknown_client(account)
                     continue
                 self._authorizer.on_grant(account, grant, requested_at)
-                if account.allowance.calls:
-                    self._track(account)
+                self._track(account)
 
     async def _send(self, request: list[Any]) -> tuple[float, Any]:
         """Sends a grant request. Returns the time at which it was sent and the response."""
@@ -183,6 +182,9 @@ class GrantClient:
     # ---- returning unused allowance ------------------------------------------------------------
 
     def _track(self, account: Account) -> None:
+        """Includes an account in the next sweep if it holds allowance."""
+        if not account.allowance.calls:
+            return
         self._with_allowance[account.name] = account
         if self._sweep_timer is None:
             loop = asyncio.get_running_loop()
@@ -191,15 +193,12 @@ class GrantClient:
     def _sweep(self) -> None:
         self._sweep_timer = None
         now = self._node.clock()
-        returned = []
-        for account in list(self._with_allowance.values()):
-            returned += _returned(account, now)
-            if not account.allowance.calls:
-                del self._with_allowance[account.name]
+        accounts, self._with_allowance = self._with_allowance, {}
+        returned = [each for it in accounts.values() for each in _returned(it, now)]
         if returned:
             self._tasks.spawn(self._return_allowance(returned))
-        if self._with_allowance:
-            self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+        for account in accounts.values():
+            self._track(account)
 
     async def _return_allowance(self, returned: Sequence[Any]) -> None:
         """Returns allowance to the leader. Never retried, because a duplicate would make the leader

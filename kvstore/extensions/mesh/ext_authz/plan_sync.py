@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from kvstore.base.async_interface import cancel_and_wait
@@ -54,10 +54,9 @@ class PlanIndexSync:
             for key in self._update(self._index, relevant):
                 self._on_change(key)
 
-    def _update(self, index: PlanIndex, changed: Iterable[bytes]) -> list[bytes]:
+    def _update(self, index: PlanIndex, keys: Collection[bytes]) -> list[bytes]:
         """Updates these keys in the index. Returns them together with previously invalid keys,
         which are retried."""
-        keys = list(changed)
         for key in keys:
             self._put(index, key)
         # A client may have been invalid because it shared an API key, and that conflict may now be
@@ -65,7 +64,7 @@ class PlanIndexSync:
         retried = list(index.problems)
         for key in retried:
             self._put(index, key)
-        return keys + retried
+        return [*keys, *retried]
 
     def _put(self, index: PlanIndex, key: bytes) -> None:
         stored = self._catalog.table(GATEWAY_PREFIX).by_key.get(key)

@@ -15,6 +15,7 @@ from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.quotas.names import usage_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
 from kvstore.extensions.mesh.quotas.usage import add, day_of
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import (
@@ -44,11 +45,6 @@ class _PendingUsage(NamedTuple):
     account: Account
     passed: int
     denied: int
-
-
-class _StoredUsage(NamedTuple):
-    revision: int
-    value: bytes
 
 
 class UsageRecorder:
@@ -84,22 +80,19 @@ class UsageRecorder:
     async def _try_write(self) -> EtcdError | None:
         """Returns the error, which asyncio would log as unhandled if the caller was canceled."""
         try:
-            await self._write_all()
+            async with self._lock:
+                pending = [
+                    usage
+                    for account in self._authorizer.accounts.values()
+                    if (usage := _pending_usage(account))
+                ]
+                now_ms = self._node.wall_ms()
+                for start in range(0, len(pending), USAGE_SLICE):
+                    await self._write(pending[start : start + USAGE_SLICE], now_ms)
+                self._drop_deleted_clients()
         except EtcdError as error:
             return error
         return None
-
-    async def _write_all(self) -> None:
-        async with self._lock:
-            pending = [
-                usage
-                for account in self._authorizer.accounts.values()
-                if (usage := _pending_usage(account))
-            ]
-            now_ms = self._node.wall_ms()
-            for start in range(0, len(pending), USAGE_SLICE):
-                await self._write(pending[start : start + USAGE_SLICE], now_ms)
-            self._drop_deleted_clients()
 
     async def _write(self, pending: Sequence[_PendingUsage], now_ms: int) -> None:
         day, hour = day_of(now_ms), now_ms % DAY_MS // HOUR_MS
@@ -109,7 +102,7 @@ class UsageRecorder:
             items = [
                 BatchItem(
                     key,
-                    before.revision,
+                    before.mod_revision,
                     BatchAction.PUT_KEEP,
                     add(before.value, hour, each.passed, each.denied),
                 )
@@ -160,13 +153,11 @@ def _mark_persisted(pending: Sequence[_PendingUsage]) -> None:
         each.account.persisted_denied += each.denied
 
 
-def _read(keys: Sequence[bytes], view: StateView) -> Job[list[_StoredUsage]]:
+def _read(keys: Sequence[bytes], view: StateView) -> Job[list[KeyValue]]:
     stored = []
     for key in keys:
         result = yield from view.range(RangeRequest(key=key))
         kvs = RangeResponse.FromString(result.body).kvs
-        stored.append(
-            _StoredUsage(kvs[0].mod_revision, kvs[0].value) if kvs else _StoredUsage(ABSENT, b"")
-        )
+        stored.append(kvs[0] if kvs else KeyValue(mod_revision=ABSENT))
         yield
     return stored

@@ -45,8 +45,7 @@ class HostDirectory:
     def lookup(self, host: Host) -> KnownHost | None:
         """Returns a host's ports and workloads, or None if the host does not exist."""
         if named := self._policies.kubernetes_by_host.get(host.name):
-            ports, workloads = self._of_kubernetes(named)
-            return KnownHost(ports, (*(workloads or ()), *self._of_slices(named)))
+            return KnownHost(named.spec.ports, (*self._selected_by(named), *self._of_slices(named)))
         own = self._of_service(host.service) if host.service else None
         if own and host.service in self.services:
             return own
@@ -76,16 +75,12 @@ class HostDirectory:
         )
         return {key: WorkloadIndex(workloads) for key, workloads in found.items()}
 
-    def services_named(self, service: str) -> list[ServiceName]:
-        """Returns the services with this name in any namespace."""
-        return sorted(name for name in self.services if name.service == service)
-
-    def _of_kubernetes(self, named: MeshResource[KubernetesService]) -> KnownHost:
+    def _selected_by(self, named: MeshResource[KubernetesService]) -> Iterable[Workload]:
         spec = named.spec
         if spec.selector:
-            return KnownHost(spec.ports, self.matching(named.name.namespace, spec.selector))
+            return self.matching(named.name.namespace, spec.selector)
         own = self._of_service(spec.host.service) if spec.host.service else None
-        return KnownHost(spec.ports, own.workloads if own else ())
+        return (own and own.workloads) or ()
 
     def _of_slices(self, named: MeshResource[KubernetesService]) -> Iterable[Workload]:
         slices = [each.spec for each in self._policies.endpoint_slices.get(named.name, ())]

@@ -57,7 +57,7 @@ def unknown_host(host: Host, directory: HostDirectory) -> str:
     if host.service is None:
         return f"unknown host {host.name}; add a ServiceEntry for it"
     text = f"service {host.service.service} is not registered in {host.service.namespace}"
-    other = directory.services_named(host.service.service)
+    other = sorted(name for name in directory.services if name.service == host.service.service)
     if other:
         return (
             f"{text} (did you mean "

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from kvstore.base.async_interface import FairExecutor
 from kvstore.errors import Code, EtcdError
@@ -48,7 +48,6 @@ from kvstore.registry.interface import Catalog, StoredKey
 from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import UserPermissions
 
-ResponseT = TypeVar("ResponseT", bound=Any)
 CurrentResources: TypeAlias = Mapping[bytes, StoredKey | None]
 """The current resources by key. None means that the resource does not exist."""
 NewValues: TypeAlias = Mapping[bytes, bytes | None]
@@ -69,7 +68,10 @@ class MeshChanges:
     async def apply(self, request: pb.ApplyRequest, call: Call) -> pb.ApplyResponse | bytes:
         loaded = await self._load(request)
         if loaded.errors:
-            return self._rejected(pb.ApplyResponse(), loaded)
+            return pb.ApplyResponse(
+                revision=self._catalog.revision,
+                problems=map(messages.problem_message, loaded.problems),
+            )
         loaded = await self._permitted(call, loaded, writes=not request.dry_run)
         steps: list[ApplyStep] = []
 
@@ -90,7 +92,10 @@ class MeshChanges:
         named = [resource_key(*messages.name_of(each, namespace)) for each in request.documents]
         loaded = await self._load(request, are_new=False)
         if loaded.errors:
-            return self._rejected(pb.DeleteResponse(), loaded)
+            return pb.DeleteResponse(
+                revision=self._catalog.revision,
+                problems=map(messages.problem_message, loaded.problems),
+            )
         loaded = await self._permitted(call, loaded._replace(problems=()), writes=True)
         keys = list(dict.fromkeys([*named, *(each.resource.key for each in loaded.resources)]))
         deleted: list[bytes] = []
@@ -130,12 +135,6 @@ class MeshChanges:
             lambda: without_denied(loaded, permissions, stored, writes=writes)
         )
 
-    def _rejected(self, response: ResponseT, loaded: LoadResult) -> ResponseT:
-        """Fills in the response for manifests that failed validation."""
-        response.revision = self._catalog.revision
-        response.problems.extend(map(messages.problem_message, loaded.problems))
-        return response
-
     async def _change(
         self,
         call: Call,
@@ -158,7 +157,9 @@ class MeshChanges:
                 return self._catalog.revision
             if before is not None:
                 raise _contended(before, current)
-            await self._permit_slices(call, current, values)
+            permissions = self._node.users.permissions(call.principal)
+            if permissions is not None:
+                await self._threads.run(partial(_check_slices, permissions, current, values))
             revision = await self._write(call, current, values)
             if revision:
                 return revision
@@ -180,14 +181,6 @@ class MeshChanges:
         by_key = self._catalog.table(MESH_PREFIX).by_key
         return {key: by_key.get(key) for key in keys}
 
-    async def _permit_slices(
-        self, call: Call, current: CurrentResources, values: NewValues
-    ) -> None:
-        """Raises unless the user may change the EndpointSlices among these values."""
-        permissions = self._node.users.permissions(call.principal)
-        if permissions is not None:
-            await self._threads.run(partial(_check_slices, permissions, current, values))
-
     async def _write(self, call: Call, current: CurrentResources, values: NewValues) -> int:
         """Writes the new values. Returns the revision, or 0 if a resource was modified
         concurrently."""
@@ -206,6 +199,7 @@ class MeshChanges:
 def _check_slices(
     permissions: UserPermissions, current: CurrentResources, values: NewValues
 ) -> None:
+    """Raises unless the user may change the EndpointSlices among these values."""
     for key, new in values.items():
         if denial := slice_denial(permissions, key, current[key], new):
             message = f"mesh: cannot change {title_of(key)}: {denial}"

@@ -185,7 +185,11 @@ class GatewayService(GrpcService):
                 raise _key_exists_error(name)
             async for other in _decoded(store, CLIENTS_PREFIX, decode_client, {}):
                 if any(key.digest == digest for key in other.keys):
-                    raise _key_in_use_error(other.name)
+                    raise EtcdError(
+                        Code.ALREADY_EXISTS,
+                        f"gateway: this key already belongs to {other.name}; clients cannot share "
+                        "a key, so use a different one",
+                    )
             write = _put_client_txn(client, 0)
             write.compare.append(_unmodified_since(before.header.revision))
             unconfirmed = await self._write(call, write)
@@ -427,11 +431,6 @@ def _unmodified_since(revision: int, prefix: bytes = CLIENTS_PREFIX) -> rpc_pb2.
 def _key_exists_error(name: str) -> EtcdError:
     advice = f"create a new one with `kvstore gateway key rotate {name}`"
     return EtcdError(Code.ALREADY_EXISTS, f"gateway: client {name} already has a key; {advice}")
-
-
-def _key_in_use_error(name: str) -> EtcdError:
-    advice = "clients cannot share a key, so use a different one"
-    return EtcdError(Code.ALREADY_EXISTS, f"gateway: this key already belongs to {name}; {advice}")
 
 
 def _client_not_found(name: str) -> EtcdError:

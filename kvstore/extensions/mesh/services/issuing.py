@@ -55,9 +55,9 @@ def read_request(data: bytes, identity: str) -> PublicKey:
         key = _validate_key(request.public_key())
         is_signed = request.is_signature_valid
         names = list(extension(request, x509.SubjectAlternativeName) or ())
-    except _PARSE_ERRORS as error:
-        if isinstance(error, BadRequestError):
-            raise
+    except BadRequestError:
+        raise
+    except _PARSE_ERRORS:
         raise BadRequestError(
             "not a certificate request (PKCS#10) in PEM or DER format; create one with: openssl "
             "req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj / -keyout key.pem"

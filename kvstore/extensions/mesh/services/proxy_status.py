@@ -58,17 +58,19 @@ class ProxyCollector:
     async def collect(self, service: ServiceName | None = None) -> ProxyList:
         """Returns the proxies that call `service`, with the state of its resources. If it is None,
         returns all proxies with their NACKs."""
-        members = [self._node.member_id, *self._node.cluster.remote_members]
-        responses = await asyncio.gather(*(self._query(member, service) for member in members))
+        proxies = list(self.local(service))
+        members = list(self._node.cluster.remote_members)
+        responses = await asyncio.gather(
+            *(
+                _query_peer(self._node, member, _METHOD, list(service or ()), Proxy.of_packed)
+                for member in members
+            )
+        )
+        proxies += (proxy for each in responses for proxy in each or ())
         unresponsive = [
             member for member, each in zip(members, responses, strict=True) if each is None
         ]
-        return ProxyList(sorted(proxy for each in responses for proxy in each or ()), unresponsive)
-
-    async def _query(self, member: int, service: ServiceName | None) -> Sequence[Proxy] | None:
-        if member == self._node.member_id:
-            return self.local(service)
-        return await _query_peer(self._node, member, _METHOD, list(service or ()), Proxy.of_packed)
+        return ProxyList(sorted(proxies), unresponsive)
 
     async def _respond(self, request: Any) -> Any:
         match request:

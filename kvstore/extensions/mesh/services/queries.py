@@ -16,7 +16,7 @@ from kvstore.extensions.mesh.envoy.names import INBOUND
 from kvstore.extensions.mesh.explain import ExplainFinding, Explanation, explain
 from kvstore.extensions.mesh.explain.descriptions import describe_subject
 from kvstore.extensions.mesh.gateway_api.schema import SCHEMA
-from kvstore.extensions.mesh.gateway_reports import RunningGateway, running_gateways
+from kvstore.extensions.mesh.gateway_reports import running_gateways
 from kvstore.extensions.mesh.lint import ClientType, LintWarning, check, unsupported
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.manifests.apply_plan import LoadResult, load, warnings
@@ -345,7 +345,11 @@ class MeshStatus:
         if not by_key:
             return
         await self._catalog.vacant.load()
-        gateways = self._gateways()
+        gateways = running_gateways(
+            service_view(name, (it for it in service.instances() if is_routable(it.status)), {})
+            for name, service in self._catalog.services.items()
+            if name.service == GATEWAY_SERVICE
+        )
         needs_acks = gateways and any(it.name.kind in _WITH_LISTENERS for it in by_key.values())
         acks = await self._proxies.collect_acks() if needs_acks else GatewayAcks({})
         context = StatusContext(
@@ -358,13 +362,6 @@ class MeshStatus:
             len(self._users.readable(user, stored)) == len(stored),
         )
         await self._threads.run(partial(self._fill, by_key, context))
-
-    def _gateways(self) -> Sequence[RunningGateway]:
-        return running_gateways(
-            service_view(name, (it for it in service.instances() if is_routable(it.status)), {})
-            for name, service in self._catalog.services.items()
-            if name.service == GATEWAY_SERVICE
-        )
 
     def _fill(self, messages: Mapping[bytes, Any], context: StatusContext) -> None:
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())

@@ -109,7 +109,10 @@ def gateway_status(gateway: MeshResource[KubernetesGateway], context: StatusCont
         )
     sets = {it.bound.owner.key for it in states if it.is_valid} - {gateway.key}
     return {
-        "addresses": [_address(each) for each in addresses[:_ADDRESSES_MAX]],
+        "addresses": [
+            {"type": "IPAddress" if is_ip(each) else "Hostname", "value": each}
+            for each in addresses[:_ADDRESSES_MAX]
+        ],
         "conditions": conditions,
         "listeners": [_listener_status(each, context) for each in own],
         "attachedListenerSets": len(sets),
@@ -175,10 +178,6 @@ def _references(
 
 def _canonical(address: str) -> str:
     return str(ipaddress.ip_address(address)) if is_ip(address) else address.lower()
-
-
-def _address(value: str) -> dict[str, str]:
-    return {"type": "IPAddress" if is_ip(value) else "Hostname", "value": value}
 
 
 # ---- one listener -------------------------------------------------------------------------------

@@ -99,7 +99,7 @@ def bootstrap(
             zone=zone,
             server=server,
             tls=CertificatePaths(*(_absolute(tls[name]) for name in ("ca", "cert", "key"))),
-            identity=_identity(certificates) if certificates else None,
+            identity=CertificatePaths(*_identity_files(certificates)) if certificates else None,
         )
     except ValueError as error:
         raise bad_args(str(error)) from None
@@ -129,15 +129,14 @@ def _members(session: Session) -> list[Any]:
     return members
 
 
-def _identity(directory: Path) -> Any:
-    from kvstore.extensions.mesh.proxyless.bootstrap import CertificatePaths
+def _identity_files(directory: Path) -> list[str]:
 
     files = [directory.absolute() / name for name in ("ca.pem", "cert.pem", "key.pem")]
     if not all(each.exists() for each in files):
         print_notes(
             f"{directory} has no certificates yet; create them with `kvstore mesh identity`"
         )
-    return CertificatePaths(*map(str, files))
+    return [str(each) for each in files]
 
 
 def _absolute(path: str | None) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
 from collections.abc import Callable
@@ -97,8 +98,7 @@ def _print_reports(
     count: int | None,
 ) -> None:
 
-    printed = 0
-    while count is None or printed < count:
+    for printed in itertools.islice(itertools.count(), count):
         time.sleep(interval_s if printed else STATS_INTERVAL_S + _FIRST_REPORT_S)
         refresh()
         if session.output_format == "json":
@@ -109,4 +109,3 @@ def _print_reports(
             show(session, table(reports.edges, SortState()))
             if not reports.edges:
                 print_notes("no traffic reported by any sidecar")
-        printed += 1
