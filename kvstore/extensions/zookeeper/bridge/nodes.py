@@ -93,6 +93,10 @@ class Reconciler:
         self._stale = True
         self.wakeup.set()
 
+    def _schedule(self, paths: Iterable[str]) -> None:
+        self._dirty_paths.update(paths)
+        self.wakeup.set()
+
     async def _scan_nodes(self, *, dubbo: bool) -> None:
         """Begins that comparison by scheduling all nodes."""
         self._stale = False

@@ -108,15 +108,13 @@ class Publisher(Reconciler):
             if kind == EventType.CHILDREN_CHANGED:
                 continue
             if path.startswith(self._base) and path.count("/") == self._base.count("/") + 1:
-                self._dirty_paths.add(path)
-                self.wakeup.set()
+                self._schedule([path])
             elif parent_of(path) == parent_of(self._base):
                 self._dirty_directories.add(path)
                 self.wakeup.set()
             if kind == EventType.DELETED and self._rejected:
                 below = [each for each in self._rejected if each.startswith(f"{path}/")]
-                self._dirty_paths.update(below)
-                self.wakeup.set()
+                self._schedule(below)
 
     def instances_changed(self, deltas: Sequence[Delta]) -> None:
         """Schedules the changed instances."""
@@ -223,7 +221,7 @@ class Publisher(Reconciler):
         size = 0
         for path in paths:
             if size >= BATCH_BYTES:
-                self._retry([path])
+                self._schedule([path])
                 continue
             data = None
             if desired := self._desired.get(path):
@@ -253,13 +251,13 @@ class Publisher(Reconciler):
         if outcome.code == Code.QUOTA_EXCEEDED:
             raise NO_SPACE
         if outcome.code in CONFLICTS:
-            self._retry(paths)
+            self._schedule(paths)
             return
         failed = sources[[each.code for each in outcome.results].index(outcome.code)]
         if failed not in self._rejected:
             self._rejected.add(failed)
             _LOG.warning("cannot update ZooKeeper node %r: %s", failed, Code(outcome.code).name)
-        self._retry([path for path in paths if path != failed])
+        self._schedule([path for path in paths if path != failed])
 
     async def _evictions(
         self, path: str, nodes: dict[str, Znode | None], data: bytes | None
@@ -276,7 +274,7 @@ class Publisher(Reconciler):
         service = self._ownership.namespaced(directory.removeprefix(self._base))
         if not ((data or service in self._services) and self._ownership.is_reserved(path)):
             return []
-        self._retry([path])
+        self._schedule([path])
         if is_blocked:
             path, node, data = directory, parent, None
         assert node is not None
@@ -288,10 +286,6 @@ class Publisher(Reconciler):
             path,
         )
         return [Delete(path, node.stat.version), *_operations(path, None, data)]
-
-    def _retry(self, paths: list[str]) -> None:
-        self._dirty_paths.update(paths)
-        self.wakeup.set()
 
 
 def _ancestors(path: str) -> list[str]:

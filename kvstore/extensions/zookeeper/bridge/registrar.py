@@ -66,8 +66,7 @@ class Registrar(Reconciler):
         base = self._context.services_path
         for event in events:
             if event.type != EventType.CHILDREN_CHANGED and is_instance_path(event.path, base):
-                self._dirty_paths.add(event.path)
-                self.wakeup.set()
+                self._schedule([event.path])
 
     def instances_changed(self, deltas: Sequence[Delta]) -> None:
         """Schedules the changed instances that have a node or should have one."""

@@ -215,7 +215,11 @@ class TreeCopier:
             self._report("left out", path, f"{reason}, or use --accept; its subtree is not copied")
             return
         if size > self._max_node_bytes:
-            self._record(node, _too_large(size, self._max_node_bytes))
+            reason = (
+                f"{size} bytes exceed the limit of {self._max_node_bytes}; raise the members' "
+                "--max-request-bytes and --zookeeper-max-request-bytes"
+            )
+            self._record(node, pb.NodeResult(outcome=pb.NodeResult.REJECTED, reason=reason))
             return
         self._batch.append(node)
         self._batch_bytes += size
@@ -276,14 +280,6 @@ def _next_paths(pending: list[Iterator[str]]) -> list[str]:
         else:
             pending.pop()
     return paths
-
-
-def _too_large(size: int, limit: int) -> pb.NodeResult:
-    reason = (
-        f"{size} bytes exceed the limit of {limit}; raise the members' --max-request-bytes and "
-        "--zookeeper-max-request-bytes"
-    )
-    return pb.NodeResult(outcome=pb.NodeResult.REJECTED, reason=reason)
 
 
 def _ancestors(path: str) -> list[str]:
