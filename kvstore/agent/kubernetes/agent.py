@@ -105,8 +105,7 @@ class KubernetesAgent:
         """Watches Kubernetes and the registry until canceled."""
         settings = self._settings
         published = {each.partition("/")[0] for each in settings.publish}
-        all_namespaces = "" in settings.register
-        watched = {""} if all_namespaces else settings.register | published
+        watched = settings.register | published
         import_needed = asyncio.Event()
 
         def on_registry_event(event: TreeEvent) -> None:

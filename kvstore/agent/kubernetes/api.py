@@ -206,7 +206,9 @@ class Api:
                     raise self._status_error(response.status, await response.read())
                 yield response
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
-            raise self._connection_error(error) from None
+            reason = str(error) or f"timed out after {REQUEST_TIMEOUT_S:g} s"
+            reason = _URL_CREDENTIALS.sub("", reason)  # aiohttp quotes the proxy's URL
+            raise SourceError(f"the API server {self.server} cannot be reached: {reason}") from None
 
     async def _credential(self) -> Credential:
         if self._access.plugin is not None:
@@ -232,11 +234,6 @@ class Api:
         if retry_after.isdecimal():
             until = asyncio.get_running_loop().time() + min(float(retry_after), RETRY_AFTER_MAX_S)
             self._paused_until = max(self._paused_until, until)
-
-    def _connection_error(self, error: Exception) -> SourceError:
-        reason = str(error) or f"timed out after {REQUEST_TIMEOUT_S:g} s"
-        reason = _URL_CREDENTIALS.sub("", reason)  # aiohttp quotes the proxy's URL
-        return SourceError(f"the API server {self.server} cannot be reached: {reason}")
 
     def _status_error(self, status: int, body: bytes) -> SourceError:
         message = json_object(body).get("message", body[:TEXT_CHARS].decode(errors="replace"))

@@ -121,7 +121,7 @@ class OnChangeRunner:
                 has_change = await self._wait_change()
             if has_change:
                 await self._debounce()
-            if code or self._has_changed():
+            if code or any(each.changed for each in self._watches):
                 code = await self._try()
 
     async def _wait_initial(self) -> None:
@@ -139,9 +139,6 @@ class OnChangeRunner:
             raise (
                 errors[0] if errors else DeadlineError("timed out waiting for the cluster")
             ) from None
-
-    def _has_changed(self) -> bool:
-        return any(each.changed for each in self._watches)
 
     async def _wait_change(self, timeout_s: float | None = None) -> bool:
         """Waits for a change. Returns False on timeout."""
@@ -180,9 +177,7 @@ class OnChangeRunner:
                 self._run_pending = True  # set now, in case the next file fails
                 if each.out is not None:
                     _LOG.info("wrote %s", each.out)
-        if not self._files:
-            self._run_pending = True
-        if self._run_pending and self._settings.command:
+        if (self._run_pending or not self._files) and self._settings.command:
             environment, too_long = variables(instances, changed)
             for name in too_long:
                 _LOG.warning(

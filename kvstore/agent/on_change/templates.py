@@ -130,16 +130,12 @@ def _replace(path: Path, content: bytes, before: os.stat_result | None) -> None:
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.new")
     with replacing(path, create_new(temporary, _NEW_FILE if before is None else 0o600)) as file:
         if before is not None:
-            _copy_ownership(file.fileno(), before)
+            own = os.fstat(file.fileno())
+            if (own.st_uid, own.st_gid) != (before.st_uid, before.st_gid):
+                os.fchown(file.fileno(), before.st_uid, before.st_gid)
+            os.fchmod(file.fileno(), stat.S_IMODE(before.st_mode))
         file.write(content)
         sync_file(file)
-
-
-def _copy_ownership(temporary: int, before: os.stat_result) -> None:
-    own = os.fstat(temporary)
-    if (own.st_uid, own.st_gid) != (before.st_uid, before.st_gid):
-        os.fchown(temporary, before.st_uid, before.st_gid)
-    os.fchmod(temporary, stat.S_IMODE(before.st_mode))
 
 
 def _overwrite(path: Path, content: bytes, old: bytes) -> None:

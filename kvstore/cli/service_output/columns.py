@@ -65,10 +65,9 @@ def truncate(text: str, width: int) -> str:
     """Truncates `text` to `width` columns, ending with `…` if it was shortened."""
     if width_of(text) <= width:
         return text
-    prefix = text
-    while prefix and width_of(prefix) > width - 1:
-        prefix = prefix[:-1]
-    return prefix + "…" if width > 0 else ""
+    while text and width_of(text) > width - 1:
+        text = text[:-1]
+    return text + "…" if width > 0 else ""
 
 
 def columns(

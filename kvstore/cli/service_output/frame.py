@@ -59,7 +59,7 @@ def draw(model: TopModel, state: TopState, size: Size, now_ms: int, *, colors: b
     foot = _footer(state, style)
     space = max(size.height - len(head) - len(changes) - 1, 2)
     if state.opened is not None:
-        body = _instances(model, state, style, space, now_ms)
+        body = _instances(model, state.opened, state.first, style, space, now_ms)
     else:
         body = _services(model, visible_rows, state, style, space, now_ms)
     blank = [""] * (space - len(body))
@@ -183,14 +183,13 @@ def _services(
 
 
 def _instances(
-    model: TopModel, state: TopState, style: Style, space: int, now_ms: int
+    model: TopModel, service: ServiceName, offset: int, style: Style, space: int, now_ms: int
 ) -> list[str]:
-    assert state.opened is not None
-    members = model.instances(state.opened)
+    members = model.instances(service)
     if not members:
-        return [style.colorize(f"{_display_name(state.opened)} has no instances left", DIM)]
-    first = max(0, min(state.first, len(members) - (space - 2)))
-    title = f"{_display_name(state.opened)}: {len(members)} instances"
+        return [style.colorize(f"{_display_name(service)} has no instances left", DIM)]
+    first = max(0, min(offset, len(members) - (space - 2)))
+    title = f"{_display_name(service)}: {len(members)} instances"
     if first:
         title += f", starting at {first + 1}"
     view = instances(members[first : first + space - 2], now_ms)

@@ -102,7 +102,7 @@ class DrainOutcome(NamedTuple):
 
 
 def drain_all(
-    client: Client, instances: Iterable[Instance], *, reason: str, wait: float | None, undo: bool
+    client: Client, instances: Sequence[Instance], *, reason: str, wait: float | None, undo: bool
 ) -> DrainOutcome:
     """Drains or undrains the instances concurrently, ignoring any that no longer exist."""
 
@@ -119,10 +119,9 @@ def drain_all(
         except KvError as error:
             return error
 
-    targets = list(instances)
     result = DrainOutcome([], [])
     with ThreadPoolExecutor(_MAX_CONCURRENCY) as pool:
-        for instance, outcome in zip(targets, pool.map(drain, targets), strict=True):
+        for instance, outcome in zip(instances, pool.map(drain, instances), strict=True):
             if isinstance(outcome, DrainResult):
                 result.done.append(outcome)
             elif outcome.code is not Code.NOT_FOUND:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvstore.cli.exits import bad_args
-from kvstore.client.registry.values import Check, Instance, Status
+from kvstore.client.registry.values import Instance, Status
 from kvstore.model.fields import FIELDS, Kind
 
 MAIN_PORT: Final = "main"
@@ -78,7 +78,9 @@ def from_json(content: bytes, service: str, namespace: str) -> Instance:
                 fields["ports"] = {MAIN_PORT: _read(name, _number, value)}
         elif name == "checks":
             if value:
-                fields["checks"] = _checks(value)
+                from kvstore.cli.service_output.checks import of_json  # lazily, as above
+
+                fields["checks"] = of_json(value)
         elif name in _READERS:
             fields[name] = _read(name, _READERS[name], value)
         elif name not in _OUTPUT_FIELDS:
@@ -91,13 +93,6 @@ def from_json(content: bytes, service: str, namespace: str) -> Instance:
     if data.get("reported") is None and "status" in data:
         fields["reported"] = _read("status", _status, data["status"])
     return Instance(service=service, namespace=namespace, **fields)
-
-
-def _checks(data: Any) -> tuple[Check, ...]:
-    # Imported lazily to keep startup fast for the commands that do not need it.
-    from kvstore.cli.service_output.checks import of_json
-
-    return of_json(data)
 
 
 def _main_first(parsed: Mapping[str, int], main: Any) -> dict[str, int]:

@@ -46,8 +46,7 @@ class Terminal:
     @property
     def size(self) -> Size:
         """The current terminal size."""
-        size = shutil.get_terminal_size()
-        return Size(size.columns, size.lines)
+        return Size(*shutil.get_terminal_size())
 
     def draw(self, lines: Sequence[str]) -> None:
         """Redraws the screen with these lines."""
