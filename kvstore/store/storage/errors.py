@@ -37,14 +37,18 @@ class DiskError(StorageError):
     """A file operation failed. The process must exit, because the disk state is now unknown."""
 
     def __init__(self, action: str, path: Path | str, reason: str, *, errno: int = 0) -> None:
-        super().__init__(
-            f"{action} failed: {reason} (file {path}). Check the disk and its free space, then "
-            "restart the process; it will recover from what is on disk."
+        super().__init__(f"{action} failed: {reason} (file {path}).")
+        self.advice = (
+            "Check the disk and its free space, then restart the process; it will recover from "
+            "what is on disk."
         )
         self.action = action
         self.path = Path(path)
         self.reason = f"{action} failed: {reason}"
         self.errno = errno
+
+    def __str__(self) -> str:
+        return f"{super().__str__()} {self.advice}"
 
     @classmethod
     def of(cls, action: str, path: Path, error: OSError) -> DiskError:

@@ -383,6 +383,16 @@ class MemberFiles:
             self.close_store()
             self._mark().set_clean()
 
+    def mark_store(self, *, clean: bool) -> None:
+        """Marks the store, if it is open, as clean or in use. Do not write to a clean store."""
+        if self._store is None:
+            return
+        if clean:
+            self._store.sync()
+            self._mark().set_clean()
+        else:
+            self._mark().set_in_use()
+
     def move_store_aside(self) -> None:
         """Renames an unusable store, keeping it for inspection."""
         aside = self._layout.quarantine_store(self.disk, "aside")

@@ -35,7 +35,6 @@ affects only liveness.
 from __future__ import annotations
 
 import logging
-from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -46,9 +45,7 @@ from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.errors import REPLACE, DiskError, StorageError
-from kvstore.store.storage.layout import Layout, StoreMark
 from kvstore.store.storage.limits import RECORD_BYTES_MAX
-from kvstore.store.storage.wal.format import parse_name
 from kvstore.store.storage.wal.remains import (
     find_end,
     highest_term,
@@ -73,11 +70,26 @@ def how_to_salvage(config: NodeConfig) -> str:
     )
 
 
+def how_to_free_space(files: MemberFiles, config: NodeConfig) -> str:
+    """Returns the remedy for a repair that ran out of disk space."""
+    snapshot_bytes = files.store_sizes().in_use_bytes if files.store_open else 0
+    # Round up, and allow for headers and checksums.
+    snapshot_mib, log_mib = (
+        (size >> 20) + 2 for size in (snapshot_bytes, config.wal_segment_bytes)
+    )
+    return (
+        f"The log repair needs {snapshot_mib} MiB of free space in {files.snapshot_dir} and "
+        f"{log_mib} MiB in {files.log_dir}, or the sum if they share a disk. Free that much "
+        "without deleting this member's files, or enlarge the disk, then start the member again."
+    )
+
+
 def repair_log(
     files: MemberFiles, config: NodeConfig, machine: StateMachine | None, cause: Exception
 ) -> None:
-    """Replaces the log. `machine` is on the verified store, if there is one. Reopen that store
-    before writing to it.
+    """Replaces the log. `machine` is on the verified store, if there is one.
+
+    No file is deleted, even if space is short, so a failed repair can be retried.
 
     Raises DataDirUnusableError, without changing the log, if only an operator can help.
     """
@@ -111,7 +123,6 @@ def repair_log(
         kind, repair_term = FROM_PEERS, max(witness.term_limit, seen + TERMS_RESERVED) + 1
         hard_state, entries = HardState(repair_term, NO_NODE, base[0]), []
     if machine is not None and machine.applied_index == base[0] > 0:
-        _free_space_for_snapshot(files, config, old_segments, base[0])
         files.write_snapshot(witness.cluster_id, awaited=True)
     files.repairs.record(kind, problem)
     if kind == FROM_PEERS:
@@ -128,27 +139,6 @@ def repair_log(
         segment_bytes=config.wal_segment_bytes,
     )
     _set_aside(files, old_segments)
-
-
-def _free_space_for_snapshot(
-    files: MemberFiles, config: NodeConfig, segments: list[Path], applied: int
-) -> None:
-    """Removes segments and snapshots that the verified store covers, while space is short."""
-    covered = [
-        path
-        for path, following in pairwise(segments)
-        if (parsed := parse_name(following.name)) and parsed[1] <= applied + 1
-    ]
-    covered += [each.path for each in sorted(files.snapshots()) if each.index <= applied]
-    needed = files.store_sizes().in_use_bytes + config.wal_segment_bytes
-    for path in covered:
-        if files.free_bytes() >= needed:
-            return
-        # Until the snapshot exists, the store is the only copy, and must survive a power loss.
-        files.store.sync()
-        StoreMark(files.disk, Layout(config.data_dir).store_mark, "").set_clean()
-        _LOG.warning("removing %s to free space for a snapshot", path)
-        files.disk.unlink(path)
 
 
 def _set_aside(files: MemberFiles, segments: list[Path]) -> None:

@@ -15,10 +15,11 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
+from errno import EDQUOT, ENOSPC
 
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles, SnapshotFile, apply_entries
-from kvstore.store.node.data.log_repair import repair_log
+from kvstore.store.node.data.log_repair import how_to_free_space, repair_log
 from kvstore.store.node.data.repair_history import LOG
 from kvstore.store.node.errors import DataDirUnusableError
 from kvstore.store.node.limits import (
@@ -100,14 +101,14 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState
         # The store may be the only copy of some entries. Keep it trusted, even after a reboot.
         files.close_store_clean()
         machine = _trusted_machine(files)
+        files.mark_store(clean=True)
         try:
             repair_log(files, config, machine, error)
-        except DataDirUnusableError:
-            files.close_store_clean()
+        except DiskError as failure:
+            if failure.errno in (ENOSPC, EDQUOT):
+                failure.advice = how_to_free_space(files, config)
             raise
-        if machine is not None:  # The repair may have marked the store as clean.
-            files.close_store()
-            machine = StateMachine(files.open_store(), files.machine_config)
+        files.mark_store(clean=False)
     return _open(files, config, machine)
 
 

@@ -26,6 +26,7 @@ from kvstore.store.storage.check import check_data_dir
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import (
     CopyCanceledError,
+    DiskError,
     StorageError,
     StoreFailedError,
     WalMissingError,
@@ -653,32 +654,41 @@ async def test_lost_state_without_a_witness_is_repaired_only_from_peers(tmp_path
 
 
 @pytest.mark.patches
-@pytest.mark.parametrize("is_full", [True, False])
+@pytest.mark.parametrize("step", ["MemberFiles.write_snapshot", "write_replacement"])
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 @on_loop
-async def test_a_log_repair_takes_the_space_of_covered_files(tmp_path: Path, is_full: bool) -> None:
+async def test_a_failed_log_repair_keeps_every_source(tmp_path: Path, step: str, code: int) -> None:
     def trust() -> StoreTrust:
+        """Returns how a start after a reboot would judge the store."""
         return StoreMark(OsDisk(), Layout(node.config.data_dir).store_mark, "").read()
 
-    def write_snapshot(self: MemberFiles, *arguments, **options):
-        assert [path.exists() for path in covered] == [not is_full] * 2 and last.exists()
-        assert not is_full or trust() is StoreTrust.CLEAN
-        return save(self, *arguments, **options)
-
-    def free_bytes(*_arguments) -> int:
-        return 0 if is_full and any(path.exists() for path in covered) else 2**40
+    def fail(*_arguments, **_options) -> None:
+        assert trust() is StoreTrust.CLEAN  # The power may fail here.
+        raise DiskError("writing", tmp_path, os.strerror(code), errno=code)
 
     async with running(tmp_path, "a") as nodes:
-        node, save = await nodes.leader(), MemberFiles.write_snapshot
+        node = await nodes.leader()
         await runtime_of(node).loop.disk.run(runtime_of(node).opened.wal.start_segment)
         await write(node)
         await node.stop()
         flip_log(node)
-        *covered, last = files(node, "snap/*.kvs") + files(node, "wal/*.wal")
-        with (
-            mock.patch.object(MemberFiles, "write_snapshot", write_snapshot),
-            mock.patch.object(OsDisk, "free_bytes", free_bytes),
-        ):
-            node = await restart(nodes, node)
+        sources = files(node, "snap/*.kvs") + files(node, "wal/*.wal")
+        before = [path.read_bytes() for path in sources]
+        for _ in range(2):
+            with (
+                mock.patch(f"kvstore.store.node.data.log_repair.{step}", fail),
+                mock.patch.object(OsDisk, "free_bytes", return_value=0),
+                pytest.raises(DiskError) as raised,
+            ):
+                await restart(nodes, node)
+            assert [path.read_bytes() for path in sources] == before
+            assert trust() is StoreTrust.CLEAN
+            if code == errno.ENOSPC:
+                assert raised.match(
+                    r"needs \d+ MiB of free space in \S+/snap and \d+ MiB in \S+/wal"
+                )
+            assert ("it will recover" in str(raised.value)) == (code != errno.ENOSPC)
+        node = await restart(nodes, node)
         assert trust() is not StoreTrust.CLEAN
         await lose_power(node)
         assert await count(await restart(nodes, node)) == WRITES
