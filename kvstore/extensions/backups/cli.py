@@ -341,7 +341,7 @@ def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
     revision = target.revision
     covering = [each for each in backups if each.compacted_revision <= revision <= each.revision]
     if covering:
-        return [_check_history(covering[0], backups)]
+        return [_of_current_history(covering, backups)]
     before = [each.revision for each in backups if each.revision < revision]
     after = [each.compacted_revision for each in backups if each.compacted_revision > revision]
     points = [
@@ -354,12 +354,15 @@ def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
     )
 
 
-def _check_history(chosen: Manifest, backups: Sequence[Manifest]) -> Manifest:
-    """Returns the chosen backup. Raises CliError if revisions fell later.
+def _of_current_history(covering: Sequence[Manifest], backups: Sequence[Manifest]) -> Manifest:
+    """Returns one of the backups that cover a revision. Raises CliError if revisions fell later.
 
     A recreated cluster reuses revisions, and may keep its ID. Only a lineage, which manual backups
     lack, shows that an older backup is of the same cluster as the newest.
     """
+    chosen = covering[-1]
+    if chosen.lineage:
+        chosen = next(each for each in covering if each.lineage)
     for later in backups[backups.index(chosen) :]:
         if later.revision < chosen.revision:
             raise CliError(
@@ -367,11 +370,6 @@ def _check_history(chosen: Manifest, backups: Sequence[Manifest]) -> Manifest:
                 f"{later.name} ends at a lower one, so the cluster may have been recreated or lost "
                 "writes; name the backup to use, as in DESTINATION/NAME"
             )
-    if not chosen.lineage and chosen != backups[-1]:
-        warn(
-            f"{chosen.name} has no lineage; if the cluster was recreated after this backup, name "
-            "a later one, as in DESTINATION/NAME"
-        )
     return chosen
 
 

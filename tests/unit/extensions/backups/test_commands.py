@@ -109,16 +109,16 @@ def test_the_backup_of_a_cluster_that_was_recreated_empty_is_not_the_latest() ->
     assert not Path("r").exists()
 
 
-@pytest.mark.parametrize("lineages", [("", ""), ("x", "x"), ("", "x"), ("x", "")])
-def test_a_revision_is_restored_from_the_oldest_backup_that_covers_it(lineages) -> None:
+@pytest.mark.parametrize(
+    ("lineages", "used"), [(("", ""), 1), (("x", "x"), 0), (("", "x"), 1), (("x", ""), 1)]
+)
+def test_only_a_lineage_vouches_for_an_older_backup_of_a_revision(lineages, used: int) -> None:
     covering = [store(4 + at, at, lineage=lineage) for at, lineage in enumerate(lineages)]
     file = write_snapshot(Path("db"), 6, compact=6)
     latest = open_destination("d").store(file, cluster_id=0xA, time=NOON + 2)
-    for each in (covering[1], latest):  # No other backup is read.
+    for each in (covering[1 - used], latest):  # No other backup is read.
         Path("d", each.file_name).write_bytes(b"corrupt")
-    output = snapshot("restore d --to-revision=3 --data-dir=r")
-    assert f"Using backup {covering[0].name}" in output
-    assert ("has no lineage" in output) == (not lineages[0])
+    assert covering[used].name in snapshot("restore d --to-revision=3 --data-dir=r")
 
 
 @pytest.mark.parametrize(("lineage", "revision"), [("", 2), ("x", 2), ("x", 3)])
