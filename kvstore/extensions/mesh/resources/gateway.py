@@ -313,6 +313,12 @@ class Server:
     )
 
 
+def _server(
+    port: tuple[int, Protocol, str], hosts: tuple[GatewayHost, ...], **values: Any
+) -> Server:
+    return Server(*port, hosts, **values)
+
+
 def _check_server(server: Server, present: PresentFields) -> None:
     if server.protocol.is_encrypted and server.tls is None:
         raise ValueError(f"{server.protocol} requires tls")
@@ -333,7 +339,7 @@ def _check_server(server: Server, present: PresentFields) -> None:
 _SERVER: Final = Message(
     "Server",
     "",
-    lambda port, hosts, **values: Server(*port, hosts=hosts, **values),
+    _server,
     (*fields_of(Server), Field("defaultEndpoint", TEXT, "", unsupported=FIELDS["defaultEndpoint"])),
     check=_check_server,
 )
