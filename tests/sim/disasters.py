@@ -125,6 +125,7 @@ class Disasters:
             patch.object(restore, "shutil"),
             patch.object(restore, "_unpacked", lambda path, _scratch: nullcontext(path)),
             patch.object(restore, "_log_warnings", return_value=()),
+            patch.object(restore, "_owner_warnings", return_value=()),
             patch.object(MemberFiles, "scratch_dir"),
         ):
             restore.restore(

@@ -47,7 +47,7 @@ from kvstore.store.storage.backup import is_wrapped, unwrap, verify_hash
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
 from kvstore.store.storage.lmdb.store import LmdbStore
-from kvstore.store.storage.snapshot import FORMAT, extract_to
+from kvstore.store.storage.snapshot import FORMAT, extract_to, raw_chunks
 from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal.log import WalIdentity
 from raft.types import NO_NODE, HardState
@@ -436,8 +436,9 @@ def _fill_from_snapshot(
     snapshot, header = unwrap(disk, backup, files.snapshot_dir, check_hash=check_hash)
     if target is not None:
         raise RestoreError(f"{backup} {_NO_HISTORY}")
-    with snapshot.open("rb") as file:
-        content = hashlib.file_digest(file, "sha256")
+    content = hashlib.sha256()
+    for chunk in raw_chunks(disk, snapshot, 1 << 20):
+        content.update(chunk)
     store = files.rebuild_store(header.index, header.term)
     return _Imported(store, (header.index, header.term), content.digest())
 
