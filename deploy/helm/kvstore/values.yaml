@@ -71,7 +71,7 @@ zookeeper:
 
 # One volume per member. Kubernetes does not allow these to change after installation.
 persistence:
-  # Four times the quota (2 GiB by default), plus 2 GiB.
+  # A nearly full store can need eight times the quota (2 GiB by default), plus 2 GiB.
   size: 10Gi
   # Default: the cluster's default class.
   storageClass: ""

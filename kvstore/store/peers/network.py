@@ -192,6 +192,7 @@ class Peers:
             ThreadWorker("peer-snapshots"),
             self.local.on_snapshot,
             self.local.prepare_snapshot,
+            self.local.on_snapshot_offered,
         )
         failure: OSError | None = None
         try:

@@ -57,6 +57,8 @@ class SnapshotSink:
     on_snapshot: Callable[[InstallSnapshot, Path], None]
     prepare: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Prepares a file before it is passed to `on_snapshot`. See `LocalMember`."""
+    on_offered: Callable[[int], object] = lambda _size_bytes: None
+    """Called with the size of a snapshot before the free space is checked."""
 
 
 # ---- sending ----------------------------------------------------------------------------------
@@ -290,6 +292,7 @@ class SnapshotReception:
     async def _write(self, message: InstallSnapshot) -> Path:
         """Writes and verifies the file, and returns its path."""
         sink, meta = self._sink, message.meta
+        sink.on_offered(self._size_bytes)
         worker = sink.worker
         opened: list[SnapshotReceiver] = []
         failure: BaseException | None = None
@@ -300,9 +303,8 @@ class SnapshotReception:
                 )
             )
             await worker.run(lambda: check_free_space(sink.disk, sink.directory, self._size_bytes))
-            receiver = opened[0]
-            await self._write_chunks(receiver)
-            path, header = await self._with_keepalives(worker.run(receiver.finish))
+            await self._write_chunks(opened[0])
+            path, header = await self._with_keepalives(worker.run(opened[0].finish))
         except BaseException as error:
             failure = error
         # Remove the unfinished file. The worker is a single thread, so this runs after any job in

@@ -30,6 +30,7 @@ from kvstore.store.storage.disk import Disk, File, make_directory
 from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.limits import (
+    SEGMENT_BYTES,
     SNAPSHOT_CHUNK_BYTES,
     SNAPSHOT_CHUNK_BYTES_MAX,
     SNAPSHOT_SYNC_BYTES,
@@ -247,12 +248,14 @@ class SnapshotWriter(_TempSnapshot):
 def check_free_space(disk: Disk, directory: Path, size_bytes: int) -> None:
     """Raises StorageError if there is not enough free space to receive and install a snapshot.
 
-    That takes twice its size: once for the file and once for the store extracted from it.
+    That takes twice its size: once for the file and once for the store extracted from it. The
+    installation also starts a WAL segment before it frees anything, and cannot be undone by then.
     """
+    needed = 2 * size_bytes + SEGMENT_BYTES
     free = disk.free_bytes(directory)
-    if free < 2 * size_bytes:
+    if free < needed:
         raise StorageError(
-            f"not enough disk space in {directory}: the snapshot needs {2 * size_bytes >> 20} "
+            f"not enough disk space in {directory}: the snapshot needs {needed >> 20} "
             f"MiB, but {free >> 20} MiB are free. This member cannot catch up until you free some "
             "space."
         )

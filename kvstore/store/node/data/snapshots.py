@@ -7,7 +7,8 @@ max(64 MiB, an eighth of the free disk space) is enough regardless of the databa
 
 While a disk is *nearly full*, or has no space for the next snapshot, one snapshot replaces the
 others and the WAL before it, if that disk gains enough: first the newest snapshot, which needs no
-space, and then a new one.
+space, and then a new one. The same applies while an offered snapshot or a defragmentation lacks
+space.
 
 A *follower* that has fallen behind the WAL receives the newest snapshot and then the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
@@ -90,6 +91,8 @@ class Snapshots:
         self._covered = 0
         """The index of the older retained snapshot at the previous release."""
         self._was_short_of_space = False
+        self._requested_bytes = 0
+        """The free space that a pending replacement of the store needs, or 0."""
 
     def start(self) -> None:
         """Starts taking periodic snapshots."""
@@ -109,8 +112,17 @@ class Snapshots:
         return self._copies_held
 
     def allow_copies(self) -> None:
-        """Unblocks snapshot creation."""
+        """Unblocks snapshot creation after the next store has been written, or has failed."""
         self._copies_held = False
+        self._requested_bytes = 0
+
+    def request_space(self, store_bytes: int) -> bool:
+        """Returns whether there is space to replace the store with one of this size.
+
+        Until the replacement, a member that lacks this space retains only one snapshot.
+        """
+        self._requested_bytes = 2 * store_bytes + ENOUGH_FREE_DISK_BYTES
+        return self._runtime.disk_monitor.free_bytes > self._requested_bytes
 
     # ---- creating --------------------------------------------------------------------------
 
@@ -145,27 +157,29 @@ class Snapshots:
             self._needs_second_snapshot(applied) or faults.maybe("snapshot.now")
         ):
             return True
-        config = runtime.config
         grown = runtime.opened.wal.size_bytes_since(since) if applied > since else 0
         if grown >= max(runtime.disk_monitor.free_bytes // 8, SNAPSHOT_MIN_WAL_BYTES):
             return True
-        if applied - since < config.snapshot_count and grown < SNAPSHOT_MAX_WAL_BYTES:
+        if applied - since < runtime.config.snapshot_count and grown < SNAPSHOT_MAX_WAL_BYTES:
             return False
         in_use_bytes = self._files.store_sizes().in_use_bytes
-        return grown >= max(config.snapshot_min_wal_bytes, in_use_bytes // 2)
+        return grown >= max(runtime.config.snapshot_min_wal_bytes, in_use_bytes // 2)
 
     async def _release_space(self) -> None:
-        """Retains only one snapshot if that gives a nearly full disk what it lacks, or 64 MiB."""
+        """Retains only one snapshot if that gives a nearly full disk what it lacks, or 64 MiB.
+
+        For requested space, a spare snapshot of any size is removed, with the WAL that it needs.
+        """
         if self._copies_held or not self._files.store_open:
             return
         missing = self._enough_free_bytes() - self._runtime.disk_monitor.free_bytes
         if missing <= 0:
             return
-        worthwhile = min(missing, SNAPSHOT_MIN_WAL_BYTES)
         async with self._create_lock:
             latest = self.latest
             gain = await self._gain(latest) if latest is not None else 0
-            if max(gain, await self._gain(None)) < worthwhile:
+            worthwhile = 1 if self._requested_bytes and gain > 0 else SNAPSHOT_MIN_WAL_BYTES
+            if max(gain, await self._gain(None)) < min(missing, worthwhile):
                 return
             self._was_short_of_space = True
             if latest is not None and gain > 0 and await self._verify(latest):
@@ -187,9 +201,9 @@ class Snapshots:
         )
 
     def _enough_free_bytes(self) -> int:
-        """Returns the free space that the snapshots' disk needs for writes and for a snapshot."""
+        """Returns the free space needed for writes, a snapshot and a replacement of the store."""
         needed = self._files.store_sizes().in_use_bytes + self._runtime.config.wal_segment_bytes
-        return max(needed, ENOUGH_FREE_DISK_BYTES)
+        return max(needed, ENOUGH_FREE_DISK_BYTES, self._requested_bytes)
 
     def _needs_second_snapshot(self, applied: int) -> bool:
         """Returns whether recovery depends on a single snapshot, as after a bootstrap or install.
@@ -312,14 +326,13 @@ class Snapshots:
 
     async def _send(self, peer_id: int) -> None:
         runtime = self._runtime
-        core = runtime.core
         sent: int | None = None
         try:
             before = self.latest
             file = await self._usable()
             self._sent[peer_id] = file.index
             meta = await self._checked(file, just_made=file != before)
-            message = core.raft.snapshot_message(peer_id, meta)
+            message = runtime.core.raft.snapshot_message(peer_id, meta)
             _LOG.info("sending snapshot at index %d to %x", file.index, peer_id)
             if await runtime.peers.send_snapshot(peer_id, message, file.path):
                 sent = file.index
@@ -336,7 +349,7 @@ class Snapshots:
             await asyncio.sleep(SNAPSHOT_SEND_RETRY_S)
         # Do this first, because Raft may request the next snapshot as soon as it knows the outcome.
         del self._sends[peer_id]
-        core.raft.report_snapshot(peer_id, sent)
+        runtime.core.raft.report_snapshot(peer_id, sent)
         runtime.loop.wake()
 
     async def _checked(self, file: SnapshotFile, *, just_made: bool) -> SnapshotMeta:
@@ -370,13 +383,12 @@ class Snapshots:
 
         Raises StorageError if it cannot be installed, in which case the sender retries later.
         """
-        runtime = self._runtime
-        if meta.index <= runtime.core.raft.commit_index:
+        if meta.index <= self._runtime.core.raft.commit_index:
             return
         try:
-            await runtime.swaps.prepare(meta)
+            await self._runtime.swaps.prepare(meta)
         except BaseException:
-            runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
+            self._runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
             raise
 
     def received(self, message: InstallSnapshot, path: Path) -> None:

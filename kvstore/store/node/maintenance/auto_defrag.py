@@ -12,12 +12,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import EtcdError, detach
-from kvstore.store.node.limits import (
-    DEFRAG_CHECK_S,
-    DEFRAG_RETRY_S,
-    ENOUGH_FREE_DISK_BYTES,
-    PEER_CALL_TIMEOUT_S,
-)
+from kvstore.store.node.limits import DEFRAG_CHECK_S, DEFRAG_RETRY_S, PEER_CALL_TIMEOUT_S
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 
 if TYPE_CHECKING:
@@ -73,8 +68,8 @@ class AutoDefrag:
             total - packed >= max(quota, packed) // 4
             and (total >= quota * 0.9 or in_use <= total // 4)
             and runtime.core.machine.swept
-            and runtime.disk_monitor.free_bytes > 2 * in_use + ENOUGH_FREE_DISK_BYTES
             and not (runtime.disk_monitor.problem or runtime.repairing or runtime.swaps.is_active)
+            and runtime.snapshots.request_space(in_use)
         )
 
     async def _defragment(self) -> None:

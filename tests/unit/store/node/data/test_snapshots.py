@@ -13,10 +13,12 @@ from kvstore.base import faults
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
+from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.limits import SEGMENT_BYTES
 from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
@@ -334,3 +336,34 @@ async def test_a_second_snapshot_waits_until_it_leaves_enough_space(
         assert files.snapshots() == [newest]
         capacity += MIN_FREE_DISK_BYTES
         await until_async(lambda: len(files.snapshots()) == 2)
+
+
+@pytest.mark.patches
+@on_loop
+async def test_a_follower_removes_its_spare_snapshot_to_receive_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The free space fits the snapshot and its store, but not the WAL segment that follows them."""
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        leader = await nodes.leader()
+        behind = next(node for node in nodes.by_name.values() if node is not leader)
+        for key in (b"a", b"b"):
+            await put(behind, key)
+            await runtime_of(behind).snapshots.make()
+        files = runtime_of(behind).opened.files
+        spare = files.snapshots()[-1].path
+        await behind.stop()
+        await put(leader, b"k", b"v")
+        await forget_logs(leader)
+
+        def free_bytes(_disk: Disk, path: Path) -> int:
+            return SEGMENT_BYTES if path == spare.parent and spare.exists() else 1 << 40
+
+        # Scale the limits down, so that only the offered snapshot lacks space.
+        for name in ("snapshots.ENOUGH", "free_space.ENOUGH", "free_space.MIN"):
+            monkeypatch.setattr(f"kvstore.store.node.data.{name}_FREE_DISK_BYTES", SEGMENT_BYTES)
+        monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
+        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        await until_async(lambda: back.revision == leader.revision)
+        assert "the snapshot needs 64 MiB" in caplog.text
+        await until_async(lambda: len(runtime_of(back).opened.files.snapshots()) == 2)

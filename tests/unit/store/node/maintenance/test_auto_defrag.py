@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 
 from kvstore.store.node.data.store_replacement import StoreSwaps
+from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES
 from kvstore.store.node.node import Node
+from kvstore.store.storage.disk import OsDisk
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
@@ -74,6 +76,28 @@ async def test_only_member(tmp_path: Path, obstacle: str) -> None:
         await fragment(node)
         await asyncio.sleep(12)
         assert is_compact(node) == (not obstacle)
+
+
+@pytest.mark.patches
+@on_loop
+async def test_a_spare_snapshot_does_not_prevent_defragmentation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, "a", **MANUAL) as nodes:
+        runtime = runtime_of(node := nodes.by_name["a"])
+        files = runtime.opened.files
+        for key in (b"a", b"b"):
+            await put(node, key)
+            await runtime.snapshots.make()
+
+        def free_bytes(*_arguments: object) -> int:
+            return ENOUGH_FREE_DISK_BYTES if len(files.snapshots()) > 1 else 1 << 40
+
+        monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
+        await asyncio.sleep(5)
+        assert len(files.snapshots()) == 2
+        await fragment(node)
+        await until_async(lambda: is_compact(node), timeout_s=60)
 
 
 @pytest.mark.parametrize("sizes", [(100, 1950), (1400, 1400, 1300), (1990, 2100, 10)])
