@@ -195,6 +195,8 @@ _ALWAYS: Final = (
     ("kvstore.store.node.loop._WATCHDOG_S", 2.0),
     # Members check free space only in seeds with the "short disks" fault.
     ("kvstore.store.node.data.free_space.MIN_FREE_DISK_BYTES", 0),
+    # Short simulated disks have less space than a real WAL segment, but still receive snapshots.
+    ("kvstore.store.storage.snapshot.SEGMENT_BYTES", 0),
     # Simulated disks respond within a second, and few seeds outlast the default timeout.
     ("kvstore.store.node.timing.DISK_TIMEOUT_S", 1.5),
 )
