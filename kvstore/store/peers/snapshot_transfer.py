@@ -303,8 +303,9 @@ class SnapshotReception:
                 )
             )
             await worker.run(lambda: check_free_space(sink.disk, sink.directory, self._size_bytes))
-            await self._write_chunks(opened[0])
-            path, header = await self._with_keepalives(worker.run(opened[0].finish))
+            receiver = opened[0]
+            await self._write_chunks(receiver)
+            path, header = await self._with_keepalives(worker.run(receiver.finish))
         except BaseException as error:
             failure = error
         # Remove the unfinished file. The worker is a single thread, so this runs after any job in
