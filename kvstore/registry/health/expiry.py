@@ -530,9 +530,8 @@ class ExpiryManager:
         elif item.action == BatchAction.PUT_KEEP and lease in self._names:
             self._todo[lease] = None
             if lease in self._deferred and not self._defer(lease, self._node.clock()):
-                self.renewed(
-                    (lease,), self._node.clock()
-                )  # it is not DOWN, so no write will revive it
+                # It is not DOWN, so no write will revive it.
+                self.renewed((lease,), self._node.clock())
 
     def _deletions(self) -> Iterator[tuple[int, BatchItem | None]]:
         """Yields the pending deletions, dequeuing each as it is consumed."""

@@ -462,8 +462,8 @@ class MemberCore:
     def turn(self, send: Callable[[list[Message]], None]) -> Work:
         """Passes the queued input to Raft, and returns the work for the driver.
 
-        Messages go to `send` as soon as they are ready, so that peers can process them
-        during the rest of the turn.
+        Messages go to `send` as soon as they are ready, so that peers can process them during the
+        rest of the turn.
         """
         raft = self.raft
         targets: list[int] = []
