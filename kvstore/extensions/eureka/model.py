@@ -5,7 +5,7 @@ form. Only values that the common instance fields cannot represent are stored in
 Everything else is derived, so the record stays correct when another API changes the instance, and
 instances from other APIs have a record too.
 
-A Java client cannot read any part of a list if one record in it does not fit Eureka's classes.
+A Java client cannot read any part of a list if one record in it does not match Eureka's classes.
 Fields are therefore normalized on output as well as on input.
 """
 
@@ -111,7 +111,7 @@ def from_eureka(raw: Mapping[str, Any]) -> Instance:
 
 
 def with_metadata(instance: Instance, more: Mapping[str, str]) -> Instance:
-    """Returns the instance with more metadata, and with the zone and version that those set."""
+    """Returns the instance with more metadata, and with the zone and version that it sets."""
     return instance._replace(
         metadata={**instance.metadata, **more},
         zone=_zone(to_eureka(instance), more) if "zone" in more else instance.zone,

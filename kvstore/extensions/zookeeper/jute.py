@@ -291,7 +291,7 @@ def event(kind: int, path: str, zxid: int = -1) -> bytes:
 
 
 def buffer_body(data: bytes | None) -> bytes:
-    """For SASL, also if it fails: Java's client ignores the code, and fails on a null token."""
+    """Encodes a buffer. A failed SASL step needs a null one: Java's client ignores the code."""
     return _NULL if data is None else _INT.pack(len(data)) + data
 
 

@@ -179,7 +179,7 @@ class EtcdJsonApi(HttpApi):
             offer_callback(request, keep_alive, lambda: not (user and self._auth_enabled()))
 
     async def _serve_websocket(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
-        """Serves a method over a WebSocket, with one response per text message."""
+        """Serves a method over a WebSocket. Sends each response as one text message."""
         caller = authorize(caller_of(request), request, self._origins)
         socket = await accept(request, self._bodies.max_bytes_for(caller))
         is_stream = not isinstance(route.method, UnaryMethod)

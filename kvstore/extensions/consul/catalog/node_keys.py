@@ -68,9 +68,9 @@ class NodeKeys:
         self._leases: dict[tuple[str, str], _Lease] = {}
         self._revisions: dict[bytes, int] = {}
         """The revision of each key that has been parsed."""
-        self.backlog: Backlog[bytes] = Backlog(self._parse)
+        self._backlog: Backlog[bytes] = Backlog(self._parse)
         """Keys waiting to be parsed."""
-        self._ready = self.backlog.drained
+        self._ready = self._backlog.drained
 
     @property
     def ready(self) -> bool:
@@ -83,7 +83,7 @@ class NodeKeys:
 
     def try_settle(self) -> bool:
         """Parses the pending keys now, unless there are many. Returns whether none is left."""
-        return self.backlog.try_drain()
+        return self._backlog.try_drain()
 
     async def refresh(self) -> None:
         """Waits until this copy reflects everything that the member has applied."""
@@ -110,9 +110,9 @@ class NodeKeys:
         """Queues changed keys for parsing. None means that any key may have changed."""
         if changes is None:
             keys = self._revisions.keys() | self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.keys()
-            self.backlog.reset(keys, self._catalog.revision)
+            self._backlog.reset(keys, self._catalog.revision)
         else:
-            self.backlog.add(changes)
+            self._backlog.add(changes)
 
     def _parse(self, key: bytes, revision: int) -> None:
         stored = self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.get(key)

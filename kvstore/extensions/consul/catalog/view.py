@@ -238,7 +238,7 @@ class ConsulView:
 
     def try_settle(self) -> bool:
         """Indexes the pending changes now, unless there are many. Returns whether none is left."""
-        return self.keys.backlog.try_drain() and self._backlog.try_drain()
+        return self.keys.try_settle() and self._backlog.try_drain()
 
     async def settle(self) -> None:
         """Waits until every change applied before this call has been indexed."""

@@ -186,14 +186,14 @@ class RemoteDatacenter:
             status, fields = await connection.head()
             is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
             if not is_error and has_leader(fields):
-                return self._answered(connection)
+                return self._succeeded(connection)
             self._demote(server)
             responses.setdefault(status, connection)
             # A blocking query has used up its wait time, and its client sends the next one anyway.
             if method not in _SAFE or (timeout_s > RESPONSE_TIMEOUT_S and not is_error):
                 break
         if responses:
-            return self._answered(responses[min(responses)])
+            return self._succeeded(responses[min(responses)])
         self.failed += 1
         reason = "; ".join(errors)
         if not self.is_unreachable and not self._closed:
@@ -205,7 +205,7 @@ class RemoteDatacenter:
     def _demote(self, server: _Server) -> None:
         self._servers.sort(key=lambda each: each is server)
 
-    def _answered(self, connection: Connection) -> Connection:
+    def _succeeded(self, connection: Connection) -> Connection:
         self.succeeded += 1
         if self.is_unreachable:
             self.is_unreachable = False
@@ -265,7 +265,7 @@ class RemoteDatacenter:
 
 
 def has_leader(headers: Mapping[str, str]) -> bool:
-    """Returns False if a response says that its server has no leader."""
+    """Returns False if a response reports that its server has no leader."""
     return headers.get("x-consul-knownleader") != "false"
 
 

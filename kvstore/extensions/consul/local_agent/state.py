@@ -480,7 +480,7 @@ class LocalState:
         self.note_consul_files(consul_directory)
 
     def note_consul_files(self, directory: Path) -> None:
-        """Records Consul's files as outdated. The caller has the ports, so that agent has not."""
+        """Records Consul's files as outdated. Call it only while this agent has the ports."""
         with suppress(OSError):
             self._adopted, self._is_saved = _digests(directory), False
 
