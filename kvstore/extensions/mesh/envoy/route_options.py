@@ -65,21 +65,23 @@ def share(per_million: int) -> FractionalPercent:
 
 def http_fault(fault: Fault) -> HTTPFault:
     """Builds a fault injection configuration."""
-    delay, abort = fault.delay, fault.abort
-    return HTTPFault(
-        delay=FaultDelay(
-            fixed_delay=duration(delay.fixed_delay_ms), percentage=share(delay.per_million)
+    message = HTTPFault()
+    if fault.delay and fault.delay.per_million:
+        message.delay.CopyFrom(
+            FaultDelay(
+                fixed_delay=duration(fault.delay.fixed_delay_ms),
+                percentage=share(fault.delay.per_million),
+            )
         )
-        if delay and delay.per_million
-        else None,
-        abort=FaultAbort(
-            http_status=abort.http_status or None,
-            grpc_status=abort.grpc_status or None,
-            percentage=share(abort.per_million),
+    if fault.abort and fault.abort.per_million:
+        message.abort.CopyFrom(
+            FaultAbort(
+                http_status=fault.abort.http_status or None,
+                grpc_status=fault.abort.grpc_status or None,
+                percentage=share(fault.abort.per_million),
+            )
         )
-        if abort and abort.per_million
-        else None,
-    )
+    return message
 
 
 def cors_policy(policy: CorsPolicy) -> WireCorsPolicy:

@@ -130,7 +130,6 @@ def _members(session: Session) -> list[Any]:
 
 
 def _identity_files(directory: Path) -> list[str]:
-
     files = [directory.absolute() / name for name in ("ca.pem", "cert.pem", "key.pem")]
     if not all(each.exists() for each in files):
         print_notes(
