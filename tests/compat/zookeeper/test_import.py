@@ -166,7 +166,7 @@ def test_nodes_that_cannot_be_copied_are_reported(ensemble: Ensemble, member: Me
         source.create("/sasl/child")
         source.create("/ephemeral", ephemeral=True)
         source.create("/cache/a", makepath=True)
-        copy = ("import-zookeeper", ensemble.hosts, "--exclude=/cach*")
+        copy = ("import-zookeeper", ensemble.hosts, "--exclude=/cach?")
         outcomes, errors = member.run(*copy, "--exclude=/typo", code=1)
         assert outcomes == {
             "/": "updated",

@@ -184,7 +184,7 @@ class TreeCopier:
             for pattern in patterns
             if path != "/"
             and pattern.count("/") == path.count("/")
-            and fnmatchcase(path, pattern.replace("[", "[[]").replace("?", "[?]"))
+            and (path == pattern or fnmatchcase(path, pattern))
         ]
         self.unused_patterns.difference_update(matching)
         return bool(matching)

@@ -201,12 +201,12 @@ async def test_overwriting_raises_the_versions_of_what_changes(tmp_path: Path) -
 @in_real_time("uses grpcio")
 async def test_nodes_are_not_omitted_silently(tmp_path: Path) -> None:
     system = [f"/zookeeper{name}" for name in ("", "/config", "/quota", "/app", "/old")]
-    nodes = dict.fromkeys(("/", "/q[1]", "/q1", "/r?", "/r1", *system), b"")
+    nodes = dict.fromkeys(("/", "/q[1]", "/q2", "/r1", "/r12", *system), b"")
     async with member(tmp_path) as (_, address):
         outcomes = await copy(Source(nodes), address, exclude=["/q[1]", "/r?", "/*/old"])
         assert {path: outcome for path, outcome in outcomes.items() if path != "/"} == {
-            **dict.fromkeys(("/q[1]", "/r?"), "excluded"),
-            **dict.fromkeys(("/q1", "/r1"), "copied"),
+            **dict.fromkeys(("/q[1]", "/r1"), "excluded"),
+            **dict.fromkeys(("/q2", "/r12"), "copied"),
             "/zookeeper/app": "rejected",
         }
         for chroot in system:
