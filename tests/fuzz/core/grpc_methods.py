@@ -283,7 +283,7 @@ def requests() -> dict[str, Sequence[Any]]:
     """Returns well-formed requests by method. Values of type bytes are already encoded."""
     read_only = rpc_pb2.TxnRequest()
     read_only.success.add().request_range.key = b"k2"
-    leader = v3election_pb2.LeaderKey(name=b"e", key=b"e/7", rev=3, lease=_LEASE)
+    leader = v3election_pb2.LeaderKey(name=b"e", key=b"e/7", rev=32, lease=_LEASE)
     kv, lease, cluster = "/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Cluster/"
     maintenance, election = "/etcdserverpb.Maintenance/", "/v3electionpb.Election/"
     reflection_request = reflection_pb2.ServerReflectionRequest

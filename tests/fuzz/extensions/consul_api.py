@@ -29,6 +29,7 @@ from kvstore.extensions.consul.txn import read_operations
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.instances import Status, check, decode, encode
 from kvstore.model.names import ValidationError
+from kvstore.store.statemachine import run
 from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)
@@ -102,7 +103,7 @@ def _transaction(data: bytes) -> None:
     found = {each.key: StoredEntry() for each in operations if each.verb not in TREES}
     found[b"a"] = StoredEntry(entry, 5, 4, 4, 4)
     draft = PendingKeys(found, {_HOLDER: Session(_HOLDER)}, lambda key: key == b"late")
-    outcome = draft.run(operations)
+    outcome = run(draft.steps(operations))
     json.dumps([each.to_json() for _, each, _ in outcome.results])
     request = None if outcome.errors else transaction(draft, b"/consul/kv/", 9)
     if request is not None:
