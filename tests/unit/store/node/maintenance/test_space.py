@@ -397,6 +397,7 @@ async def test_half_full_index_pages_are_not_worth_repacking(tmp_path: Path) -> 
         assert node.machine.repacking_gain_bytes < QUOTA // 32
 
 
+@pytest.mark.patches
 @on_loop
 async def test_compactions_spare_a_watcher_of_a_large_deletion(tmp_path: Path) -> None:
     async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
@@ -404,11 +405,15 @@ async def test_compactions_spare_a_watcher_of_a_large_deletion(tmp_path: Path) -
         await commit(node, "request_put", [b"%d" % number for number in range(3_000)], value=b"v")
         stream = node.kv.watches.open(lambda: None)
         stream.request(create(b"0", b"z", prev_kv=True))
-        await delete_all(node)
-        for _ in range(3):
-            await put(node, b"k")
-            await compact(node)
-        assert node.kv.watches.slow_watchers
+        with pytest.MonkeyPatch.context() as patch:
+            # On a fast host, the replay would end before the compactions.
+            patch.setattr(node.kv.watches, "pump", lambda: False)
+            await delete_all(node)
+            for _ in range(3):
+                await put(node, b"k")
+                await compact(node)
+            assert node.kv.watches.slow_watchers
+        runtime_of(node).loop.wake()
         await until_async(lambda: node.machine.swept and not node.kv.watches.slow_watchers)
         responses = take(stream)
         assert not any(each.canceled for each in responses)
