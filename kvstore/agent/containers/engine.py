@@ -38,6 +38,10 @@ class EngineError(Exception):
     """An engine request failed. The message is meant to follow a colon in a log line."""
 
 
+class EngineResponseError(EngineError):
+    """The engine is reachable, but returned an error or an invalid response."""
+
+
 class Event(NamedTuple):
     """A container event."""
 
@@ -115,7 +119,7 @@ class Engine:
         response = await self._session.get(path, **options)
         if response.status not in (200, _NOT_FOUND):
             response.close()
-            raise EngineError(f"{path} returned HTTP {response.status}")
+            raise EngineResponseError(f"{path} returned HTTP {response.status}")
         return response
 
 
@@ -157,7 +161,7 @@ def _engine_errors() -> Iterator[None]:
         TypeError,
         AttributeError,
     ) as error:
-        raise EngineError(f"invalid response: {error!r:.300}") from None
+        raise EngineResponseError(f"invalid response: {error!r:.300}") from None
 
 
 def _describe(error: OSError) -> str:
