@@ -260,17 +260,23 @@ async def test_large_commits_do_not_restart_a_reload(tmp_path: Path, compacts: b
         registry = await cluster.leader()
         catalog, node = registry.catalog, registry.node
         await register(node, *(payment(n, ttl_s=60) for n in range(30)))
+        await node.linearize()
         with (
             patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 0),
             patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 2),
             patch("kvstore.registry.catalog._read_everything", wraps=_read_everything) as reads,
         ):
-            await put(node, b"other", b"")
+            # Hold the first read's result, or the reload could end between two commits.
+            with patch.object(catalog, "_loaded") as held:
+                await put(node, b"other", b"")
+                await until_async(lambda: held.called)
             await deregister(node, InstanceName(*PAYMENT, "payment-0"))
             await put(node, b"other", b"")
+            await node.linearize()
             if compacts:
                 request = rpc_pb2.CompactionRequest(revision=node.revision)
                 await node.write_async(CommandKind.COMPACT, request.SerializeToString())
+            catalog._loaded(*held.call_args.args)
             await catalog.wait_in_sync()
         assert reads.call_count == 1 + compacts
         assert (catalog.instances, catalog.revision) == (29, node.revision)
