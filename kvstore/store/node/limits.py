@@ -217,6 +217,10 @@ SNAPSHOT_RETRY_S = 10.0
 SNAPSHOT_SEND_RETRY_S = 1.0
 """The delay after a failure to create or send a snapshot for a follower."""
 
+SPACE_REQUEST_S = 3600.0
+"""How long space is kept free for a replacement of the store that is not requested again. It covers
+a slow snapshot transfer."""
+
 MAX_BACKUPS = 16
 """The maximum number of concurrent backups. Each uses a process and a thread, and prevents the
 store from reusing free pages."""

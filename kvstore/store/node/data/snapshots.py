@@ -42,6 +42,7 @@ from kvstore.store.node.limits import (
     SNAPSHOT_MIN_WAL_BYTES,
     SNAPSHOT_RETRY_S,
     SNAPSHOT_SEND_RETRY_S,
+    SPACE_REQUEST_S,
 )
 from kvstore.store.node.transport import PeerTransport
 from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreCorruptError
@@ -93,6 +94,7 @@ class Snapshots:
         self._was_short_of_space = False
         self._requested_bytes = 0
         """The free space that a pending replacement of the store needs, or 0."""
+        self._request_expires_at = 0.0
 
     def start(self) -> None:
         """Starts taking periodic snapshots."""
@@ -119,8 +121,10 @@ class Snapshots:
     def request_space(self, store_bytes: int) -> bool:
         """Returns whether there is space to replace the store with one of this size.
 
-        Until the replacement, a member that lacks this space retains only one snapshot.
+        Until the replacement, or until the request expires, a member that lacks this space retains
+        only one snapshot.
         """
+        self._request_expires_at = asyncio.get_running_loop().time() + SPACE_REQUEST_S
         self._requested_bytes = 2 * store_bytes + ENOUGH_FREE_DISK_BYTES
         return self._runtime.disk_monitor.free_bytes > self._requested_bytes
 
@@ -129,6 +133,8 @@ class Snapshots:
     async def _make_periodically(self) -> None:
         while True:
             await asyncio.sleep(SNAPSHOT_CHECK_S)
+            if asyncio.get_running_loop().time() > self._request_expires_at:
+                self._requested_bytes = 0
             try:
                 self._files.check_written()
                 await self._release_space()

@@ -46,7 +46,8 @@ class AutoDefrag:
             # The different intervals keep two members from declining each other every time.
             rank = sum(member < runtime.member_id for member in runtime.core.machine.members)
             await asyncio.sleep(DEFRAG_CHECK_S * (1 + rank / 10))
-            if self._is_needed():
+            in_use_bytes = runtime.opened.files.store_sizes().in_use_bytes
+            if self._is_needed() and runtime.snapshots.request_space(in_use_bytes):
                 self._intends = True
                 try:
                     await self._defragment()
@@ -69,7 +70,6 @@ class AutoDefrag:
             and (total >= quota * 0.9 or in_use <= total // 4)
             and runtime.core.machine.swept
             and not (runtime.disk_monitor.problem or runtime.repairing or runtime.swaps.is_active)
-            and runtime.snapshots.request_space(in_use)
         )
 
     async def _defragment(self) -> None:

@@ -367,3 +367,24 @@ async def test_a_follower_removes_its_spare_snapshot_to_receive_one(
         await until_async(lambda: back.revision == leader.revision)
         assert "the snapshot needs 64 MiB" in caplog.text
         await until_async(lambda: len(runtime_of(back).opened.files.snapshots()) == 2)
+
+
+@pytest.mark.patches
+@on_loop
+async def test_the_second_snapshot_returns_after_a_request_for_space_expires(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, "a") as nodes:
+        runtime = runtime_of(node := nodes.by_name["a"])
+        files = runtime.opened.files
+        for key in (b"a", b"b"):
+            await put(node, key)
+            await runtime.snapshots.make()
+        monkeypatch.setattr(OsDisk, "free_bytes", lambda *_arguments: 1 << 36)
+        monkeypatch.setattr("kvstore.store.node.data.snapshots.SPACE_REQUEST_S", 20)
+        assert not runtime.snapshots.request_space(1 << 40)
+        await until_async(lambda: len(files.snapshots()) == 1)
+        await put(node, b"c")
+        await asyncio.sleep(10)
+        assert len(files.snapshots()) == 1
+        await until_async(lambda: len(files.snapshots()) == 2, timeout_s=30)
