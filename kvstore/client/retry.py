@@ -41,7 +41,7 @@ from kvstore.client.limits import (
 )
 from kvstore.client.transport.endpoints import Endpoint
 
-__all__ = ("Attempts", "LeaderPreference", "backoff_s", "blames_endpoint")
+__all__ = ("HAS_LEADER", "Attempts", "LeaderPreference", "backoff_s", "blames_endpoint")
 
 HAS_LEADER = (("hasleader", "true"),)
 """The metadata that makes a member without a leader reject a request before executing it."""

@@ -104,7 +104,7 @@ class Nodes(Rule):
 
 
 def _start_ttls(pending: PendingWrites, node: str, checks: Iterable[CheckDefinition]) -> None:
-    """Gives a full TTL to the checks that have no lease, which would be critical at once."""
+    """Gives a full TTL to the checks that have no lease, which would be critical immediately."""
     for check in checks:
         if check.ttl_s and not pending.get(key := ttl_key(node, check.id)):
             pending.write(key, _COPIED_TTL % check.ttl_s, pending.grant(check.ttl_s))

@@ -148,7 +148,7 @@ class Exporter:
                 )
             self._failing = True
             if error.code() is grpc.StatusCode.UNAVAILABLE and not self._closing.is_set():
-                # A new channel looks the name up at once. This one may wait for two minutes.
+                # A new channel looks the name up immediately. This one may wait for two minutes.
                 self._channel.close()
                 self._channel = self._new_channel()
         else:

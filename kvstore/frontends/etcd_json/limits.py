@@ -6,7 +6,7 @@ SPLIT_BYTES = 4 * 1024
 """Bytes of a stream scanned for object boundaries between opportunities to yield."""
 
 BUFFERED_BYTES = SPLIT_BYTES
-"""A body that has been received, and is at most this long, is read and parsed at once."""
+"""A body that has been received, and is at most this long, is read and parsed immediately."""
 
 TEXT_FACTOR = 2
 """Maximum size of a JSON request as a multiple of the message size limit. Base64 alone adds a

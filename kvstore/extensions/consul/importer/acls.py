@@ -110,7 +110,7 @@ class AclImporter:
         # The first instances appear only when their clients' tokens work.
         while indexes is None and not self._indexes:
             indexes = await self._copy_slice()
-        # A query with index 0 does not block, so the next round follows at once.
+        # A query with index 0 does not block, so the next round follows immediately.
         return dict.fromkeys(self._indexes, "0") if indexes is None else indexes
 
     async def _copy_slice(self) -> dict[str, str] | None:

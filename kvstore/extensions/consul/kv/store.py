@@ -235,7 +235,7 @@ class KeyStore:
             return revision, ConsulResult(body=await joined(texts, pretty=False))
 
     async def prepare_reads(self, operations: Sequence[KvOperation]) -> bool:
-        """Catches up for a read-only transaction. Returns False at once if it is denied."""
+        """Catches up for a read-only transaction. Returns False immediately if it is denied."""
         if self._denied(operations):
             return False
         self._note(operations, None, denied=False)

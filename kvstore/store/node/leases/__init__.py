@@ -6,7 +6,7 @@ Every renewal is a `Renewal`, and takes the same path:
     finds the leader                    confirms the leader   moves the deadlines
 
 Single keep-alives join that path in batches (`LeaseCalls.keep_alive`), unless the leader can serve
-them at once (`try_renew`).
+them immediately (`try_renew`).
 
 - `calls`: the request, and its route to the leader.
 - `pending`: renewals that wait for a permission check, or for a stalled member.
