@@ -391,13 +391,18 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf 
             return None
         if which == "none":
             return len(page[header : base + lower]) // 2, _ABOVE_ALL_KEYS, b""
-        offsets = memoryview(page)[header : base + lower].cast("H").tolist()
+        words = memoryview(page).cast("H")
+        offsets = words[header // 2 : (base + lower) // 2].tolist()
         if not offsets or min(offsets) != first or max(offsets) > last_max:
             return None
-        body, sizes = page[key_start:], memoryview(page)[key_start - 2 :].cast("H")
-        selected = offsets if which == "all" else offsets[:: len(offsets) - 1 or 1]
-        keys = [body[at : at + sizes[at >> 1]] for at in selected]
-        return (len(offsets), keys[0], keys[-1]) if all(map(lt, keys, keys[1:])) else None
+        # A start runs this loop for every key, and it is faster than comparing a list of them.
+        body, sizes, key = page[key_start:], words[key_start // 2 - 1 :], b""
+        for at in offsets if which == "all" else offsets[:: len(offsets) - 1 or 1]:
+            previous, key = key, body[at : at + sizes[at >> 1]]
+            if key <= previous:
+                return None
+        at = offsets[0]
+        return len(offsets), body[at : at + sizes[at >> 1]], key
 
     return summarize
 
