@@ -53,6 +53,20 @@ def test_build_dependencies_are_pinned(backend: ModuleType) -> None:
     assert f"{setuptools} " in (ROOT / "requirements-dev.lock").read_text()
 
 
+@pytest.mark.parametrize("commit", ["d7415cc", "610a8519", "96ce8cac", "a012ac6f", "631d81da"])
+def test_dependencies_of_earlier_versions_are_locked(commit: str) -> None:
+    """The upgrade tests run those versions in the development environment."""
+    command = ["git", "show", f"{commit}:pyproject.toml"]
+    shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if shown.returncode:
+        pytest.skip(f"commit {commit} is not in the Git history")
+    needed = tomllib.loads(shown.stdout)["project"]["dependencies"]
+    locks = "".join((ROOT / f"requirements-{kind}.lock").read_text() for kind in ("build", "dev"))
+    locked = re.findall(r"(?m)^([\w.-]+)==", locks)
+    names = {re.split(r"[^\w.-]", each)[0].lower().replace(".", "-") for each in needed}
+    assert names <= {*locked}
+
+
 def test_all_locked_requirements_have_hashes() -> None:
     for lock in ROOT.glob("requirements-*.lock"):
         for entry in re.split(r"\n(?=\S)", lock.read_text().strip()):
