@@ -8,6 +8,8 @@ hours. Shrinking the limits requires the pure Python build. Their defaults inclu
 
 - DNS cache, recent registry changes, parsed xDS requests: 16 MiB; 10,000 changes; 4,096 requests.
 - Key creations and deletions, for counting keys: 32,768, then the older half is dropped.
+- Recent deletions, for skipping deleted keys: 16,384, then the older half is dropped.
+- ZooKeeper paths: 4 MiB, then all are dropped.
 - Consul indexes of services and nodes, including deleted ones: 100,000.
 - Services without instances: as long as they are in the registry's history.
 - Services whose last instance failed: 1,000, for an hour each.
@@ -56,11 +58,14 @@ LIMITS = {
     "store.statemachine.limits": {
         "COUNT_CHANGES": 128,
         "COUNT_SEGMENTS": 32,
+        "DEAD_RANGES": 32,
+        "DEAD_RECENT": 64,
         "JOURNAL_MAX_RECORDS": 200,
         "OVERWRITTEN_RANGES": 16,
         "RANGE_CACHE_BLOCKS": 16,
         "VERSION_CACHE_ENTRIES": 128,
     },
+    "store.statemachine.znodes.paths": {"_CACHE_BYTES": 16 * 1024},
 }
 
 
