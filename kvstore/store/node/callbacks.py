@@ -27,25 +27,24 @@ async def awaited(
 
     If the caller has been canceled, the value is passed to `abandoned` instead.
     """
-    outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    # An error that the future itself raised would form a reference cycle with this frame.
+    outcome: asyncio.Future[tuple[T | None, EtcdError | None]]
+    outcome = asyncio.get_running_loop().create_future()
 
     def done(value: T | None, error: EtcdError | None) -> None:
-        if outcome.done():
-            if error is None and abandoned is not None:
-                abandoned(cast("T", value))
-        elif error is None:
-            outcome.set_result(cast("T", value))
-        else:
-            # Copy the error, so that the shared instance does not accumulate tracebacks.
-            outcome.set_exception(
-                EtcdError(error.code, error.message, outcome_known=error.outcome_known)
-            )
+        if not outcome.done():
+            outcome.set_result((value, error))
+        elif error is None and abandoned is not None:
+            abandoned(cast("T", value))
 
     begin(done)
     try:
-        return await outcome
+        result, failure = await outcome
     except asyncio.CancelledError:
-        succeeded = not outcome.cancelled() and outcome.exception() is None
-        if succeeded and abandoned is not None:
-            abandoned(outcome.result())
+        if not outcome.cancelled():
+            done(*outcome.result())
         raise
+    if failure is not None:
+        # Copy the error, so that the shared instance does not accumulate tracebacks.
+        raise EtcdError(failure.code, failure.message, outcome_known=failure.outcome_known)
+    return cast("T", result)

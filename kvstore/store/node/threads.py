@@ -43,6 +43,10 @@ class ThreadWorker:
         self._jobs.put((job, report))
 
     async def run(self, job: Callable[[], T]) -> T:
+        # A variable would form a reference cycle with the traceback of the future's error.
+        return await self._start(job)
+
+    def _start(self, job: Callable[[], T]) -> asyncio.Future[T]:
         future: asyncio.Future[T] = self._loop.create_future()
 
         def report(value: Any, error: BaseException | None) -> None:
@@ -54,7 +58,7 @@ class ThreadWorker:
                 future.set_result(value)
 
         self.submit(job, report)
-        return await future
+        return future
 
     async def close(self) -> None:
         try:

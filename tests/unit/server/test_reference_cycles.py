@@ -9,16 +9,23 @@ from __future__ import annotations
 import asyncio
 import gc
 import select
+import weakref
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
 from types import FunctionType
 
+import pytest
+
 from benchmarks.company.xds_clients import PORT, Proxy, ProxylessClient
 from kvstore.client import Client
 from kvstore.client.registry import Instance
+from kvstore.errors import TIMEOUT, EtcdError
 from kvstore.extensions.consul.http.filtering import CHECKS, read_filter
 from kvstore.model.names import InstanceName
+from kvstore.store.node.callbacks import Done, awaited
+from kvstore.store.node.threads import ThreadWorker
+from kvstore.store.storage.errors import CopyCanceledError
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import within_s
 from tests.unit.extensions.consul.api import serving
@@ -82,6 +89,30 @@ def test_closed_connections_leave_no_cycles(log: Log, tmp_path: Path) -> None:  
         # Shutdown waits until all connections have closed.
         assert run(log, tmp_path, visit=visit, uvloop=True) == 0
         assert young_garbage() == {}
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("source", ["thread", "callback"])
+@on_loop
+async def test_an_awaited_error_leaves_no_cycle(source: str) -> None:
+    """A busy member cancels the verification of its store every minute."""
+
+    def verify() -> None:
+        raise CopyCanceledError(Path("store.mdb"))
+
+    def time_out(done: Done[None]) -> None:
+        asyncio.get_running_loop().call_soon(done, None, TIMEOUT)
+
+    worker = ThreadWorker("copies")
+    gc.disable()
+    try:
+        try:
+            await (worker.run(verify) if source == "thread" else awaited(time_out))
+        except (CopyCanceledError, EtcdError) as error:
+            reference = weakref.ref(error)
+        await worker.close()
+        assert reference() is None
     finally:
         gc.enable()
 
