@@ -196,12 +196,12 @@ class Link:
             request = frame(FrameKind.CALL, number, method, payload)
         except FrameError as error:
             raise EtcdError(Code.INVALID_ARGUMENT, f"{method}: {error}") from error
-        response: asyncio.Future[bytes] = self._loop.create_future()
-        self._calls[number] = response
+        # A variable would form a reference cycle with the traceback of the future's error.
+        self._calls[number] = self._loop.create_future()
         try:
             async with asyncio.timeout(timeout_s):
                 self._main.write(request)
-                return await response
+                return await self._calls[number]
         finally:
             del self._calls[number]
 

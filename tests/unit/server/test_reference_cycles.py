@@ -31,6 +31,7 @@ from tests.support.time_limits import within_s
 from tests.unit.extensions.consul.api import serving
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.test_daemon import address, log  # noqa: F401
+from tests.unit.store.peers.harness import PeerGroup
 
 MEMBER_PACKAGES = (
     "kvstore.frontends",
@@ -115,6 +116,21 @@ async def test_an_awaited_error_leaves_no_cycle(source: str) -> None:
         assert reference() is None
     finally:
         gc.enable()
+
+
+@on_loop
+async def test_a_failed_peer_call_leaves_no_cycle(tmp_path: Path) -> None:
+    async with PeerGroup(tmp_path, 1, 2) as (one, _):
+        gc.disable()
+        try:
+            try:
+                await one.peers.call(2, "refuse", b"", within_s(5))
+            except EtcdError as error:
+                reference = weakref.ref(error)
+            await asyncio.sleep(0)  # the loop still holds the callback that woke this task
+            assert reference() is None
+        finally:
+            gc.enable()
 
 
 def test_consul_filters_leave_no_cycles() -> None:
