@@ -46,8 +46,8 @@ class AutoDefrag:
             # The different intervals keep two members from declining each other every time.
             rank = sum(member < runtime.member_id for member in runtime.core.machine.members)
             await asyncio.sleep(DEFRAG_CHECK_S * (1 + rank / 10))
-            in_use_bytes = runtime.opened.files.store_sizes().in_use_bytes
-            if self._is_needed() and runtime.snapshots.request_space(in_use_bytes):
+            total, in_use = runtime.opened.files.store_sizes()
+            if self._is_needed(total, in_use) and runtime.snapshots.request_space(in_use):
                 self._intends = True
                 try:
                     await self._defragment()
@@ -59,9 +59,8 @@ class AutoDefrag:
                 finally:
                     self._intends = False
 
-    def _is_needed(self) -> bool:
+    def _is_needed(self, total: int, in_use: int) -> bool:
         runtime = self._runtime
-        total, in_use = runtime.opened.files.store_sizes()
         quota = max(runtime.config.quota_bytes, 0) or DEFAULT_QUOTA_BYTES
         packed = in_use - runtime.core.machine.repacking_gain_bytes
         return (
