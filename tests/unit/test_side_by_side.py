@@ -55,9 +55,10 @@ def test_garbage():
 """
 CRASH = """
 import os, select
+from tests.support.pidfds import pidfd_open
 
 def test_crash():
-    main_pidfd = os.pidfd_open(os.getppid())
+    main_pidfd = pidfd_open(os.getppid())
     if not os.fork():
         select.select([main_pidfd], [], [])
     os._exit(0)

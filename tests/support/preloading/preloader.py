@@ -31,6 +31,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
+from tests.support.pidfds import pidfd_open
+
 COMMAND = "kvstore.cli.main"
 MEMBER_SUBPROCESSES = (
     "kvstore.extensions.backups.job_process",
@@ -77,8 +79,6 @@ MODULES = (
 )
 REQUEST_BYTES_MAX = 1 << 20
 REPLY_BYTES = 10
-_PIDFD_OPEN = 434
-"""The number of the system call, which conda's `os` module lacks."""
 
 
 def preload() -> None:
@@ -217,9 +217,8 @@ class Server:
         pid = os.fork() or become(request, streams)
         for stream in streams:
             os.close(stream)
-        pidfd = ctypes.CDLL(None).syscall(_PIDFD_OPEN, pid, 0)
         outlives_client = request.get("module") in MEMBER_SUBPROCESSES
-        self._commands[connection] = Command(pid, owner, pidfd, outlives_client)
+        self._commands[connection] = Command(pid, owner, pidfd_open(pid), outlives_client)
         connection.sendall(b"%*d" % (REPLY_BYTES, pid))
 
     def _send_exit_code(self, connection: socket.socket, command: Command) -> None:

@@ -22,6 +22,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
 from tests.support.preloading import preloaded
 
 PAUSE_S_MAX = 1.0
@@ -116,7 +117,7 @@ class _Companion:
     def __init__(self, worker: Connection, worker_pid: int, interval_s: float) -> None:
         self._worker = worker
         self._worker_pid = worker_pid
-        self._worker_pidfd = os.pidfd_open(worker_pid)
+        self._worker_pidfd = pidfd_open(worker_pid)
         self._interval_s = interval_s
         self._rng = random.Random()
         self._pidfds = {worker_pid: self._worker_pidfd}
@@ -142,7 +143,7 @@ class _Companion:
 
     def include(self, pid: int) -> None:
         with suppress(ProcessLookupError):
-            self._pidfds[pid] = os.pidfd_open(pid)
+            self._pidfds[pid] = pidfd_open(pid)
 
     def exclude(self, pid: int) -> None:
         if pid == self._paused_pid:
@@ -182,4 +183,4 @@ class _Companion:
     def _signal(self, number: int) -> None:
         if self._paused_pid is not None:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfds[self._paused_pid], number)
+                pidfd_send_signal(self._pidfds[self._paused_pid], number)
