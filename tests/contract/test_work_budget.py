@@ -49,6 +49,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(
 BUDGET_S = 0.05
 BUDGET_CALLS = 200_000
 """The calls that fit into the budget, at a quarter of a microsecond each."""
+REQUEST_TIMEOUT_S = 120
+"""Counting the calls slows the largest request to about 30 s. The budget applies to each step."""
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
 TABLES = {
     "limits": "Request (?:limits|sizes)",
@@ -132,7 +134,9 @@ class Client:
             body = json.dumps(body, separators=(",", ":")).encode()
         headers = {name.replace("_", "-"): value for name, value in headers.items()}
         port = self.member.ports[listener]
-        with closing(http.client.HTTPConnection("127.0.0.1", port, within_s(30))) as connection:
+        with closing(
+            http.client.HTTPConnection("127.0.0.1", port, within_s(REQUEST_TIMEOUT_S))
+        ) as connection:
             with suppress(ConnectionError):  # the response may precede the end of the body
                 connection.request(
                     method, path, body, {"Content-Type": "application/json", **headers}
@@ -149,7 +153,9 @@ class Client:
         request, response = message_types(path)
         call = self.member.channel().unary_unary(path, None, response.FromString)
         try:
-            result = call(request(**fields).SerializeToString(), timeout=within_s(30))
+            result = call(
+                request(**fields).SerializeToString(), timeout=within_s(REQUEST_TIMEOUT_S)
+            )
         except grpc.RpcError as error:
             if error.code().name != "INVALID_ARGUMENT":
                 raise
@@ -161,7 +167,9 @@ class Client:
         payloads = iter([each.SerializeToString() for each in requests])
         done = threading.Event()
         open_until_done = chain(payloads, iter(lambda: done.wait() and None, None))
-        call = self.member.channel().stream_stream(path)(open_until_done, timeout=within_s(30))
+        call = self.member.channel().stream_stream(path)(
+            open_until_done, timeout=within_s(REQUEST_TIMEOUT_S)
+        )
         try:
             (self.body,) = islice(call, responses - 1, responses)
         except grpc.RpcError as error:
