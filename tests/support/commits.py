@@ -14,7 +14,7 @@ import pytest
 from tests.support.builds import ROOT
 from tests.support.preloading.fork_server import fork_server
 
-__all__ = ("BEFORE_BOOTSTRAP_CHECK", "FORMAT_1", "preloaded", "require", "sources")
+__all__ = ("BEFORE_BOOTSTRAP_CHECK", "FORMAT_1", "in_history", "preloaded", "require", "sources")
 
 FORMAT_1 = "d7415ccdad91adcd39d1204b6bdcc70886c5d1fc"
 """The version whose data and members every later version must be compatible with."""
@@ -30,8 +30,15 @@ def require(commit: str, target: Path, *, to_run: bool = True) -> Path:
     That happens in a source archive or a shallow clone. With KVSTORE_REQUIRE_ALL=1 the test fails
     instead.
     """
-    try:
+    with in_history(commit):
         return sources(commit, target, to_run=to_run)
+
+
+@contextmanager
+def in_history(commit: str) -> Iterator[None]:
+    """Skips or fails the test as `require` does, if a Git command in the block fails."""
+    try:
+        yield
     except (OSError, subprocess.CalledProcessError) as error:
         reason = f"commit {commit[:7]} is not in the Git history ({error})"
         if os.environ.get("KVSTORE_REQUIRE_ALL") == "1":

@@ -17,6 +17,7 @@ import pytest
 
 import kvstore
 from kvstore.base.versions import build_id, version_text
+from tests.support import commits
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -57,9 +58,8 @@ def test_build_dependencies_are_pinned(backend: ModuleType) -> None:
 def test_dependencies_of_earlier_versions_are_locked(commit: str) -> None:
     """The upgrade tests run those versions in the development environment."""
     command = ["git", "show", f"{commit}:pyproject.toml"]
-    shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    if shown.returncode:
-        pytest.skip(f"commit {commit} is not in the Git history")
+    with commits.in_history(commit):
+        shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     needed = tomllib.loads(shown.stdout)["project"]["dependencies"]
     locks = "".join((ROOT / f"requirements-{kind}.lock").read_text() for kind in ("build", "dev"))
     locked = re.findall(r"(?m)^([\w.-]+)==", locks)
