@@ -506,6 +506,8 @@ def _throttled(params: Params, rng: Prng) -> None:
     params.bounds["kvstore.store.node.timing.DISK_TIMEOUT_S"] = rng.pick((5.0, 60.0))
     if rng.chance(1, 2):
         _registry(params, rng.fork("registry"))
+    # I59's limit assumes that all due instances fit into one entry.
+    params.bounds.pop("kvstore.registry.limits.WRITE_BATCH_ITEMS", None)
 
 
 def _expiry(params: Params, rng: Prng) -> None:
