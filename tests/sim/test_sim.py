@@ -245,6 +245,7 @@ def test_a_lagging_member_is_forced() -> None:
         pytest.param(29975601258, "disasters", id="a client of a host that missed the restore"),
         pytest.param(29975651416, "zookeeper", id="a majority corrupted in the first seconds"),
         pytest.param(29979692167, "throttled", id="several instances due on a slow disk"),
+        pytest.param(29979719162, "users", id="a clock correction with authentication"),
     ],
 )
 def test_seeds_that_failed_a_campaign(seed: int, profile: str) -> None:

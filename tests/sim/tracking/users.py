@@ -32,6 +32,7 @@ _INTERNAL_COMMANDS: Final = frozenset(
         CommandKind.CLUSTER_VERSION,
         CommandKind.FEATURES,
         CommandKind.LOGIN,
+        CommandKind.SET_CLOCK,
     )
 )
 _ADMIN_COMMANDS: Final = (CommandKind.COMPACT, CommandKind.ALARM, CommandKind.AUTH_CHANGE)
