@@ -31,6 +31,7 @@ HEAD = (
 )
 SHORT_MINUTES = 20
 """A stage that takes less must pass on the current product code."""
+_DEFINITIONS = "tests/release/stages.py"
 _PASSES = ("passed", "passed on earlier code")
 _WITHOUT_DOCS = (":!docs", ":!*.md", f":!{RECORD}")
 _NOT_DOCS = (".", *_WITHOUT_DOCS)
@@ -206,14 +207,19 @@ class Gate:
         return self._differs(commit, _PRODUCT) or self._differs(commit, self._inputs(name))
 
     def _inputs(self, name: str) -> list[str]:
-        """Returns the pathspecs of a stage's inputs, and of the test code that those import."""
+        """Returns the pathspecs of a stage's inputs, and of the test code that those import.
+
+        The programs that `_DEFINITIONS` names count without their imports. One of them imports the
+        whole simulator, which only the stages with simulator tests use.
+        """
         declared = (*COMMON_INPUTS, *self._stages[name].inputs)
         files = self._git("ls-files", "--", *declared).stdout.splitlines()
-        pending, imported = {*files}, set()
+        pending, imported = {*files} - {_DEFINITIONS}, set()
         while pending:
             new = self._imported_by(pending.pop()) - imported
             imported |= new
             pending |= new
+        imported |= self._imported_by(_DEFINITIONS)
         return [*declared, *imported.difference(files), *_WITHOUT_DOCS]
 
     def _imported_by(self, file: str) -> set[str]:

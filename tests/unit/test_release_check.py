@@ -113,6 +113,20 @@ def test_own_tests_include_what_they_import(root, changed, outcome):
     assert outcomes(root, stages) == [outcome]
 
 
+@pytest.mark.parametrize(
+    ("changed", "expected"), [("runner", ["outdated"] * 2), ("simulator", ["passed", "outdated"])]
+)
+def test_a_runners_imports_concern_only_the_stages_that_use_them(root, changed, expected):
+    for name in ("runner", "b"):
+        commit(root, f"tests/{name}.py", "import tests.simulator")
+    commit(root, "tests/simulator.py")
+    commit(root, "tests/release/stages.py", "python -m tests.runner")
+    stages = [Stage(name, "true", inputs=(f"tests/{name}.py",)) for name in "ab"]
+    pass_in(60, root, stages)
+    commit(root, f"tests/{changed}.py", "changed")
+    assert outcomes(root, stages) == expected
+
+
 @pytest.mark.parametrize("named", ["misspelled", "b, misspelled", ""])
 def test_a_trailer_that_names_no_stage_is_an_error(root, named):
     stages = [Stage("a", "true"), Stage("b", "true")]
