@@ -60,7 +60,7 @@ CAMPAIGNS = {
     "kill": (KILLS, 20),
     "pause": (PAUSES, 5),
     "partition": (PARTITIONS, 5),
-    "damage": (CORRUPTIONS, 3),
+    "damage": (CORRUPTIONS, len(CORRUPTIONS)),
     "links": (BAD_LINKS, len(BAD_LINKS)),
     "replace": (REPLACEMENTS, len(REPLACEMENTS)),
 }

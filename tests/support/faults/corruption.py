@@ -1,9 +1,8 @@
-"""Corrupts the data directories of stopped members and recovers them as an operator would.
+"""Corrupts the data directories of stopped members, which must then repair themselves.
 
-A member with a corrupt WAL exits with an error message and code 5 without modifying anything. It is
-replaced as described in docs/how-to/cluster-membership.md (`member replace`, move the directory
-away, start empty). A corrupt store or snapshot is rebuilt from the remaining data. If that is not
-possible, the member reports it and is replaced too.
+Only a member that has lost both its log and its witness needs an operator. It exits with an error
+message and code 5 without modifying its log, and is replaced as described in
+docs/how-to/cluster-membership.md (`member replace`, move the directory away, start empty).
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from pathlib import Path
@@ -25,7 +25,7 @@ from tests.support.rpc import Rpc
 from tests.support.servers import Server
 from tests.support.time_limits import until
 
-__all__ = ("CORRUPTIONS", "REPLACEMENTS", "recover", "assert_start_fails", "replace")
+__all__ = ("CORRUPTIONS", "REPLACEMENTS")
 
 _ADVICE = "Replace this member"
 _STARTS_MAX = 4
@@ -57,18 +57,33 @@ def flip(path: Path, offset: int, bit: int) -> None:
         file.write(bytes((byte ^ 1 << bit,)))
 
 
-def flip_wal(field: FaultCluster, server: Server, stripe: tuple[float, float] = (0.0, 1.0)) -> None:
-    """Flips one bit in the written part of the WAL, between the fractions given by `stripe`."""
-    segment = field.rng.choice(wal_segments(server))
+def used_segments(server: Server) -> list[Path]:
+    return [each for each in wal_segments(server) if written_bytes(each) > HEADER_BYTES]
+
+
+def flip_segment(field: FaultCluster, segment: Path, stripe: tuple[float, float] = (0, 1)) -> None:
+    """Flips one bit in the written part of a segment, between the fractions given by `stripe`."""
     used = written_bytes(segment) - HEADER_BYTES
     low, high = (HEADER_BYTES + int(used * part) for part in stripe)
     flip(segment, field.rng.randrange(low, high), field.rng.randrange(8))
     field.fired["flipped in a log"] += 1
 
 
+def flip_wal(field: FaultCluster, server: Server) -> None:
+    flip_segment(field, field.rng.choice(used_segments(server)))
+
+
+def flip_wal_without_witness(
+    field: FaultCluster, server: Server, stripe: tuple[float, float] = (0, 1)
+) -> None:
+    """Corrupts the newest entries' segment, and removes the file that a repair starts from."""
+    flip_segment(field, used_segments(server)[-1], stripe)
+    (server.data_dir / "member" / "wal" / "witness.wal.tmp").unlink()
+
+
 def truncate_wal(field: FaultCluster, server: Server) -> None:
     """Truncates the last WAL segment well before the end of its data."""
-    segment = wal_segments(server)[-1]
+    segment = used_segments(server)[-1]
     os.truncate(segment, field.rng.randrange(HEADER_BYTES, written_bytes(segment) * 3 // 4))
     field.fired["log cut short"] += 1
 
@@ -160,23 +175,23 @@ def run(*arguments: str) -> str:
     return str(until(succeeded, "the cluster accepts a membership change", HEALTHY_S).stdout)
 
 
-def recover(field: FaultCluster, server: Server) -> None:
-    """Restarts a corrupt member until it is healthy, or replaces it if it cannot recover."""
-    for _ in range(_STARTS_MAX):
-        log_offset = len(server.log())
+def recover(field: FaultCluster, servers: Sequence[Server]) -> None:
+    """Restarts corrupt members, as a supervisor would, until all of them are healthy."""
+    starts = Counter(server.name for server in servers)
+    for server in servers:
         server.start(wait=False)
-        until(lambda: server.healthy() or not server.running, f"{server.name} neither", HEALTHY_S)
-        if server.running and reads_everything(server):
-            return
-        code = server.wait(HEALTHY_S)
-        log = server.log()[log_offset:]
-        assert code == EXIT_CORRUPT, f"exit code {code}:\n{log[-3000:]}"
-        field.fired["damage noticed"] += 1
-        if _ADVICE in log:
-            assert_start_fails(server)
-            replace(field, server)
-            return
-    raise AssertionError(f"{server.name} still exits after {_STARTS_MAX} starts")
+
+    def have_recovered() -> bool:
+        for server in servers:
+            if not server.running:
+                log = server.log()[-3000:]
+                assert server.wait() == EXIT_CORRUPT and starts[server.name] < _STARTS_MAX, log
+                field.fired["damage noticed"] += 1
+                starts[server.name] += 1
+                server.start(wait=False)
+        return all(server.healthy() and reads_everything(server) for server in servers)
+
+    until(have_recovered, f"the members recover; see {servers[0].log_path}", 2 * HEALTHY_S)
 
 
 def reads_everything(server: Server) -> bool:
@@ -194,13 +209,13 @@ def reads_everything(server: Server) -> bool:
 
 
 def on_one(corrupt: Corruption) -> Fault:
-    """Returns a fault that kills and corrupts one member, then recovers or replaces it."""
+    """Returns a fault that kills and corrupts one member, which must repair itself."""
 
     def fault(field: FaultCluster) -> None:
         victim = field.shuffled()[0]
         kill(field, [victim])
         corrupt(field, victim)
-        recover(field, victim)
+        recover(field, [victim])
 
     return fault
 
@@ -215,44 +230,33 @@ def helix(field: FaultCluster) -> None:
     kill(field, victims)
     for corrupt, victim in zip(kinds, victims, strict=False):
         corrupt(field, victim)
-    assert_start_fails(victims[0])
-    for victim in victims[1:]:
-        victim.start(wait=False)
-    for victim in victims[1:]:
-        recover_together(field, victim)
-    field.leader()
-    replace(field, victims[0])
+    recover(field, victims)
 
 
-def recover_together(field: FaultCluster, server: Server) -> None:
-    """Like `recover`, for members that can only become healthy together."""
-
-    def has_recovered() -> bool:
-        if not server.running:
-            assert server.wait() == EXIT_CORRUPT, server.log()[-3000:]
-            field.fired["damage noticed"] += 1
-            server.start(wait=False)
-        return server.healthy() and reads_everything(server)
-
-    until(has_recovered, f"{server.name} recovers; see {server.log_path}", 2 * HEALTHY_S)
+def log_and_witness(field: FaultCluster) -> None:
+    """Leaves a member nothing to repair itself from, and replaces it."""
+    victim = field.shuffled()[0]
+    kill(field, [victim])
+    flip_wal_without_witness(field, victim)
+    assert_start_fails(victim)
+    replace(field, victim)
 
 
 def helix_of_logs(field: FaultCluster) -> None:
-    """Corrupts a different stripe of each member's WAL and asserts that none of them starts.
+    """Corrupts a different stripe of each WAL, without its witness, so that no member may start.
 
     Only an operator could decide which log to trust. The test restores the original bytes.
     """
     victims = field.shuffled()
     kill(field, victims)
-    originals = {}
+    files = (path for each in victims for path in (each.data_dir / "member" / "wal").iterdir())
+    originals = {path: path.read_bytes() for path in files}
     for number, victim in enumerate(victims):
-        originals[victim.name] = {path: path.read_bytes() for path in wal_segments(victim)}
-        flip_wal(field, victim, (number / field.size, (number + 1) / field.size))
+        flip_wal_without_witness(field, victim, (number / field.size, (number + 1) / field.size))
     for victim in victims:
         assert_start_fails(victim)
-    for victim in victims:
-        for path, content in originals[victim.name].items():
-            path.write_bytes(content)
+    for path, content in originals.items():
+        path.write_bytes(content)
 
 
 def replace_follower(field: FaultCluster) -> None:
@@ -276,6 +280,7 @@ CORRUPTIONS: dict[str, Fault] = {
     "flips in values": on_one(flip_values),
     "flips in snapshots": on_one(flip_snapshots),
     "store removed": on_one(remove_store),
+    "log and witness": log_and_witness,
 }
 
 REPLACEMENTS: dict[str, Fault] = {
