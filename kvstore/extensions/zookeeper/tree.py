@@ -51,6 +51,8 @@ T = TypeVar("T")
 _REPLAY_SLICE_CHANGES: Final = 128
 _WATCHED_CHANGES_MAX: Final = 256
 """The most changes with a subscriber that are published as part of their commit."""
+_WATCHED_CHANGES_AFTER_REPLAY_MAX: Final = 1_024
+"""The same after a replay. Sessions are served while a larger commit is applied in slices."""
 _RETRY_S: Final = 0.5
 _WARNING_INTERVAL_S: Final = 30.0
 _STARTUP_GRACE_S: Final = 3.0
@@ -87,8 +89,8 @@ class Tree:
         self._catching_up = False
         """Whether `_catch_up` runs. It outlasts `behind`, and a second one would repeat events."""
         self._behind_since = self._replay_after = 0.0
-        """After a replay, even large commits are published at once for as long as it took, so that
-        a series of them cannot starve the sessions."""
+        """After a replay, larger commits are published at once for as long as it took, so that a
+        series of them cannot starve the sessions."""
         self._replay_credit = 0
         """The changes that the replay may publish without yielding, in addition to its slice."""
         self._security_error = ""
@@ -220,7 +222,9 @@ class Tree:
             self._replay_credit += 2 * len(changes or ())
             return
         now = self.node.clock()
-        if changes is not None and self._publish(changes, may_defer=now >= self._replay_after):
+        has_replayed = now < self._replay_after
+        limit = _WATCHED_CHANGES_AFTER_REPLAY_MAX if has_replayed else _WATCHED_CHANGES_MAX
+        if changes is not None and self._publish(changes, limit):
             self.revision = changes[-1].revision
             return
         self.behind, self._behind_since, self._replay_credit = True, now, 0
@@ -228,9 +232,8 @@ class Tree:
             self._catching_up = True
             self._tasks.spawn(self._catch_up())
 
-    def _publish(self, changes: Sequence[Change], *, may_defer: bool) -> bool:
-        """Publishes changes, or returns false if it `may_defer` and too many have a subscriber."""
-        limit = _WATCHED_CHANGES_MAX if may_defer else len(changes)
+    def _publish(self, changes: Sequence[Change], limit: int) -> bool:
+        """Publishes changes, or returns false if more than `limit` have a subscriber."""
         prefix, filters = self.prefix, [each[1] for each in self._subscribers]
         watched, of_sessions = select_changes(self._keys, changes, filters, limit)
         if len(watched) > limit:
@@ -268,7 +271,7 @@ class Tree:
             if view.compact_revision <= self.revision:
                 changes = view.changes(self.revision + 1, view.revision + 1)
                 while chunk := list(islice(changes, _REPLAY_SLICE_CHANGES)):
-                    self._publish(chunk, may_defer=False)
+                    self._publish(chunk, len(chunk))
                     if self._replay_credit >= len(chunk):
                         self._replay_credit -= len(chunk)
                     elif len(chunk) == _REPLAY_SLICE_CHANGES:

@@ -299,12 +299,14 @@ async def test_sessions_get_as_much_time_as_a_replay_took(
         await watcher.call(zk.add_persistent_watch("/", recursive=True))
         monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
         monkeypatch.setattr("kvstore.extensions.zookeeper.tree._WATCHED_CHANGES_MAX", 2)
-        for pause_s, is_replayed in ((0, True), (0.5, False), (1, True)):
+        # The last commit would hold the event loop for too long.
+        commits = (0, 20, True), (0.5, 20, False), (1, 20, True), (0.5, 1_100, True)
+        for pause_s, nodes, is_replayed in commits:
             await asyncio.sleep(pause_s)
-            await tree.write([Create("/", flags=CreateMode.PERSISTENT_SEQUENTIAL)] * 20)
+            await tree.write([Create("/", flags=CreateMode.PERSISTENT_SEQUENTIAL)] * nodes)
             assert tree.behind == is_replayed
             tree._behind_since -= 1  # A replay takes no simulated time.
-            await watcher.receive(20)
+            await watcher.receive(nodes)
 
 
 @pytest.mark.parametrize("closes", [False, True])
