@@ -31,6 +31,8 @@ pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(7200
 MIB = 1024**2
 SLOWDOWN_MAX = 1.5
 LEADER_TERM_S = 10
+HASH_CHECK_S = 60
+"""The default interval between the leader's comparisons of hashes."""
 
 
 def with_every_api(directory: Path, quota: int) -> tuple[Cluster, list[Ports]]:
@@ -91,12 +93,16 @@ def median_s(request: Callable[[], object]) -> float:
 
 
 def measure(cluster: Cluster, client: Client, ports: Ports) -> dict[str, float]:
-    """Measures the cluster without load, and with the same leader each time."""
+    """Measures the cluster without load, and with the same leader each time.
+
+    A comparison of hashes adds half to the idle CPU time, and a leader change aborts it. After one
+    interval it is always running on a large store, and takes little of the next on a small one.
+    """
     catch_up(cluster)
     make_leader(cluster.servers[0], client)
-    time.sleep(15)
+    time.sleep(HASH_CHECK_S)
     samples = []
-    for _ in range(10):
+    for _ in range(HASH_CHECK_S // 3):
         samples.append(sum(map(cpu_s, cluster.servers)))
         time.sleep(3)
     with RawZooKeeper(ports.zookeeper) as session, Client(cluster.servers[0].endpoint) as client:
