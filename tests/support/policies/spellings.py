@@ -138,7 +138,10 @@ def _rewriting(title: str, prefix: str, rewrite: dict[str, Any]) -> Iterator[Hos
     routes = [route("open", prefix) | {"rewrite": rewrite}, route("keyed", "/")]
     legitimate = ["/static/a/logo.png", "/static/a..b/.c;d"]
     known = ["/static../a", "/static/..x/a", "/static/admin/a", "/staticadmin/a"]
-    yield Host(title, "/public(/.*)?", legitimate, known, routes)
+    # Envoy leaves a path unchanged if the regex does not match it.
+    regex = rewrite.get("uriRegexRewrite", {}).get("match", "")
+    unchanged = "" if re.search(regex, prefix) else f"|{prefix}.*"
+    yield Host(title, f"/public(/.*)?{unchanged}", legitimate, known, routes)
     if "uri" in rewrite or rewrite["uriRegexRewrite"]["match"].endswith("$"):
         routes = [route("keyed", "/static/admin"), *routes]
         yield Host(f"{title} keyed below", "/public(?!/+admin)(/.*)?", legitimate, known, routes)
