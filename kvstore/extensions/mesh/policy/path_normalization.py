@@ -115,7 +115,7 @@ def _ambiguous_for(start: str, rest: str) -> str:
             return whole
         case ".*":
             return f"{_respelled(start)}.*"
-        case "(/.*)?":
+        case "(/.*)?" if not start.endswith("/"):
             return f"{whole}|{_respelled(f'{start}/')}.*"
     return f"{whole}.*|{re.escape(start)}{_ambiguous_wildcards(rest)}"
 

@@ -75,6 +75,7 @@ def test_every_reading_of_an_unambiguous_path_matches_alike(parts_max: int) -> N
         (Match.REGEX, "^/a/.*$", "/a/b%2Fc;x", "//a/b"),
         (Match.REGEX, "/v[0-9]+/.*", "/v1/b%2Fc;x", "/v1;x/b"),
         (Match.REGEX, "/a/(b|c)", "/b//c;x", "/a/b;x"),
+        (Match.REGEX, "/a/(/.*)?", "/a/b", "/a//b"),
         (Match.PREFIX, "/am", "/b%25u0061%E2%82%AC%", "/%u0061m"),
         (Match.PREFIX, "/am", "/b%3D", "/a%6="),
         (Match.EXACT, "/b%C3%BCro", "/bro", "/b%FCro"),
