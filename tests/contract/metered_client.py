@@ -122,6 +122,7 @@ class Client:
 
     def zookeeper(self, request: bytes) -> bool:
         with RawZooKeeper(self.member.ports[ZOOKEEPER]) as session:
+            session.socket.settimeout(within_s(REQUEST_TIMEOUT_S))
             try:
                 reply = session.call(request)
             except ConnectionError:  # as in ZooKeeper
