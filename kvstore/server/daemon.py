@@ -36,6 +36,7 @@ from kvstore.server.binding import (
 from kvstore.server.component import ComponentContext
 from kvstore.server.config import ServerConfig
 from kvstore.server.exits import ExitCode, ServerStopError, usage_errors
+from kvstore.server.garbage import short_collections
 from kvstore.server.http import HttpServers, http_context, serving_probes
 from kvstore.server.logging import LogWriter
 from kvstore.server.shutdown import (
@@ -68,10 +69,6 @@ CALL_GRACE_S = 1.0
 """The grace period for in-flight requests during shutdown."""
 STOP_LIMIT_S = 20.0
 """The timeout for a graceful shutdown."""
-GC_THRESHOLDS = (5_000, 2, 5_000)
-"""Keeps garbage collections rare, and each to 20,000 objects. Reference counting frees nearly all
-objects, and long-lived ones are frozen after startup. The oldest generation is almost never
-collected, so connections and streams must break their reference cycles when they close."""
 
 MakeNode = Callable[[NodeConfig, Metrics], Node]
 
@@ -105,8 +102,8 @@ async def run(
     try:
         if await until(server.start(), stop_requested.wait()):
             supervisor.ready(f"serving clients as {config.node.name}")
-            gc.set_threshold(*GC_THRESHOLDS)
-            reason = await until(server.node.wait_stopped(), stop_requested.wait())
+            with short_collections():
+                reason = await until(server.node.wait_stopped(), stop_requested.wait())
             code = report_stop(reason)
         else:
             code = ExitCode.STOPPED
