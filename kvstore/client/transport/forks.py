@@ -660,7 +660,8 @@ def _engine_running() -> bool:
     with ignore_system_errors():
         for thread in os.listdir("/proc/self/task"):
             with ignore_system_errors(), open(f"/proc/self/task/{thread}/comm", "rb") as name:
-                if name.read() == b"event_engine\n":
+                # `grpc_shutdown` holds a lock that new channels need, and can outlive the engine.
+                if name.read().startswith((b"event_engine", b"grpc_")):
                     return True
     return False
 

@@ -676,6 +676,25 @@ succeeds(fork(use_client))
     run(script + OPEN_EVERYTHING + rest, GRPC_ENABLE_FORK_SUPPORT="0")
 
 
+def test_fork_waits_until_grpc_has_shut_down(run: Run) -> None:
+    """gRPC's thread takes only a moment, so another thread takes its name."""
+    script = """
+def shut_down():
+    with open("/proc/thread-self/comm", "w") as name:
+        name.write("grpc_shutdown")
+    named.set()
+    time.sleep(0.2)
+    ended.append(True)
+
+use_client()
+named, ended = threading.Event(), []
+threading.Thread(target=shut_down).start()
+assert named.wait(30)
+succeeds(fork(ended.pop))
+"""
+    run(script)
+
+
 def test_fork_support_turned_on(run: Run) -> None:
     script = """
 succeeds(fork(use_both_clients, normal_exit=True))
