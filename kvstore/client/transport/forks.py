@@ -362,8 +362,11 @@ class _Fork:
 
     def abandon(self) -> None:
         """Lets the other threads continue, because a signal handler may be waiting for them."""
+        self._start_spare_threads()
         self.abandoned = True
         self._each_placeholder(Placeholder.remove)
+        if self._ending and self._spares:  # `end` may have found none
+            _stop_idle_threads(self._spares)
 
     @contextmanager
     def connections_exposed(self) -> Iterator[None]:
