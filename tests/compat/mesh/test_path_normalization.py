@@ -436,7 +436,7 @@ def check_backends(
                     for name, backend in backends.items()
                     if isinstance(result, str)
                     and (served := backend.served(result))
-                    and not host.exposes(served)
+                    and not host.exposes(served, result)
                 )
                 if port == site.gateway.port and result not in (400, 401):
                     request = Request(host=host.name, path=path)

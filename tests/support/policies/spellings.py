@@ -98,13 +98,17 @@ class Host(NamedTuple):
     action: str = ""
     rule: dict[str, Any] = {}
     """Fields of the policy's operation."""
+    rewritten: str = ""
+    """The regex of a rewrite of `/static`. Envoy leaves the paths that it does not match alone."""
 
     @property
     def name(self) -> str:
         return re.sub("[^a-z0-9]+", "-", self.title.lower()) + ".test"
 
-    def exposes(self, path: str) -> bool:
-        return re.fullmatch(self.exposed, path, re.DOTALL) is not None
+    def exposes(self, served: str, forwarded: str) -> bool:
+        if served.startswith("/static") and not re.search(self.rewritten, forwarded.split("?")[0]):
+            return True
+        return re.fullmatch(self.exposed, served, re.DOTALL) is not None
 
 
 def protected_hosts(rng: Random) -> list[Host]:
@@ -138,10 +142,8 @@ def _rewriting(title: str, prefix: str, rewrite: dict[str, Any]) -> Iterator[Hos
     routes = [route("open", prefix) | {"rewrite": rewrite}, route("keyed", "/")]
     legitimate = ["/static/a/logo.png", "/static/a..b/.c;d"]
     known = ["/static../a", "/static/..x/a", "/static/admin/a", "/staticadmin/a"]
-    # Envoy leaves a path unchanged if the regex does not match it.
     regex = rewrite.get("uriRegexRewrite", {}).get("match", "")
-    unchanged = "" if re.search(regex, prefix) else f"|{prefix}.*"
-    yield Host(title, f"/public(/.*)?{unchanged}", legitimate, known, routes)
+    yield Host(title, "/public(/.*)?", legitimate, known, routes, rewritten=regex)
     if "uri" in rewrite or rewrite["uriRegexRewrite"]["match"].endswith("$"):
         routes = [route("keyed", "/static/admin"), *routes]
         yield Host(f"{title} keyed below", "/public(?!/+admin)(/.*)?", legitimate, known, routes)
