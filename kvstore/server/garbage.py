@@ -24,6 +24,7 @@ def short_collections() -> Iterator[None]:
     old ones, as in a cache, it never collects, and the next collection must scan all of them.
     """
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal timer
