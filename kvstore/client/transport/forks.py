@@ -322,6 +322,7 @@ class _Fork:
         self.pollers: list[Poller] = []
         """The pollers that the child must leave, unless gRPC's handlers replace them."""
         self._ending = False
+        self._abandoning = threading.RLock()
         self._woken: set[_Call] = set()
         self._requested: set[int] = set()
         self._paused: set[int] = set()
@@ -362,7 +363,8 @@ class _Fork:
 
     def abandon(self) -> None:
         """Lets the other threads continue, because a signal handler may be waiting for them."""
-        self._start_spare_threads()
+        with self._abandoning:  # No thread continues before all spare threads exist.
+            self._start_spare_threads()
         self.abandoned = True
         self._each_placeholder(Placeholder.remove)
         if self._ending and self._spares:  # `end` may have found none
