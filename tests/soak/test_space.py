@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
+from kvstore.store.node.config import NodeConfig
 from tests.sim.campaigns import counts
 from tests.soak.test_soak import make_leader
 from tests.soak.writers import Ports, Writers
@@ -31,7 +32,7 @@ pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(7200
 MIB = 1024**2
 SLOWDOWN_MAX = 1.5
 LEADER_TERM_S = 10
-HASH_CHECK_S = 60
+HASH_CHECK_S = NodeConfig.__dataclass_fields__["compact_hash_check_s"].default
 """The default interval between the leader's comparisons of hashes."""
 
 
@@ -92,22 +93,33 @@ def median_s(request: Callable[[], object]) -> float:
     return statistics.median(timed() for _ in range(500))
 
 
+def idle_cpu(cluster: Cluster) -> float:
+    before = sum(map(cpu_s, cluster.servers))
+    time.sleep(3)
+    return (sum(map(cpu_s, cluster.servers)) - before) / 3
+
+
 def measure(cluster: Cluster, client: Client, ports: Ports) -> dict[str, float]:
     """Measures the cluster without load, and with the same leader each time.
 
     A comparison of hashes adds half to the idle CPU time, and a leader change aborts it. After one
     interval it is always running on a large store, and takes little of the next on a small one.
     """
+
+    def after_a_leader_change() -> float:
+        for server in cluster.servers[1::-1]:
+            make_leader(server, client)
+            time.sleep(2)
+        return idle_cpu(cluster)
+
     catch_up(cluster)
-    make_leader(cluster.servers[0], client)
+    without_hashes = statistics.median(after_a_leader_change() for _ in range(7))
     time.sleep(HASH_CHECK_S)
-    samples = []
-    for _ in range(HASH_CHECK_S // 3):
-        samples.append(sum(map(cpu_s, cluster.servers)))
-        time.sleep(3)
+    with_hashes = statistics.median(idle_cpu(cluster) for _ in range(int(HASH_CHECK_S / 3)))
     with RawZooKeeper(ports.zookeeper) as session, Client(cluster.servers[0].endpoint) as client:
         return {
-            "idle CPU": statistics.median(b - a for a, b in itertools.pairwise(samples)) / 3,
+            "idle CPU": without_hashes,
+            "idle CPU with comparisons of hashes": with_hashes,
             "put": median_s(lambda: client.put("probe", "x")),
             "list of locks": median_s(lambda: client.range("locks/", prefix=True, keys_only=True)),
             "ZooKeeper delete": median_s(lambda: session.call(frames.delete("/locks", 7))),
