@@ -122,10 +122,16 @@ def running(
 ) -> Iterator[list[Member]]:
     """Starts a cluster with all listeners. No member may log an unhandled exception."""
     members = [Member(server, ca, shares_port=shares_port) for server in cluster.servers]
+    is_new = not any(server.data_dir.exists() for server in cluster.servers)
     with cluster, ExitStack() as stack:
         for member in members:
             stack.callback(member.close)
             member.wait_for_listeners()
+        if is_new:  # It closes ZooKeeper connections until it has enabled the feature.
+            until(
+                lambda: any("enabled zookeeper on" in server.log() for server in cluster.servers),
+                "ZooKeeper is enabled",
+            )
         yield members
         for server in cluster.servers:
             assert "Traceback" not in server.log(), server.log()[-4000:]

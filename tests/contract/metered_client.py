@@ -139,6 +139,4 @@ def metered(directory: Path) -> Iterator[Client]:
     cluster = make_cluster(directory, argv=argv, extra=flags)
     cluster.servers[0].variables = {"METER": str(file)}
     with running(cluster) as (member,):
-        # A new cluster closes ZooKeeper connections until it has enabled the feature.
-        until(lambda: "enabled zookeeper on" in cluster.servers[0].log(), "ZooKeeper is enabled")
         yield Client(member, open_meter(file))
