@@ -19,6 +19,7 @@ from subprocess import CompletedProcess
 import grpc
 
 from kvstore.store.storage.wal.format import HEADER_BYTES
+from kvstore.store.storage.wal.witness import WITNESS_NAME
 from tests.support.faults.cluster import EXIT_CORRUPT, HEALTHY_S, FaultCluster, cli
 from tests.support.faults.nemesis import Fault, kill
 from tests.support.rpc import Rpc
@@ -78,7 +79,7 @@ def flip_wal_without_witness(
 ) -> None:
     """Corrupts the newest entries' segment, and removes the file that a repair starts from."""
     flip_segment(field, used_segments(server)[-1], stripe)
-    (server.data_dir / "member" / "wal" / "witness.wal.tmp").unlink()
+    (server.data_dir / "member" / "wal" / WITNESS_NAME).unlink()
 
 
 def truncate_wal(field: FaultCluster, server: Server) -> None:
