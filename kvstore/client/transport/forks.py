@@ -322,11 +322,11 @@ class _Fork:
         self.pollers: list[Poller] = []
         """The pollers that the child must leave, unless gRPC's handlers replace them."""
         self._ending = False
-        self._abandoning = threading.RLock()
         self._woken: set[_Call] = set()
         self._requested: set[int] = set()
         self._paused: set[int] = set()
         self._spares: SimpleQueue[None] | None = None
+        self._spares_started = False
         self._placeholders: dict[int, Placeholder] = {}
 
     def begin(self) -> None:
@@ -363,8 +363,7 @@ class _Fork:
 
     def abandon(self) -> None:
         """Lets the other threads continue, because a signal handler may be waiting for them."""
-        with self._abandoning:  # No thread continues before all spare threads exist.
-            self._start_spare_threads()
+        self._start_spare_threads()
         self.abandoned = True
         self._each_placeholder(Placeholder.remove)
         if self._ending and self._spares:  # `end` may have found none
@@ -450,7 +449,8 @@ class _Fork:
         most recently started threads. gRPC aborts if it cannot start its own threads, so this
         checks for as much headroom again, and otherwise leaves no spare thread.
         """
-        if self._spares:
+        if self._spares:  # Not a lock: its holder could be in a signal handler that waits for us.
+            _wait(lambda: self._spares_started, 2)
             return
         spares = self._spares = SimpleQueue()
         headroom: SimpleQueue[None] = SimpleQueue()
@@ -464,6 +464,7 @@ class _Fork:
         finally:
             _stop_idle_threads(headroom)
         _wait(lambda: all(id_ and not os.path.exists(f"/proc/{id_[0]}") for id_ in exiting))
+        self._spares_started = True
 
     def _hide_connections(self) -> None:
         with ignore_system_errors():  # there may be no /proc
