@@ -80,8 +80,7 @@ def catch_up(cluster: Cluster) -> None:
 
 def cpu_s(server: Server) -> float:
     """Excludes the subprocess that verifies the store, which starts only every few minutes."""
-    tasks = Path(f"/proc/{server.process.pid}/task").glob("*/schedstat")
-    return sum(int(path.read_text().split()[0]) for path in tasks) / 1e9
+    return time.clock_gettime(~server.process.pid << 3 | 2)  # as from clock_getcpuclockid(3)
 
 
 def median_s(request: Callable[[], object]) -> float:
@@ -93,10 +92,10 @@ def median_s(request: Callable[[], object]) -> float:
     return statistics.median(timed() for _ in range(500))
 
 
-def idle_cpu(cluster: Cluster) -> float:
+def idle_cpu(cluster: Cluster, seconds: float) -> float:
     before = sum(map(cpu_s, cluster.servers))
-    time.sleep(3)
-    return (sum(map(cpu_s, cluster.servers)) - before) / 3
+    time.sleep(seconds)
+    return (sum(map(cpu_s, cluster.servers)) - before) / seconds
 
 
 def measure(cluster: Cluster, client: Client, ports: Ports) -> dict[str, float]:
@@ -110,12 +109,12 @@ def measure(cluster: Cluster, client: Client, ports: Ports) -> dict[str, float]:
         for server in cluster.servers[1::-1]:
             make_leader(server, client)
             time.sleep(2)
-        return idle_cpu(cluster)
+        return idle_cpu(cluster, 3)
 
     catch_up(cluster)
     without_hashes = statistics.median(after_a_leader_change() for _ in range(7))
     time.sleep(HASH_CHECK_S)
-    with_hashes = statistics.median(idle_cpu(cluster) for _ in range(int(HASH_CHECK_S / 3)))
+    with_hashes = idle_cpu(cluster, HASH_CHECK_S)
     with RawZooKeeper(ports.zookeeper) as session, Client(cluster.servers[0].endpoint) as client:
         return {
             "idle CPU": without_hashes,
