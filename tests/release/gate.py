@@ -33,13 +33,17 @@ SHORT_MINUTES = 20
 """A stage that takes less must pass on the current product code."""
 _DEFINITIONS = "tests/release/stages.py"
 _PASSES = ("passed", "passed on earlier code")
-_WITHOUT_DOCS = (":!docs", ":!*.md", f":!{RECORD}")
-_NOT_DOCS = (".", *_WITHOUT_DOCS)
+_NOT_DOCS = (".", ":!docs", ":!*.md", f":!{RECORD}")
+_NEVER_INPUTS = (f":!{PAGE}", f":!{RECORD}", ":!tests/sim/*.md", ":!*/README.md")
+"""The files that record results, and the guides to directories."""
+_READ_BY_TESTS = ("tests", "docs/how-to", "docs/tutorials", ":!*.py")
+"""Test data, and the pages whose commands tests run."""
 _PRODUCT = (*_NOT_DOCS, ":!tests", ":!benchmarks", ":!.github")
 _SETTINGS = ("KVSTORE_", "PYTEST_", "PYTHONS", "RESOLUTION")
 """Prefixes of the environment variables that could shorten a stage."""
 _TABLE = re.compile(re.escape(HEAD) + r"((?:\|.*\n)*)")
 _MODULE = re.compile(r"\b((?:tests|benchmarks)(?:\.\w+)*)(?: import (\([^)]*\)|.*))?")
+_FILE = re.compile(r'/ "([\w./-]+\.\w+)"')
 
 
 class Result(NamedTuple):
@@ -78,6 +82,7 @@ class Gate:
         self._root, self._stages = root, {each.name: each for each in stages}
         self._results = read_record(root)
         self._imports: dict[str, set[str]] = {}
+        self._data = self._git("ls-files", "--", *_READ_BY_TESTS).stdout.splitlines()
 
     def outcome(self, name: str) -> str:
         """Returns what the stage's recorded result means for the checkout."""
@@ -207,7 +212,7 @@ class Gate:
         return self._differs(commit, _PRODUCT) or self._differs(commit, self._inputs(name))
 
     def _inputs(self, name: str) -> list[str]:
-        """Returns the pathspecs of a stage's inputs, and of the test code that those import.
+        """Returns the pathspecs of a stage's inputs, and of the test files that those use.
 
         The programs that `_DEFINITIONS` names count without their imports. One of them imports the
         whole simulator, which only the stages with simulator tests use.
@@ -220,10 +225,11 @@ class Gate:
             imported |= new
             pending |= new
         imported |= self._imported_by(_DEFINITIONS)
-        return [*declared, *imported.difference(files), *_WITHOUT_DOCS]
+        return [*declared, *imported.difference(files), *_NEVER_INPUTS]
 
     def _imported_by(self, file: str) -> set[str]:
-        """Returns the test modules that a test module imports or names, as in `python -m`."""
+        """Returns the test modules that a test module imports or names, as in `python -m`, and the
+        files whose names it joins to a path."""
         if file not in self._imports:
             path = self._root / file
             is_test = file.startswith(("tests/", "benchmarks/")) and file.endswith(".py")
@@ -235,7 +241,10 @@ class Gate:
             }
             paths = {each + suffix for each in modules for suffix in (".py", "/__init__.py")}
             if text:
-                paths |= {f"{each}/conftest.py" for each in Path(file).parents[:-1]}
+                parents = Path(file).parents[:-1]
+                paths |= {f"{each}/{it}.py" for each in parents for it in ("conftest", "__init__")}
+            if names := tuple(f"/{each}" for each in _FILE.findall(text)):
+                paths |= {each for each in self._data if f"/{each}".endswith(names)}
             self._imports[file] = {each for each in paths if (self._root / each).is_file()}
         return self._imports[file]
 

@@ -114,6 +114,26 @@ def test_own_tests_include_what_they_import(root, changed, outcome):
 
 
 @pytest.mark.parametrize(
+    ("changed", "outcome"),
+    [
+        ("docs/how-to/a.md", "outdated"),
+        ("docs/how-to/b.md", "passed"),
+        ("tests/other/input.yaml", "outdated"),
+        ("tests/other/no_input.yaml", "passed"),
+        ("tests/a/EXPECTED.md", "outdated"),
+        ("tests/a/README.md", "passed"),
+        ("tests/__init__.py", "outdated"),
+    ],
+)
+def test_own_tests_include_what_they_read(root, changed, outcome):
+    commit(root, "tests/a/x.py", 'ROOT / "docs/how-to/a.md", HERE / "other" / "input.yaml"')
+    stages = [Stage("a", "true", inputs=("tests/a",))]
+    pass_in(60, root, stages)
+    commit(root, changed)
+    assert outcomes(root, stages) == [outcome]
+
+
+@pytest.mark.parametrize(
     ("changed", "expected"), [("runner", ["outdated"] * 2), ("simulator", ["passed", "outdated"])]
 )
 def test_a_runners_imports_concern_only_the_stages_that_use_them(root, changed, expected):
