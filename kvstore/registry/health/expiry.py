@@ -76,13 +76,11 @@ _HOLDING: Final = "holding"
 class _TrackedService:
     """The leader's tracking state for one service."""
 
-    __slots__ = ("released", "self_preservation", "total")
+    __slots__ = ("self_preservation", "total")
 
     def __init__(self, self_preservation: SelfPreservation) -> None:
         self.self_preservation = self_preservation
         self.total = 0
-        self.released: tuple[int, ...] = ()
-        """The instances that were released when self-preservation last ended."""
 
 
 class ExpiryManager:
@@ -379,10 +377,9 @@ class ExpiryManager:
         kind, leases = decision
         self._dirty_records[service] = None
         if kind is DecisionKind.ENGAGED:
-            leases += self._hold_released(self._services[service])
+            leases += self._hold_unwritten(service)
         self._todo.update(dict.fromkeys(leases))
         if kind.ends:
-            self._services[service].released = leases
             _LOG.warning(
                 "self-preservation ended for service %s (%s); released %d held instances",
                 service,
@@ -406,22 +403,23 @@ class ExpiryManager:
             for lease in leases:
                 self._overdue.pop(lease, None)
 
-    def _hold_released(self, tracked: _TrackedService) -> tuple[int, ...]:
-        """Holds the just-released instances again if self-preservation reactivates before their
-        release was written.
+    def _hold_unwritten(self, service: ServiceName) -> tuple[int, ...]:
+        """Also holds the instances that missed their heartbeats earlier but are not DOWN yet.
 
-        To observers it never ended: the record still exists and the instances are still marked
-        stale.
+        Their writes are delayed, or an earlier hold has just released them. Observers must not see
+        them go DOWN while self-preservation is active.
         """
-        self_preservation, again = tracked.self_preservation, []
-        for lease in tracked.released:
-            entry = self._entry(lease) if lease not in self_preservation else None
-            if entry is None or entry.instance is None or not entry.instance.stale:
-                continue
-            if self._liveness.is_silent(lease) and lease not in self._confirmed:
-                again.append(lease)
-        self_preservation.also_hold(again)
-        return tuple(again)
+        self_preservation = self._services[service].self_preservation
+        unwritten = tuple(
+            entry.lease
+            for entry in self._catalog.entries(service)
+            if self._names.get(entry.lease) == entry.name
+            and self._heartbeat_state(entry.lease) is HeartbeatState.SILENT
+            and entry.instance is not None
+            and not entry.instance.silent
+        )
+        self_preservation.also_hold(unwritten)
+        return unwritten
 
     def _heartbeat_state(self, lease: int) -> HeartbeatState:
         """Returns an instance's heartbeat state."""

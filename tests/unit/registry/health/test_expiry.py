@@ -417,6 +417,31 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
 
 
 @on_loop
+async def test_self_preservation_holds_instances_whose_down_write_is_pending(
+    tmp_path: Path,
+) -> None:
+    """Both missed their heartbeats before the window. The one that is already DOWN stays so."""
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        node, catalog = registry.node, registry.catalog
+        await put(node, settings_key(PAYMENT), b'{"guard": {"window_s": 0.3}}')
+        leases = await register(node, *(payment(n, grace_s=60) for n in range(5)))
+        down, pending = (payment(n).id for n in range(2))
+        with ExitStack() as meanwhile:
+            async with beating(node, leases[2:]):
+                async with beating(node, leases[1:2]):
+                    await until_async(lambda: instance(catalog, down).silent)
+                meanwhile.enter_context(
+                    patch.object(node.kv, "write_batch_async", side_effect=TIMEOUT)
+                )
+                await until_async(lambda: registry._expiry._liveness.is_silent(leases[1]))
+            await until_async(lambda: registry._expiry._is_engaged(PAYMENT))
+        await until_async(lambda: instance(catalog, payment(4).id).stale)
+        assert instance(catalog, pending).stale
+        assert [id_ for id_, it in statuses(catalog).items() if it is Status.DOWN] == [down]
+
+
+@on_loop
 async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
     """The heartbeat went to the previous leader, but this one commits the write."""
     async with registry_cluster(tmp_path, "a") as cluster:
