@@ -214,7 +214,9 @@ class LivenessPhase:
         core = rng.shuffled(self._usable())
         for candidate in list(core):
             fewer = [process for process in core if process is not candidate]
-            if self._is_quorum(fewer) and rng.chance(1, 2):
+            # A repairing member cannot vote, so the others must be able to elect a leader.
+            voting = [process for process in fewer if not process.raft.repairing]
+            if self._is_quorum(voting) and rng.chance(1, 2):
                 core = fewer
         self._chosen = core
         names = [process.name for process in core]
