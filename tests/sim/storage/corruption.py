@@ -15,6 +15,7 @@ from tests.sim.cluster import Cluster
 from tests.sim.params import MIN_SUCCESSFUL_OPERATIONS
 from tests.sim.prng import Prng
 from tests.sim.process import Process
+from tests.sim.storage.damage import witnessed_bytes
 from tests.sim.workloads.clients import Recorder
 
 __all__ = ("Corruptor",)
@@ -110,11 +111,14 @@ class Corruptor:
         if not content:
             return ""
         if file_kind == "snap" or path == segments[-1] or rng.chance(1, 2):
-            # In the last segment, only a bit flip is always distinguishable from a torn write.
+            # The last file is the witness.
             return f"{path} flipped" if disk.flip_bit(path, rng.below(8 * len(content))) else ""
         sector = rng.below(len(content) // SECTOR_BYTES + 1)
         other = rng.below(len(content) // SECTOR_BYTES + 1)
         kind = rng.pick(("zero", "stale", "misdirect"))
+        last = max(sector, other) if kind == "misdirect" else sector
+        if last * SECTOR_BYTES >= witnessed_bytes(disk, path, len(content) + 1):
+            return ""  # There, only a bit flip is always distinguishable from a torn write.
         if kind == "zero":
             done = disk.zero_sector(path, sector)
         elif kind == "stale":

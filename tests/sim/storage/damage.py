@@ -22,7 +22,7 @@ from tests.sim.world import MS
 if TYPE_CHECKING:
     from tests.sim.faults import Faults
 
-__all__ = ("KINDS", "Damage")
+__all__ = ("KINDS", "Damage", "witnessed_bytes")
 
 _WHILE_RUNNING: Final = ("flipped", "zeroed", "misplaced", "unreadable")
 _WHILE_STOPPED: Final = (*_WHILE_RUNNING, "truncated", "deleted")
@@ -118,7 +118,7 @@ def _damage_bytes(disk: VirtualDisk, path: Path, how: str, rng: Prng) -> bool:
     content = disk.content(path)
     used = len(content.rstrip(b"\0"))
     if how in ("zeroed", "misplaced"):
-        used = min(used, _witnessed_bytes(disk, path, used))
+        used = min(used, witnessed_bytes(disk, path, used))
     if not used:
         return False
     at = used - 1 - rng.below(min(used, rng.pick((2 * SECTOR_BYTES, used))))
@@ -138,7 +138,7 @@ def _damage_bytes(disk: VirtualDisk, path: Path, how: str, rng: Prng) -> bool:
     return True
 
 
-def _witnessed_bytes(disk: VirtualDisk, path: Path, used: int) -> int:
+def witnessed_bytes(disk: VirtualDisk, path: Path, used: int) -> int:
     """Returns how much of a file is known to have been written."""
     segment = parse_name(path.name)
     witness = segment and read_witness(disk.durable_view(), path.parent)
