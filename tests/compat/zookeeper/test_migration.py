@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import time
@@ -109,6 +110,9 @@ def test_clients_change_only_their_address(tmp_path: Path) -> None:
             # A client that is not restarted presents ZooKeeper's last zxid, and gets a new session.
             reader.sync("/")
             reader.set_hosts(new.hosts)
+            # Otherwise kazoo may reach the next old server, and give up if that dies during SASL.
+            for process in old.processes:
+                process.send_signal(signal.SIGSTOP)
             for process in old.processes:
                 process.kill()
                 process.wait()
