@@ -101,7 +101,7 @@ def idle_cpu(cluster: Cluster, seconds: float) -> float:
 def measure(cluster: Cluster, client: Client, ports: Ports) -> dict[str, float]:
     """Measures the cluster without load, and with the same leader each time.
 
-    A comparison of hashes adds half to the idle CPU time, and a leader change aborts it. After one
+    A comparison of hashes adds to the idle CPU time, and a leader change aborts it. After one
     interval it is always running on a large store, and takes little of the next on a small one.
     """
 
