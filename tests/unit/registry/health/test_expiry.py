@@ -439,6 +439,10 @@ async def test_self_preservation_holds_instances_whose_down_write_is_pending(
         await until_async(lambda: instance(catalog, payment(4).id).stale)
         assert instance(catalog, pending).stale
         assert [id_ for id_, it in statuses(catalog).items() if it is Status.DOWN] == [down]
+        async with beating(node, leases[2:]):  # Their recovery ends the hold.
+            await until_async(lambda: PAYMENT not in catalog.self_preservation)
+            await until_async(lambda: statuses(catalog)[pending] is Status.DOWN)
+            assert not instance(catalog, pending).stale
 
 
 @on_loop
