@@ -25,6 +25,8 @@ SELF_PRESERVATION_WINDOW_S: Final = 60.0
 SELF_PRESERVATION_HOLD_MAX_S: Final = 600.0
 """Self-preservation defaults: if more than this percentage, and at least this number, of a
 service's instances miss their heartbeats within the window, they are held for at most this long."""
+HOLD_AGAIN_S: Final = 60.0
+"""For how long after its window and hold a new hold includes an instance that is not DOWN yet."""
 CONFIRMED_REMOVAL_DELAY_S: Final = 2.0
 """How long an instance confirmed as gone stays DOWN before removal, so that watchers see the
 status."""

@@ -407,13 +407,17 @@ class ExpiryManager:
         """Also holds the instances that missed their heartbeats earlier but are not DOWN yet.
 
         Their writes are delayed, or an earlier hold has just released them. Observers must not see
-        them go DOWN while self-preservation is active.
+        them go DOWN while self-preservation is active. The exception is an instance whose writes
+        keep failing, because repeated holds could otherwise postpone its removal forever.
         """
         self_preservation = self._services[service].self_preservation
+        settings = self_preservation.settings
+        since = self._node.clock() - settings.window_s - settings.hold_s - limits.HOLD_AGAIN_S
         unwritten = tuple(
             entry.lease
             for entry in self._catalog.entries(service)
-            if self._names.get(entry.lease) == entry.name
+            if self._liveness.missed_after(entry.lease, since)
+            and self._names[entry.lease] == entry.name
             and self._heartbeat_state(entry.lease) is HeartbeatState.SILENT
             and entry.instance is not None
             and not entry.instance.silent

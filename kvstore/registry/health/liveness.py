@@ -42,7 +42,7 @@ class DueLeases(NamedTuple):
 class _LeaseState:
     """The tracking state of one lease."""
 
-    __slots__ = ("at", "grace_s", "held", "last", "lease", "remove_at", "silent", "ttl_s")
+    __slots__ = ("at", "grace_s", "held", "last", "lease", "missed", "remove_at", "silent", "ttl_s")
 
     def __init__(self, tracked: TrackedLease, now: float) -> None:
         self.lease = tracked.lease
@@ -52,6 +52,8 @@ class _LeaseState:
         self.held = False
         self.last = now
         """The time of the last heartbeat, or of the last decision to postpone the removal."""
+        self.missed = now
+        """When this leader learned of the latest missed heartbeat."""
         self.remove_at = now + tracked.ttl_s + tracked.grace_s
         """Meaningful only after a missed heartbeat."""
         self.at = 0.0
@@ -107,6 +109,11 @@ class Liveness:
         """Returns whether a tracked lease has missed its heartbeat."""
         state = self._states.get(lease)
         return state is not None and state.silent
+
+    def missed_after(self, lease: int, since: float) -> bool:
+        """Like `is_silent`, but only if the lease missed its heartbeat after a given time."""
+        state = self._states.get(lease)
+        return state is not None and state.silent and state.missed > since
 
     def renewed(self, leases: Sequence[int], now: float) -> list[int]:
         """Records heartbeats and returns the leases that recovered. Ignores unknown leases."""
@@ -174,7 +181,7 @@ class Liveness:
             if deadline > now:
                 self._push(state, deadline)
             elif not state.silent:
-                state.silent = True
+                state.silent, state.missed = True, now
                 state.remove_at = state.last + state.ttl_s + state.grace_s
                 silent.append(lease)
                 self._push(state, state.remove_at)

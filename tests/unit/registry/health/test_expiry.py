@@ -446,6 +446,31 @@ async def test_self_preservation_holds_instances_whose_down_write_is_pending(
 
 
 @on_loop
+async def test_repeated_holds_do_not_keep_a_dead_instance_forever(tmp_path: Path) -> None:
+    """Only deletions succeed, as on a full disk, so the instance is never marked DOWN."""
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        node, seen, loop = registry.node, Observer(registry), asyncio.get_running_loop()
+        await put(node, settings_key(PAYMENT), b'{"guard": {"window_s": 5, "hold_s": 5}}')
+        leases = await register(node, *(payment(n, grace_s=4) for n in range(4)))
+        write = node.kv.write_batch_async
+
+        async def deletions_only(items: list[BatchItem], **options: Any) -> Any:
+            if any(each.action != BatchAction.DELETE for each in items):
+                raise TIMEOUT
+            return await write(items, **options)
+
+        limit = loop.time() + 1 + 5 + 5 + limits.HOLD_AGAIN_S
+        with patch.object(node.kv, "write_batch_async", deletions_only):
+            async with beating(node, leases[1:], every_s=3):  # Each gap starts a hold.
+                await asyncio.sleep(limit - loop.time())
+                assert not seen.when("expired", "payment-0")
+                await asyncio.sleep(5 + 4 + SLACK_S)
+        assert seen.when("expired", "payment-0")
+        assert len(statuses(registry.catalog)) == 3
+
+
+@on_loop
 async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
     """The heartbeat went to the previous leader, but this one commits the write."""
     async with registry_cluster(tmp_path, "a") as cluster:
