@@ -81,7 +81,7 @@ class Gate:
     def __init__(self, root: Path, stages: Sequence[Stage]) -> None:
         self._root, self._stages = root, {each.name: each for each in stages}
         self._results = read_record(root)
-        self._imports: dict[str, set[str]] = {}
+        self._uses: dict[str, set[str]] = {}
         self._data = self._git("ls-files", "--", *_READ_BY_TESTS).stdout.splitlines()
 
     def outcome(self, name: str) -> str:
@@ -219,18 +219,18 @@ class Gate:
         """
         declared = (*COMMON_INPUTS, *self._stages[name].inputs)
         files = self._git("ls-files", "--", *declared).stdout.splitlines()
-        pending, imported = {*files} - {_DEFINITIONS}, set()
+        pending, used = {*files} - {_DEFINITIONS}, set()
         while pending:
-            new = self._imported_by(pending.pop()) - imported
-            imported |= new
+            new = self._used_by(pending.pop()) - used
+            used |= new
             pending |= new
-        imported |= self._imported_by(_DEFINITIONS)
-        return [*declared, *imported.difference(files), *_NEVER_INPUTS]
+        used |= self._used_by(_DEFINITIONS)
+        return [*declared, *used.difference(files), *_NEVER_INPUTS]
 
-    def _imported_by(self, file: str) -> set[str]:
+    def _used_by(self, file: str) -> set[str]:
         """Returns the test modules that a test module imports or names, as in `python -m`, and the
         files whose names it joins to a path."""
-        if file not in self._imports:
+        if file not in self._uses:
             path = self._root / file
             is_test = file.startswith(("tests/", "benchmarks/")) and file.endswith(".py")
             text = path.read_text() if is_test and path.exists() else ""
@@ -245,8 +245,8 @@ class Gate:
                 paths |= {f"{each}/{it}.py" for each in parents for it in ("conftest", "__init__")}
             if names := tuple(f"/{each}" for each in _FILE.findall(text)):
                 paths |= {each for each in self._data if f"/{each}".endswith(names)}
-            self._imports[file] = {each for each in paths if (self._root / each).is_file()}
-        return self._imports[file]
+            self._uses[file] = {each for each in paths if (self._root / each).is_file()}
+        return self._uses[file]
 
     def _trailers(self, since: str, paths: Sequence[str]) -> dict[str, list[str] | None]:
         """Returns the names in each later commit's `Affects` trailers, or None if it has none."""
