@@ -67,6 +67,10 @@ SIDECAR_UNSUPPORTED: Final = (
     "Connect.SidecarService is ignored: Consul Connect sidecars are not supported; use `kvstore "
     "agent run --mesh` to run a sidecar"
 )
+SIDECAR_IGNORED: Final = ConsulResult(
+    body=b"", content_type=EMPTY.content_type, headers={"Warning": f'299 - "{SIDECAR_UNSUPPORTED}"'}
+)
+"""The response to a successful registration that has requested a sidecar."""
 
 
 def unknown_service(service_id: str) -> ApiError:
@@ -138,7 +142,7 @@ class AgentWrites:
         _LOG.warning(
             "registered Consul service %s without a sidecar: %s", name, SIDECAR_UNSUPPORTED
         )
-        return EMPTY.with_headers({"Warning": f'299 - "{SIDECAR_UNSUPPORTED}"'})
+        return SIDECAR_IGNORED
 
     async def _deregister(self, req: ConsulRequest) -> ConsulResult:
         if not await self._registrar.deregister(self._node(req), req.name):

@@ -99,12 +99,6 @@ class ConsulResult:
             self.value, index, self.status, self.body, self.content_type, self.headers
         )
 
-    def with_headers(self, headers: Mapping[str, str]) -> ConsulResult:
-        """Like `with_index`, but replaces the headers."""
-        return ConsulResult(
-            self.value, self.index, self.status, self.body, self.content_type, headers
-        )
-
 
 EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
 """The response to a successful agent write."""

@@ -417,10 +417,8 @@ class LocalApi(HttpApi):
             state.update([service], checks, without_checks=[each.id for each in replaced])
 
         replaces_checks = req.flag("replace-existing-checks")
-        warning = (
-            {} if sidecar is None else {"Warning": f'299 - "{member_api.SIDECAR_UNSUPPORTED}"'}
-        )
-        return (await self._change(req, needed, apply)).with_headers(warning)
+        result = await self._change(req, needed, apply)
+        return result if sidecar is None else member_api.SIDECAR_IGNORED
 
     async def _deregister(self, req: ConsulRequest) -> ConsulResult:
         return await self._change(
