@@ -161,6 +161,7 @@ def test_kazoo_recipes(members: ZooKeeperCluster, sessions: list[KazooClient]) -
         resign.wait()
 
     one.create("/config", b"1")
+    two.sync("/config")  # Its member can lag, and a ChildrenWatch ends if the node is missing.
     two.DataWatch("/config", lambda data, _stat: values.append(data))
     two.ChildrenWatch("/config", children.append)
     cache = TreeCache(three, "/config")
