@@ -64,9 +64,8 @@ T = TypeVar("T")
 Row = dict[str, Any]
 BuildValue = Callable[[], Awaitable[Any]]
 """Builds a response value: a list, an object, None or a finished body."""
-_NON_CACHE_KEY_PARAMS: Final = frozenset(
-    ("index", "wait", "token", "stale", "consistent", "cached", "dc", "max_stale")
-)
+_CONSISTENCY_PARAMS: Final = frozenset(("stale", "max_stale", "cached", "consistent"))
+_NON_CACHE_KEY_PARAMS: Final = _CONSISTENCY_PARAMS | {"index", "wait", "token", "dc"}
 """Query parameters that do not affect the response body."""
 EVERYTHING: Final = (ANY_SERVICE, ANY_CHANGE)
 """The cache dependencies of a response that may contain any instance or node."""
@@ -112,6 +111,15 @@ async def rows_of(
         async for each in time_sliced(map(row, found))
         if predicate is None or await predicate.accepts(each)
     ]
+
+
+def _expects_leader(req: ConsulRequest) -> bool:
+    """Returns whether a lookup has Consul's default consistency mode, and no index.
+
+    Traefik sends such lookups once after each change, possibly to another member than the one that
+    reported it, and would keep an older result. A client with an index blocks for the next one.
+    """
+    return not req.index and _CONSISTENCY_PARAMS.isdisjoint(req.request.query)
 
 
 def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
@@ -274,9 +282,23 @@ class ServiceReader:
         rules = rules_of(permissions := self._context.authenticator.permissions())
         return None if rules is not None and rules.reads_catalog else permissions
 
+    def _may_lag(self) -> bool:
+        """Returns whether there is a leader that may have committed more than is applied here."""
+        return not self._context.node.cluster.caught_up_term() and bool(
+            self._context.node.leader_id
+        )
+
+    async def _try_catch_up(self) -> None:
+        """Gives up soon, because lookups must also succeed on a stalled or partitioned member."""
+        await asyncio.wait(
+            (self._context.node.users.next_round(),), timeout=limits.LOOKUP_CATCH_UP_S
+        )
+
     async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
         """Returns the topic's index. If the client's is current, first blocks until a change or the
         timeout."""
+        if self._may_lag() and _expects_leader(req):
+            await self._try_catch_up()
         await self.ready(req)
         change_index = self.view.change_index
         if req.index and change_index.index(topic) <= req.index:
@@ -325,12 +347,18 @@ class ServiceReader:
         """Returns a result that the HTTP fast path may repeat until its body or index changes."""
         if req.text("near") == "_agent":  # depends on the client's address
             return ConsulResult(body=body, index=index)
-        view = self.view
+        expects_leader, may_lag = _expects_leader(req), self._may_lag()
 
         def is_current() -> bool:
-            return view.try_settle() and view.change_index.index(topic) == index and is_cached()
+            return (
+                (not expects_leader or self._may_lag() == may_lag)
+                and self.view.try_settle()
+                and self.view.change_index.index(topic) == index
+                and is_cached()
+            )
 
-        return ConsulResult(body=body, index=index, is_current=is_current)
+        barrier = self._try_catch_up if expects_leader and may_lag else None
+        return ConsulResult(body=body, index=index, is_current=is_current, barrier=barrier)
 
     @staticmethod
     def service_dependencies(service: ServiceName) -> Sequence[Hashable]:

@@ -1,0 +1,100 @@
+"""Lookups on a member that has not applied a change which another member has reported."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvstore.extensions.consul.limits import LOOKUP_CATCH_UP_S
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.extensions.consul.api import serving
+from tests.unit.registry.cluster import lagging
+
+NODE = {"Node": "host", "Address": "10.0.0.1"}
+WEB = {**NODE, "Service": {"Service": "web"}, "Check": {"Name": "up", "ServiceID": "web"}}
+LOOKUP = "health/service/web"
+LOOKUPS = (
+    *(f"catalog/{each}" for each in ("services", "service/web", "nodes", "node/host")),
+    *(f"health/{each}" for each in ("service/web", "checks/web", "node/host", "state/any")),
+)
+with_and_without_the_fast_path = pytest.mark.parametrize("repeats", [0, 4])
+
+
+async def members(api):
+    """Registers a service, and returns the leader, a follower and a client of each."""
+    leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
+    await api.put("catalog/register", WEB)
+    await follower.catalog.catch_up()
+    return leader, follower, api(leader.node.config.name), api(follower.node.config.name)
+
+
+async def look_up(api, times=1):
+    return [await asyncio.gather(*map(api.get, LOOKUPS)) for _ in range(times)]
+
+
+async def seconds_to_find(api, path=LOOKUP):
+    began = asyncio.get_running_loop().time()
+    assert await api.get(path)
+    return asyncio.get_running_loop().time() - began
+
+
+@with_and_without_the_fast_path
+@on_loop
+async def test_a_follower_catches_up_first(tmp_path, repeats):
+    async with serving(tmp_path, "a", "b") as api:
+        _, follower, ahead, behind = await members(api)
+        await look_up(behind, repeats)
+        async with lagging(follower):
+            await ahead.put("catalog/deregister", NODE)
+        assert await look_up(behind) == await look_up(ahead)
+
+
+@with_and_without_the_fast_path
+@pytest.mark.parametrize("is_deposed", [False, True])
+@on_loop
+async def test_a_leader_catches_up_first(tmp_path, repeats, is_deposed):
+    async with serving(tmp_path, "a", "b") as api:
+        leader, follower, behind, ahead = await members(api)
+        await look_up(behind, repeats)
+        if is_deposed:
+            await leader.node.cluster.move_leader(follower.node.member_id, 10)
+        async with lagging(leader):
+            await ahead.put("catalog/deregister", NODE)
+        assert await look_up(behind) == await look_up(ahead)
+
+
+@with_and_without_the_fast_path
+@on_loop
+async def test_a_stalled_member_responds_from_its_own_state(tmp_path, repeats):
+    async with serving(tmp_path, "a", "b") as api:
+        _, follower, ahead, behind = await members(api)
+        await look_up(behind, repeats)
+        async with lagging(follower):
+            await ahead.put("catalog/deregister", NODE)
+            assert await seconds_to_find(behind) == pytest.approx(LOOKUP_CATCH_UP_S, abs=0.05)
+            for query in ("stale", "max_stale=1s", "cached", "index=1") * (1 + repeats):
+                assert await seconds_to_find(behind, f"{LOOKUP}?{query}") < 0.05
+
+
+@on_loop
+async def test_a_member_without_a_leader_does_not_wait(tmp_path):
+    async with serving(tmp_path, "a", "b") as api:
+        leader, follower, _, alone = await members(api)
+        await look_up(alone, 4)
+        await leader.node.stop()
+        assert await seconds_to_find(alone) < LOOKUP_CATCH_UP_S + 0.05
+        await until_async(lambda: not follower.node.leader_id)
+        assert await seconds_to_find(alone) < 0.05
+
+
+@on_loop
+async def test_a_current_leader_does_not_wait_for_a_quorum(tmp_path):
+    async with serving(tmp_path, "a", "b") as api:
+        leader, follower, alone, _ = await members(api)
+        await asyncio.sleep(1)
+        await follower.node.stop()
+        for _ in range(4):
+            assert await seconds_to_find(alone) < 0.05
+        assert leader.node.is_leader
