@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from http import HTTPStatus
@@ -38,6 +38,7 @@ from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import (
     DENY_BY_DEFAULT,
     ConsulResult,
+    Handler,
     error_response,
     offer_result,
     respond,
@@ -65,7 +66,6 @@ from kvstore.frontends.http.interface import (
 from kvstore.model.interface import ValidationError
 from kvstore.registry.interface import RegistryService
 
-Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
 Routes = Mapping[tuple[str, str], Handler]
 """Handlers by method and path, such as ("GET", "catalog/services") and ("GET",
 "health/service/")."""

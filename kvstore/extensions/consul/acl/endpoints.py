@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
 from http import HTTPStatus
 from typing import Final
@@ -24,7 +23,7 @@ from kvstore.extensions.consul.catalog.lookups import serialize
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import ACL_QUESTION, ACL_RECORDS, read
 from kvstore.extensions.consul.http.request import ConsulRequest
-from kvstore.extensions.consul.http.response import ConsulResult
+from kvstore.extensions.consul.http.response import ConsulResult, Handler
 from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, prefix_end
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.consul.storage import kv_prefix
@@ -42,7 +41,6 @@ from kvstore.registry.interface import PRINCIPAL
 from kvstore.store.statemachine import AuthMethod, UserPermissions
 from kvstore.store.statemachine.auth.acl import Access
 
-_Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
 _LISTS: Final = {"token": "tokens", "role": "roles", "policy": "policies"}
 _LEVELS: Final = {"read": Access.READ, "list": Access.LIST, "write": Access.WRITE}
 _NOT_FOUND: Final = "ACL not found"
@@ -59,7 +57,7 @@ class AclEndpoints:
         self._store = AclStore(context.node, context.datacenter)
         self.change_index = ChangeIndex()
         context.authenticator.subscribers.append(self._on_change)
-        routes: dict[tuple[str, str], _Handler] = {
+        routes: dict[tuple[str, str], Handler] = {
             ("GET", "acl/token/self"): self._self,
             ("PUT", "acl/bootstrap"): self._bootstrap,
             ("GET", "acl/replication"): self._replication,
@@ -73,7 +71,7 @@ class AclEndpoints:
             routes["GET", f"acl/{kind}/"] = partial(self._by_id, kind)
             routes["PUT", f"acl/{kind}"] = routes["PUT", f"acl/{kind}/"] = partial(self._save, kind)
             routes["DELETE", f"acl/{kind}/"] = partial(self._delete, kind)
-        self.routes: dict[tuple[str, str], _Handler] = {
+        self.routes: dict[tuple[str, str], Handler] = {
             **{route: partial(self._if_enabled, handler) for route, handler in routes.items()},
             ("POST", "internal/acl/authorize"): self._authorize,
         }
@@ -85,7 +83,7 @@ class AclEndpoints:
     def _revision(self) -> int:
         return self._users.state.acl.revision
 
-    async def _if_enabled(self, handler: _Handler, req: ConsulRequest) -> ConsulResult:
+    async def _if_enabled(self, handler: Handler, req: ConsulRequest) -> ConsulResult:
         """Calls a handler on a current state, after the wait of a blocking query."""
         if not self._users.state.enabled:
             await self._users.try_catch_up()

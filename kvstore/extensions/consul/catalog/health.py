@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
 from kvstore.extensions.consul.acl.access import is_service_visible, rules_of
 from kvstore.extensions.consul.catalog.lookups import (
@@ -15,7 +15,7 @@ from kvstore.extensions.consul.catalog.lookups import (
     rows_of,
     service_order,
 )
-from kvstore.extensions.consul.catalog.rows import node_checks, service_checks, sorted_checks
+from kvstore.extensions.consul.catalog.rows import Row, node_checks, service_checks, sorted_checks
 from kvstore.extensions.consul.catalog.service_rows import json_item, json_items
 from kvstore.extensions.consul.catalog.view import ANY_STATE, FAILING, topic_of
 from kvstore.extensions.consul.http.filtering import CHECKS, HEALTH_SERVICE
@@ -25,7 +25,6 @@ from kvstore.extensions.consul.http.row_filter import RowFilter, filter_of
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.registry.interface import ANY_UNREPORTED
 
-Rows = list[dict[str, Any]]
 _HEALTHY_TOO: Final = (ANY_STATE, "passing")
 
 
@@ -56,8 +55,8 @@ class HealthEndpoints:
         predicate = await filter_of(req, CHECKS)
         service = requested_service(req)
 
-        async def build() -> Rows:
-            rows: Rows = []
+        async def build() -> list[Row]:
+            rows: list[Row] = []
             async for entry, node in time_sliced(await self._reader.of_service(req, service)):
                 rows += service_checks(entry, node.name)
             rows = await rows_of(rows, dict, predicate) if predicate else rows
@@ -127,7 +126,7 @@ class HealthEndpoints:
         return await joined(parts, pretty=pretty)
 
     async def _none(self, req: ConsulRequest) -> ConsulResult:
-        async def build() -> Rows:
+        async def build() -> list[Row]:
             return []
 
         return await self._reader.blocking_query(req, "nothing", build, tuple)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import cache
 from http import HTTPStatus
 from typing import Any, Final
@@ -100,6 +100,7 @@ class ConsulResult:
         )
 
 
+Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
 EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
 """The response to a successful agent write."""
 
