@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 
+from kvstore.base.async_interface import poll_until
 from kvstore.base.parsing import fast_json
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import (
@@ -117,7 +118,7 @@ def _expects_leader(req: ConsulRequest) -> bool:
     """Returns whether a lookup has Consul's default consistency mode, and no index.
 
     Traefik sends such lookups once after each change, possibly to another member than the one that
-    reported it, and would keep an older result. A client with an index blocks for the next one.
+    reported it, and would keep an older result. A client with an index repeats its query.
     """
     return not req.index and _CONSISTENCY_PARAMS.isdisjoint(req.request.query)
 
@@ -283,15 +284,18 @@ class ServiceReader:
         return None if rules is not None and rules.reads_catalog else permissions
 
     def _may_lag(self) -> bool:
-        """Returns whether there is a leader that may have committed more than is applied here."""
-        return not self._context.node.cluster.caught_up_term() and bool(
-            self._context.node.leader_id
+        """Returns whether a leader may have committed changes that the catalog lacks."""
+        return bool(self._context.node.leader_id) and (
+            not self._context.node.cluster.caught_up_term()
+            or self._catalog.revision < self._context.node.revision
         )
 
     async def _try_catch_up(self) -> None:
-        """Gives up soon, because lookups must also succeed on a stalled or partitioned member."""
-        await asyncio.wait(
-            (self._context.node.users.next_round(),), timeout=limits.LOOKUP_CATCH_UP_S
+        """Waits for the store, and then for any reload of the catalog, which follows a large
+        change. Gives up soon, because a stalled or partitioned member must also respond."""
+        await asyncio.wait((self._context.node.users.next_round(),), timeout=limits.CATCH_UP_S)
+        await poll_until(
+            lambda: self._catalog.revision >= self._context.node.revision, 0.01, limits.CATCH_UP_S
         )
 
     async def _wait(self, req: ConsulRequest, topic: Topic) -> int:

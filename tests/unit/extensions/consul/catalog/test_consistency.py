@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
-from kvstore.extensions.consul.limits import LOOKUP_CATCH_UP_S
+from kvstore.extensions.consul.limits import CATCH_UP_S
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import serving
@@ -73,9 +74,27 @@ async def test_a_stalled_member_responds_from_its_own_state(tmp_path, repeats):
         await look_up(behind, repeats)
         async with lagging(follower):
             await ahead.put("catalog/deregister", NODE)
-            assert await seconds_to_find(behind) == pytest.approx(LOOKUP_CATCH_UP_S, abs=0.05)
+            assert await seconds_to_find(behind) == pytest.approx(CATCH_UP_S, abs=0.05)
             for query in ("stale", "max_stale=1s", "cached", "index=1") * (1 + repeats):
                 assert await seconds_to_find(behind, f"{LOOKUP}?{query}") < 0.05
+
+
+@with_and_without_the_fast_path
+@pytest.mark.patches
+@pytest.mark.parametrize(("reload_s", "is_listed"), [(0.2, False), (5, True)])
+@on_loop
+async def test_a_lookup_waits_for_a_reload_up_to_a_limit(
+    tmp_path, monkeypatch, repeats, reload_s, is_listed
+):
+    async with serving(tmp_path, "a", "b") as api:
+        leader, _, behind, ahead = await members(api)
+        await look_up(behind, repeats)
+        delayed = partial(asyncio.get_running_loop().call_later, reload_s, leader.catalog._loaded)
+        monkeypatch.setattr(leader.catalog, "_loaded", delayed)
+        leader.catalog.load()
+        await ahead.put("catalog/deregister", NODE)
+        async with asyncio.timeout(CATCH_UP_S + 0.05):
+            assert bool(await behind.get(LOOKUP)) == is_listed
 
 
 @on_loop
@@ -84,7 +103,7 @@ async def test_a_member_without_a_leader_does_not_wait(tmp_path):
         leader, follower, _, alone = await members(api)
         await look_up(alone, 4)
         await leader.node.stop()
-        assert await seconds_to_find(alone) < LOOKUP_CATCH_UP_S + 0.05
+        assert await seconds_to_find(alone) < CATCH_UP_S + 0.05
         await until_async(lambda: not follower.node.leader_id)
         assert await seconds_to_find(alone) < 0.05
 
