@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import statistics
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -32,6 +33,7 @@ pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(7200
 MIB = 1024**2
 SLOWDOWN_MAX = 1.5
 LEADER_TERM_S = 10
+QUIET_S = 30
 HASH_CHECK_S = NodeConfig.__dataclass_fields__["compact_hash_check_s"].default
 """The default interval between the leader's comparisons of hashes."""
 
@@ -78,6 +80,21 @@ def catch_up(cluster: Cluster) -> None:
     until(lambda: len({each.header.revision for each in statuses(cluster)}) == 1, "catch-up", 900)
 
 
+def finish_copies(cluster: Cluster) -> None:
+    """Waits for the snapshots and defragmentations that a load has started."""
+
+    def files() -> list[str]:
+        paths = [each.data_dir / "member" / it for each in cluster.servers for it in ("db", "snap")]
+        return subprocess.run(["du", "-a", *paths], capture_output=True, text=True).stdout.split()
+
+    def are_unchanged() -> bool:
+        before = files()
+        time.sleep(QUIET_S)
+        return files() == before != []
+
+    until(are_unchanged, "the last snapshot or defragmentation", 600)
+
+
 def cpu_s(server: Server) -> float:
     """Excludes the subprocess that verifies the store, which starts only every few minutes."""
     return time.clock_gettime(~server.process.pid << 3 | 2)  # as from clock_getcpuclockid(3)
@@ -112,6 +129,7 @@ def measure(cluster: Cluster, client: Client, ports: Ports) -> dict[str, float]:
         return idle_cpu(cluster, 3)
 
     catch_up(cluster)
+    finish_copies(cluster)
     without_hashes = statistics.median(after_a_leader_change() for _ in range(7))
     time.sleep(HASH_CHECK_S)
     with_hashes = idle_cpu(cluster, HASH_CHECK_S)
