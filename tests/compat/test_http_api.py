@@ -12,7 +12,18 @@ import pytest
 from tests.support.servers import make_cluster
 from tests.support.third_party import libraries
 
-ENTRY_POINT = "from schemathesis.cli import schemathesis; schemathesis()"
+PROGRAM = """
+from schemathesis import cli, hook
+
+@hook
+def before_load_schema(context, document):
+    put = document["paths"]["/keys/{key}"]["put"]
+    (omitted,) = (each for each in put["parameters"] if each["name"] == %r)
+    put["parameters"].remove(omitted)
+
+cli.schemathesis()
+"""
+"""Omits one of two mutually exclusive parameters, a constraint that OpenAPI cannot express."""
 REQUESTS = 50
 """The number of requests of each kind per operation."""
 SETTINGS = """
@@ -28,7 +39,14 @@ checks.positive_data_acceptance.enabled = false
 
 @pytest.mark.nightly
 @pytest.mark.timeout(1_200)
-def test_server_conforms_to_openapi_document(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("omitted", "selection"),
+    [
+        ("preserve", "--exclude-operation-id=events"),  # an endless stream
+        ("lease", "--include-operation-id=put_key"),
+    ],
+)
+def test_server_conforms_to_openapi_document(tmp_path: Path, omitted: str, selection: str) -> None:
     variables = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
     variables["PYTHONPATH"] = str(libraries("schemathesis", "schemathesis==4.32.5"))
     (tmp_path / "schemathesis.toml").write_text(SETTINGS)
@@ -37,14 +55,14 @@ def test_server_conforms_to_openapi_document(tmp_path: Path) -> None:
         options = [
             "--seed=1",
             f"--max-examples={REQUESTS}",
-            "--exclude-operation-id=events",  # an endless stream
+            selection,
             # Schemathesis discards many generated headers as invalid, which is not a server
             # problem.
             "--suppress-health-check=filter_too_much",
             "--no-color",
         ]
         done = subprocess.run(
-            [sys.executable, "-c", ENTRY_POINT, "run", *options, url],
+            [sys.executable, "-c", PROGRAM % omitted, "run", *options, url],
             capture_output=True,
             text=True,
             cwd=tmp_path,
