@@ -127,7 +127,10 @@ def run(
                 panels[LATENCY][name].append((minute, latencies[int(0.99 * len(latencies))]))
         number, offset = divmod(sample, SAMPLES // RESTARTS)
         if offset == SAMPLES // RESTARTS // 2:
+            began, failed = time.monotonic(), load.failed.copy()
             restarts[restart(cluster, client, number)].append(minute)
+            took_s, failed = time.monotonic() - began, load.failed.copy() - failed
+            print(f"restart {number + 1} took {took_s:.1f} s; failed meanwhile: {dict(failed)}")
     return restarts
 
 
