@@ -315,8 +315,6 @@ def test_watch_survives_a_snapshot_install_on_its_member(cluster: Cluster, leade
         finally:
             follower.signal(signal.SIGCONT)
         last = rpc.put("snap/1", "after").header.revision
-        # Saving, transferring and verifying 540 MB takes about 25 s on a slow host.
-        until(lambda: follower.log().count("installed snapshot") > installed, "the snapshot", 40)
         seen: dict[int, list[tuple[int, bytes]]] = {0: [], 1: []}
         while any(not each or each[-1][0] < last for each in seen.values()):
             response = stream.receive(20)
@@ -328,6 +326,9 @@ def test_watch_survives_a_snapshot_install_on_its_member(cluster: Cluster, leade
         assert len(seen[0]) == sum(batches) + 1
         assert [key for _, key in seen[1]] == [b"snap/1"] * len(seen[1])
         stream.cancel()
+    assert follower.log().count("installed snapshot") > installed, (
+        "the member caught up without a snapshot"
+    )
 
 
 async def put_many(server: Server, count: int) -> None:
