@@ -13,6 +13,7 @@ import pytest
 from tests.support.faults.power_loss import newest_segment
 from tests.support.rpc import Rpc
 from tests.support.servers import KVSTORE, Server, make_cluster
+from tests.support.time_limits import until
 from tests.support.traffic import metric
 
 pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(120)]
@@ -33,6 +34,8 @@ def ends_with(server: Server, *patterns: str) -> int:
 def test_corrupt_wal_without_a_store_is_rejected_and_never_truncated(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
+        # A new member takes a snapshot soon. If that had the corrupt entry, nothing would be lost.
+        until(lambda: "saved snapshot" in server.log(), "the snapshot after the bootstrap")
         with Rpc(server.endpoint) as rpc:
             for number in range(40):
                 rpc.put(f"k{number}", "v" * 100)
