@@ -248,7 +248,8 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
         (
             Param(
                 "lease",
-                "ID of the lease to attach the key to, such as 32695410dcc0ca06.",
+                "ID of the lease to attach the key to, such as 32695410dcc0ca06. Cannot be "
+                "combined with `preserve`.",
                 form=schemas.LEASE,
             ),
             _PRESERVE,
