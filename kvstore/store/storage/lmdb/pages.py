@@ -26,8 +26,7 @@ import mmap
 import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from itertools import islice
-from operator import add, lt, or_
+from operator import lt, or_
 from typing import Final, Literal, NamedTuple
 
 import google_crc32c
@@ -127,7 +126,7 @@ class PageVerifier:
         """By table, the pointers to long-key nodes, and the recorded number of those nodes."""
         # The database that is being verified.
         self._name = ""
-        self._seed = 0
+        self._seed = self._pointer_bytes = 0
         self._crc_reset = b""
         self._found: Counter[int] = Counter()
         """Its pages by kind, and its records under 0."""
@@ -151,8 +150,8 @@ class PageVerifier:
             known = bytearray(map(or_, known, self._unchanged))
         if not self.problems and (0 in known or self._seen.count(0) < self._skipped_overflow_pages):
             self._report(f"page {known.find(0)}", "it is neither free nor in use")
-        for name, pointers in () if self._unchanged else self._pointers.items():
-            nodes = self._nodes[name]
+        for name in () if self._unchanged else self._tables:
+            pointers, nodes = self._pointers[name], self._nodes[name + _TAIL]
             if not self.problems and name + _TAIL in self._tables and pointers != nodes:
                 self._report(f"table {name}", f"{nodes} long-key nodes but {pointers} pointers")
         return self.problems
@@ -214,6 +213,7 @@ class PageVerifier:
         self._name, self._found = name, Counter()
         self._seed = table_seed(name)
         self._crc_reset = crc_reset_bytes(self._seed)
+        self._pointer_bytes = KEY_BYTES_MAX + 1 + name.endswith(_TAIL) * ID_BYTES
         known = len(self.problems)
         if name == _FREE_LIST:
             # Its other flags are those of the environment.
@@ -283,7 +283,7 @@ class PageVerifier:
     ) -> None:
         unpack, body = _NODE.unpack_from, page[_NODE.size :]
         numbers, upper_bits, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
-        _require_filled(page, offsets, key_sizes)
+        _require_filled(page, offsets, sum(size + (size & 1) for size in key_sizes))
         keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
         keys = [low, *self._sortable(keys[1:])]  # LMDB ignores the first one
         _require_order(keys, low, high)
@@ -305,33 +305,30 @@ class PageVerifier:
         self._found.update({0: sum(sizes), _LEAF: len(sizes)})
 
     def _leaf(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> None:
-        unpack = _NODE.unpack_from
-        sizes, flags, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
+        unpack, body = _NODE.unpack_from, page[_NODE.size :]
         self._found[0] += len(offsets)
-        inline: Sequence[int] = sizes
-        if any(flags):
-            reference_bytes = 8 if self._header_bytes == _HEADER_BYTES[1] else 24
-            pairs = zip(sizes, flags, strict=True)
-            inline = [reference_bytes if flag == _BIG_VALUE else size for size, flag in pairs]
-        is_padded = self._header_bytes == _HEADER_BYTES[3]  # LMDB 1.0 aligns values
-        key_spans = [size + (size & 1) for size in key_sizes] if is_padded else key_sizes
-        lengths = list(map(add, key_spans, inline))
-        _require_filled(page, offsets, lengths)
-        body = page[_NODE.size :]
-        keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
+        # LMDB 1.0 aligns values, and has longer references to overflow pages.
+        padding, reference_bytes = (1, 24) if self._header_bytes == _HEADER_BYTES[3] else (0, 8)
+        keys, records, used_bytes, flags = [], [], 0, 0
+        # A leaf often has few records, so one loop is much faster than a list for each field.
+        for at in offsets:
+            size, flag, key_size = unpack(page, at)
+            key, start = body[at : at + key_size], at + key_size + (key_size & padding)
+            end = start + (reference_bytes if flag == _BIG_VALUE else size)
+            used_bytes, flags = used_bytes + (end - at + 1 & -2), flags | flag
+            keys.append(key)
+            records.append(key + body[start:end])
+            if key_size == self._pointer_bytes:
+                self._pointers[self._name.removesuffix(_TAIL)] += 1
+        _require_filled(page, offsets, used_bytes)
         _require_order(self._sortable(keys), low, high)
-        records = [body[at : at + size] for at, size in zip(offsets, lengths, strict=True)]
-        if is_padded:
-            parts = zip(keys, records, key_spans, strict=True)
-            records = [key + record[span:] for key, record, span in parts]
-        table, is_tail = self._name.removesuffix(_TAIL), self._name.endswith(_TAIL)
-        self._pointers[table] += key_sizes.count(KEY_BYTES_MAX + 1 + is_tail * ID_BYTES)
-        if is_tail and keys[0] == NODES:
-            self._nodes[table] = int.from_bytes(records[0][len(NODES) : -CRC_BYTES])
-        is_plain = not (any(flags) or self._name in (_MAIN, _FREE_LIST))
+        if keys[0] == NODES and self._name.endswith(_TAIL):
+            self._nodes[self._name] = int.from_bytes(records[0][len(NODES) : -CRC_BYTES])
+        is_plain = not (flags or self._name in (_MAIN, _FREE_LIST))
         if is_plain and _extend(self._seed, self._crc_reset.join(records)) == RESIDUE:
             return
-        for key, record, size, flag in zip(keys, records, sizes, flags, strict=True):
+        for key, record, at in zip(keys, records, offsets, strict=True):
+            size, flag, _ = unpack(page, at)
             value = record[len(key) :]
             try:
                 _require(flag in ((_TABLE,) if self._name == _MAIN else (0, _BIG_VALUE)), "flags")
@@ -407,12 +404,13 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf 
     return summarize
 
 
-def _require_filled(page: bytes, offsets: list[int], lengths: Sequence[int]) -> None:
-    """Verifies that the nodes, each padded to an even size, fill the rest of the page."""
-    total = _NODE.size * len(offsets) + sum(lengths) + sum([each & 1 for each in lengths])
+def _require_filled(page: bytes, offsets: list[int], used_bytes: int) -> None:
+    """Verifies that the nodes fill the rest of the page. `used_bytes` is the size of their keys and
+    values, with each node padded to an even size."""
+    total = _NODE.size * len(offsets) + used_bytes
     _require(min(offsets) + total == len(page), "a node is missing or has an invalid size")
 
 
 def _require_order(keys: list[bytes], low: bytes, high: bytes | None) -> None:
     in_range = low <= keys[0] and (high is None or keys[-1] < high)
-    _require(in_range and all(map(lt, keys, islice(keys, 1, None))), "keys are out of order")
+    _require(in_range and all(map(lt, keys, keys[1:])), "keys are out of order")
