@@ -17,9 +17,10 @@ import mmap
 import re
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, Self
 
@@ -27,7 +28,7 @@ import google_crc32c
 import msgpack
 
 from kvstore.store.storage.disk import Disk, File, make_directory
-from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
+from kvstore.store.storage.errors import CopyCanceledError, SnapshotCorruptError, StorageError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.limits import (
     SEGMENT_BYTES,
@@ -107,7 +108,7 @@ def write_snapshot(
         # Close early: while the transaction is open, the store cannot reuse pages that puts
         # replace, so its file grows.
         txn.close()
-        return writer.finish(check)
+        return writer.finish(check, stop)
 
 
 class _Frames:
@@ -199,7 +200,11 @@ class _TempSnapshot:
             self._file.datasync()
             self._synced = self._position
 
-    def _publish(self, check: Callable[[Path], None] = lambda _path: None) -> SnapshotHeader:
+    def _publish(
+        self,
+        check: Callable[[Path], None] = lambda _path: None,
+        stop: Callable[[], bool] = lambda: False,
+    ) -> SnapshotHeader:
         """Syncs the file, verifies it by reading it back, and then durably renames it."""
         assert self._file is not None, "the snapshot is finished"
         self._flush()
@@ -208,7 +213,7 @@ class _TempSnapshot:
         disk_point("snapshot.after_sync", self._temp_path)
         self._file.close()
         self._file = None
-        header = verify(self._disk, self._temp_path)
+        header = verify(self._disk, self._temp_path, stop)
         _check_name(self._temp_path, self._path.name, header)
         check(self._temp_path)
         disk_point("snapshot.read_back", self._temp_path)
@@ -235,13 +240,17 @@ class SnapshotWriter(_TempSnapshot):
             self._append(self._frames.chunk_header(part))
             self._append(part)
 
-    def finish(self, check: Callable[[Path], None] = lambda _path: None) -> Path:
+    def finish(
+        self,
+        check: Callable[[Path], None] = lambda _path: None,
+        stop: Callable[[], bool] = lambda: False,
+    ) -> Path:
         """Syncs, verifies and publishes the file, and returns its path.
 
         Raises SnapshotCorruptError if the data read back differs, or DiskError.
         """
         self._append(self._frames.end())
-        self._publish(check)
+        self._publish(check, stop)
         return self._path
 
 
@@ -286,13 +295,13 @@ def raw_chunks(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:
             offset += len(chunk)
 
 
-def verify(disk: Disk, path: Path) -> SnapshotHeader:
-    """Reads a whole snapshot from the device and returns its header. Raises
-    SnapshotCorruptError."""
-    frames = _frames(disk, path)
-    header = _header(path, next(frames))
-    for _ in frames:
-        pass
+def verify(disk: Disk, path: Path, stop: Callable[[], bool] = lambda: False) -> SnapshotHeader:
+    """Reads a whole snapshot from the device and returns its header. Raises SnapshotCorruptError,
+    or CopyCanceledError once `stop` returns True."""
+    with closing(_frames(disk, path)) as frames:
+        header = _header(path, next(frames))
+        if any(stop() for _ in frames):
+            raise CopyCanceledError(path)
     return header
 
 
@@ -376,13 +385,13 @@ def image_reader(file: File) -> Callable[[int, int], bytes]:
         position += _FRAME.size + length
 
     def read(offset: int, size_bytes: int) -> bytes:
-        parts, stop = [], min(offset + size_bytes, starts[-1])
-        while offset < stop:
-            chunk = bisect_right(starts, offset) - 1
-            end = min(stop, starts[chunk + 1])
-            parts.append(file.read_at(positions[chunk] + offset - starts[chunk], end - offset))
-            offset = end
-        return b"".join(parts)
+        chunk, stop = bisect_right(starts, offset) - 1, offset + size_bytes
+        if chunk == len(positions):
+            return b""
+        if stop <= starts[chunk + 1]:
+            return file.read_at(positions[chunk] + offset - starts[chunk], size_bytes)
+        bounds = [offset, *starts[chunk + 1 : bisect_right(starts, stop)], stop]
+        return b"".join([read(begin, end - begin) for begin, end in pairwise(bounds)])
 
     return read
 
@@ -455,7 +464,7 @@ def remove_unfinished(disk: Disk, directory: Path) -> None:
             disk.unlink(directory / name)
 
 
-def _frames(disk: Disk, path: Path) -> Iterator[bytes]:
+def _frames(disk: Disk, path: Path) -> Generator[bytes, None, None]:
     """Yields the verified payloads: the header, then the image chunks."""
     with closing(disk.open(path)) as file:
         file.drop_cache()

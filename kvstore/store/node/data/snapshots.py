@@ -12,7 +12,8 @@ space.
 
 A *follower* that has fallen behind the WAL receives the newest snapshot and then the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
-replaying a log is several times slower than copying its result. In both cases the WAL continues
+replaying a log is several times slower than copying its result. That cancels a periodic snapshot,
+which is throttled and may be too old by the time it is complete. In both cases the WAL continues
 from the snapshot, so the catch-up time depends on the data size, not on the write rate.
 
 A snapshot is valid once it and its directory are synced and its content is verified. The WAL is
@@ -76,6 +77,7 @@ class Snapshots:
         self._runtime = runtime
         self._files = runtime.opened.files
         self._create_lock = asyncio.Lock()
+        self._waiting_followers = 0
         self._replacing_log_to: int | None = None
         """The last index before the segment that an unfinished `replace_log` has started."""
         self._copies_held = False
@@ -226,17 +228,26 @@ class Snapshots:
     async def make(self, *, awaited: bool = False, alone: bool = False) -> SnapshotFile:
         """Takes a snapshot, and releases the WAL up to the previous one.
 
-        `awaited` means that a follower is waiting for it. With `alone`, it replaces all older
-        snapshots and the whole WAL up to it.
+        `awaited` means that a follower is waiting for it. A snapshot that another call completes
+        meanwhile may be returned instead. With `alone`, it replaces all older snapshots and the
+        whole WAL up to it. With neither, a waiting follower cancels it with CopyCanceledError.
         """
+
+        def stop() -> bool:
+            return self.is_held() or (self._waiting_followers > 0 and not (awaited or alone))
+
         runtime = self._runtime
+        self._waiting_followers += awaited
         async with self._create_lock:
+            self._waiting_followers -= awaited
+            if awaited and (usable := self._usable()):
+                return usable
             runtime.core.applier.flush()
             self._files.require_snapshot_space()
             with runtime.metrics.backend_snapshot_seconds.time():
                 snapshot = await runtime.copies.run(
                     lambda: self._files.write_snapshot(
-                        runtime.cluster_id, stop=self.is_held, awaited=awaited
+                        runtime.cluster_id, stop=stop, awaited=awaited
                     )
                 )
             self.latest = snapshot
@@ -335,7 +346,7 @@ class Snapshots:
         sent: int | None = None
         try:
             before = self.latest
-            file = await self._usable()
+            file = self._usable() or await self.make(awaited=True)
             self._sent[peer_id] = file.index
             meta = await self._checked(file, just_made=file != before)
             message = runtime.core.raft.snapshot_message(peer_id, meta)
@@ -363,24 +374,13 @@ class Snapshots:
             raise StorageError(f"{file.path} is corrupt; the next attempt takes a new snapshot")
         return await self._runtime.copies.run(lambda: self._files.snapshot_meta(file))
 
-    async def _usable(self) -> SnapshotFile:
-        """Returns a recent snapshot that the WAL continues from, creating one if necessary."""
-        if self.latest is not None and self._is_usable(self.latest):
-            return self.latest
-        if self._create_lock.locked():
-            # A snapshot that is already in progress may serve this follower too.
-            async with self._create_lock:
-                pass
-            if self.latest is not None and self._is_usable(self.latest):
-                return self.latest
-        return await self.make(awaited=True)
-
-    def _is_usable(self, file: SnapshotFile) -> bool:
-        runtime = self._runtime
-        if file.index < runtime.core.raft.floor_index:
-            return False
-        since = runtime.opened.wal.size_bytes_since(file.index)
-        return since <= max(LOG_BEHIND_SNAPSHOT_BYTES, self._files.store_sizes().in_use_bytes // 8)
+    def _usable(self) -> SnapshotFile | None:
+        """Returns the newest snapshot if the WAL continues from it, and has not grown much."""
+        runtime, file = self._runtime, self.latest
+        if file is None or file.index < runtime.core.raft.floor_index:
+            return None
+        max_bytes = max(LOG_BEHIND_SNAPSHOT_BYTES, self._files.store_sizes().in_use_bytes // 8)
+        return file if runtime.opened.wal.size_bytes_since(file.index) <= max_bytes else None
 
     # ---- receiving -------------------------------------------------------------------------
 

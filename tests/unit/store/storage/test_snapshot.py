@@ -18,6 +18,7 @@ from kvstore.store.storage.snapshot import (
     SnapshotWriter,
     extract_to,
     image,
+    image_reader,
     newest_valid,
     prune,
     quick_check,
@@ -63,6 +64,17 @@ def test_snapshot_round_trips(disk: FakeDisk) -> None:
     assert b"".join(image(disk, path)) == b"".join(chunks)
     assert extract_to(disk, path, Path("/snap/out")) == header(9)
     assert bytes(disk.content(Path("/snap/out"))) == b"".join(chunks)
+
+
+@pytest.mark.parametrize("chunks", [(), (b"abc", b"d", b"efghi")])
+def test_image_is_readable_at_any_offset(disk: FakeDisk, chunks: tuple[bytes, ...]) -> None:
+    with SnapshotWriter(disk, DIRECTORY, header(1)) as writer:
+        for chunk in chunks:
+            writer.write(chunk)
+        read = image_reader(disk.open(writer.finish()))
+    for offset in range(12):
+        for size in range(12):
+            assert read(offset, size) == b"".join(chunks)[offset : offset + size]
 
 
 def test_empty_image_is_valid(disk: FakeDisk) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import threading
 from pathlib import Path
 
@@ -17,12 +18,12 @@ from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
-from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.errors import CopyCanceledError, StorageError
 from kvstore.store.storage.limits import SEGMENT_BYTES
 from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import forget_logs, put, running
@@ -85,9 +86,9 @@ async def test_snapshot_for_a_follower_is_verified_once(
     read: list[Path] = []
     verify = snapshot.verify
 
-    def count(disk: Disk, path: Path) -> snapshot.SnapshotHeader:
+    def count(disk: Disk, path: Path, *stop) -> snapshot.SnapshotHeader:
         read.append(path)
-        return verify(disk, path)
+        return verify(disk, path, *stop)
 
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader = await nodes.leader()
@@ -116,6 +117,44 @@ async def test_snapshot_for_a_follower_is_verified_once(
         ours = [path.name.partition(".")[0] for path in read if path.parent == latest.path.parent]
         assert ours
         assert len(set(ours)) == len(ours)
+
+
+@pytest.mark.parametrize("point", ["snapshot.begun", "snapshot.after_sync"])
+@pytest.mark.parametrize("options", [{}, {"alone": True}, {"awaited": True}], ids=str)
+@in_real_time("the copy thread waits for the loop")
+async def test_waiting_followers_cancel_only_a_periodic_snapshot_and_share_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict, point: str
+) -> None:
+    reached, resume, saved = threading.Event(), threading.Event(), []
+
+    def pause(name: str) -> None:
+        if name == point:
+            reached.set()
+            resume.wait(60)
+        elif name == "snapshot.after_rename":
+            saved.append(name)
+
+    monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", 600)
+    async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
+        snapshots = runtime_of(node := nodes.by_name["a"]).snapshots
+        await put(node, b"k")
+        await forget_logs(node)
+        faults.install(pause)
+        try:
+            first = asyncio.create_task(snapshots.make(**options))
+            await until_async(reached.is_set)
+            followers = asyncio.gather(*(snapshots.make(awaited=True) for _ in range(2)))
+            await asyncio.sleep(0)
+            resume.set()
+            assert await followers == [snapshots.latest] * 2
+        finally:
+            faults.install(None)
+        assert isinstance(first.exception(), type(None) if options else CopyCanceledError)
+        assert len(saved) == 1
+        assert not [name for name in os.listdir(snapshots.latest.path.parent) if ".tmp" in name]
+        await put(node, b"k")
+        await forget_logs(node)
+        assert (await snapshots.make()).index > followers.result()[0].index
 
 
 @on_loop
