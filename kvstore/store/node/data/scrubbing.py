@@ -104,7 +104,7 @@ class Scrubber:
                     if not runtime.repairing:
                         await runtime.copies.run(self._files.trim_damaged)
             except CopyCanceledError:
-                continue  # The store is being replaced, or a follower needs a snapshot first.
+                continue  # The store is being replaced.
             except StoreCorruptError as error:
                 runtime.loop.fail(error)
                 return

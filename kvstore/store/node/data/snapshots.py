@@ -12,9 +12,9 @@ space.
 
 A *follower* that has fallen behind the WAL receives the newest snapshot and then the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
-replaying a log is several times slower than copying its result. That cancels a periodic snapshot,
-which is throttled and may be too old by the time it is complete. In both cases the WAL continues
-from the snapshot, so the catch-up time depends on the data size, not on the write rate.
+replaying a log is several times slower than copying its result. That cancels a periodic snapshot in
+progress if it is already too old. In both cases the WAL continues from the snapshot, so the
+catch-up time depends on the data size, not on the write rate.
 
 A snapshot is valid once it and its directory are synced and its content is verified. The WAL is
 released only up to the older of the retained snapshots, so recovery still works if the newest one
@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
@@ -77,12 +78,13 @@ class Snapshots:
         self._runtime = runtime
         self._files = runtime.opened.files
         self._create_lock = asyncio.Lock()
-        self._waiting_followers = 0
         self._replacing_log_to: int | None = None
         """The last index before the segment that an unfinished `replace_log` has started."""
         self._copies_held = False
         self._sends: dict[int, asyncio.Task[None]] = {}
         self._periodic: asyncio.Task[None] | None = None
+        self._periodic_index = 0
+        """The applied index when the last periodic snapshot began, or 0 if it was canceled."""
         self._retained: list[SnapshotFile] = []
         """The snapshots from which this member may have to recover."""
         self.latest: SnapshotFile | None = None
@@ -141,7 +143,8 @@ class Snapshots:
                 self._files.check_written()
                 await self._release_space()
                 if self.due():
-                    await self.make()
+                    self._periodic_index = self._runtime.core.applier.applied_index
+                    await self.make(stop=lambda: self.is_held() or not self._periodic_index)
             except CopyCanceledError:
                 continue
             except StoreCorruptError as error:
@@ -225,29 +228,25 @@ class Snapshots:
         usable = [file for file in self._retained if floor <= file.index <= applied]
         return floor > 0 and len(usable) < SNAPSHOT_FILES_RETAINED
 
-    async def make(self, *, awaited: bool = False, alone: bool = False) -> SnapshotFile:
+    async def make(
+        self, *, awaited: bool = False, alone: bool = False, stop: Callable[[], bool] | None = None
+    ) -> SnapshotFile:
         """Takes a snapshot, and releases the WAL up to the previous one.
 
         `awaited` means that a follower is waiting for it. A snapshot that another call completes
         meanwhile may be returned instead. With `alone`, it replaces all older snapshots and the
-        whole WAL up to it. With neither, a waiting follower cancels it with CopyCanceledError.
+        whole WAL up to it. Raises CopyCanceledError once `stop`, by default `is_held`, is true.
         """
-
-        def stop() -> bool:
-            return self.is_held() or (self._waiting_followers > 0 and not (awaited or alone))
-
         runtime = self._runtime
-        self._waiting_followers += awaited
         async with self._create_lock:
-            self._waiting_followers -= awaited
-            if awaited and (usable := self._usable()):
-                return usable
+            if awaited and self.latest is not None and self._is_recent(self.latest.index):
+                return self.latest
             runtime.core.applier.flush()
             self._files.require_snapshot_space()
             with runtime.metrics.backend_snapshot_seconds.time():
                 snapshot = await runtime.copies.run(
                     lambda: self._files.write_snapshot(
-                        runtime.cluster_id, stop=stop, awaited=awaited
+                        runtime.cluster_id, stop=stop or self.is_held, awaited=awaited
                     )
                 )
             self.latest = snapshot
@@ -346,7 +345,7 @@ class Snapshots:
         sent: int | None = None
         try:
             before = self.latest
-            file = self._usable() or await self.make(awaited=True)
+            file = await self._usable()
             self._sent[peer_id] = file.index
             meta = await self._checked(file, just_made=file != before)
             message = runtime.core.raft.snapshot_message(peer_id, meta)
@@ -374,13 +373,22 @@ class Snapshots:
             raise StorageError(f"{file.path} is corrupt; the next attempt takes a new snapshot")
         return await self._runtime.copies.run(lambda: self._files.snapshot_meta(file))
 
-    def _usable(self) -> SnapshotFile | None:
-        """Returns the newest snapshot if the WAL continues from it, and has not grown much."""
-        runtime, file = self._runtime, self.latest
-        if file is None or file.index < runtime.core.raft.floor_index:
-            return None
-        max_bytes = max(LOG_BEHIND_SNAPSHOT_BYTES, self._files.store_sizes().in_use_bytes // 8)
-        return file if runtime.opened.wal.size_bytes_since(file.index) <= max_bytes else None
+    async def _usable(self) -> SnapshotFile:
+        """Returns a recent snapshot that the WAL continues from, creating one if necessary."""
+        if self.latest is not None and self._is_recent(self.latest.index):
+            return self.latest
+        # On a nearly full disk, the snapshot in progress may be the last one that fits.
+        has_space = self._runtime.disk_monitor.free_bytes > self._enough_free_bytes()
+        if has_space and not self._is_recent(self._periodic_index):
+            self._periodic_index = 0
+        return await self.make(awaited=True)
+
+    def _is_recent(self, index: int) -> bool:
+        runtime = self._runtime
+        if index < runtime.core.raft.floor_index:
+            return False
+        since = runtime.opened.wal.size_bytes_since(index)
+        return since <= max(LOG_BEHIND_SNAPSHOT_BYTES, self._files.store_sizes().in_use_bytes // 8)
 
     # ---- receiving -------------------------------------------------------------------------
 

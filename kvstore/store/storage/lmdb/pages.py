@@ -306,7 +306,6 @@ class PageVerifier:
 
     def _leaf(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> None:
         unpack, body = _NODE.unpack_from, page[_NODE.size :]
-        self._found[0] += len(offsets)
         # LMDB 1.0 aligns values, and has longer references to overflow pages.
         padding, reference_bytes = (1, 24) if self._header_bytes == _HEADER_BYTES[3] else (0, 8)
         keys, records, used_bytes, flags = [], [], 0, 0
@@ -320,6 +319,7 @@ class PageVerifier:
             records.append(key + body[start:end])
             if key_size == self._pointer_bytes:
                 self._pointers[self._name.removesuffix(_TAIL)] += 1
+        self._found[0] += len(offsets)
         _require_filled(page, offsets, used_bytes)
         _require_order(self._sortable(keys), low, high)
         if keys[0] == NODES and self._name.endswith(_TAIL):

@@ -7,6 +7,7 @@ import logging
 import os
 import threading
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,7 +19,7 @@ from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
-from kvstore.store.storage.errors import CopyCanceledError, StorageError
+from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.limits import SEGMENT_BYTES
 from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.messages import InstallSnapshot
@@ -120,41 +121,51 @@ async def test_snapshot_for_a_follower_is_verified_once(
 
 
 @pytest.mark.parametrize("point", ["snapshot.begun", "snapshot.after_sync"])
-@pytest.mark.parametrize("options", [{}, {"alone": True}, {"awaited": True}], ids=str)
+@pytest.mark.parametrize(
+    ("case", "begun", "saved"),
+    [("too old", 2, 1), ("recent", 1, 1), ("short disk", 2, 2), ("not periodic", 2, 2)],
+)
 @in_real_time("the copy thread waits for the loop")
-async def test_waiting_followers_cancel_only_a_periodic_snapshot_and_share_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict, point: str
+async def test_followers_cancel_only_a_periodic_snapshot_that_is_too_old(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str, case: str, begun: int, saved: int
 ) -> None:
-    reached, resume, saved = threading.Event(), threading.Event(), []
+    resume, points, due = threading.Event(), [], []
 
     def pause(name: str) -> None:
+        points.append(name)
         if name == point:
-            reached.set()
             resume.wait(60)
-        elif name == "snapshot.after_rename":
-            saved.append(name)
 
-    monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", 600)
+    monkeypatch.setattr(Snapshots, "due", lambda _self: bool(due and due.pop()))
+    monkeypatch.setattr(Snapshots, "_release_space", AsyncMock())
+    monkeypatch.setattr(Snapshots, "_enough_free_bytes", lambda _self: (case == "short disk") << 70)
     async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
         snapshots = runtime_of(node := nodes.by_name["a"]).snapshots
         await put(node, b"k")
         await forget_logs(node)
         faults.install(pause)
         try:
-            first = asyncio.create_task(snapshots.make(**options))
-            await until_async(reached.is_set)
-            followers = asyncio.gather(*(snapshots.make(awaited=True) for _ in range(2)))
+            due.append(case != "not periodic")
+            other = asyncio.create_task(asyncio.sleep(0) if due[0] else snapshots.make())
+            await until_async(lambda: point in points)
+            if case != "recent":
+                await put(node, b"k")
+                await forget_logs(node)
+            followers = asyncio.gather(snapshots._usable(), snapshots._usable())
             await asyncio.sleep(0)
             resume.set()
-            assert await followers == [snapshots.latest] * 2
+            sent, shared = await followers
+            assert sent == shared == snapshots.latest
+            await other
         finally:
             faults.install(None)
-        assert isinstance(first.exception(), type(None) if options else CopyCanceledError)
-        assert len(saved) == 1
-        assert not [name for name in os.listdir(snapshots.latest.path.parent) if ".tmp" in name]
+        assert points.count("snapshot.begun") == begun
+        assert points.count("snapshot.after_rename") == saved
+        assert not [name for name in os.listdir(sent.path.parent) if name.endswith(".tmp")]
         await put(node, b"k")
         await forget_logs(node)
-        assert (await snapshots.make()).index > followers.result()[0].index
+        due.append(True)
+        await until_async(lambda: snapshots.latest.index > sent.index)
 
 
 @on_loop
