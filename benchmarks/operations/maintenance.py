@@ -61,7 +61,8 @@ def compaction(side: Side, sizes: Sizes) -> dict[str, float]:
 def page(side: Side, sizes: Sizes) -> dict[str, float]:
     """Measures reading the first page of all keys, with the total count, after a write."""
     side.fill(sizes.keys, sizes.value_bytes)
-    request = rpc_pb2.RangeRequest(key=key_of(0), range_end=b"bench0", limit=PAGE_KEYS)
+    # `fill` writes whole batches, so there may be more keys.
+    request = rpc_pb2.RangeRequest(key=key_of(0), range_end=key_of(sizes.keys), limit=PAGE_KEYS)
     message = request.SerializeToString()
     took = []
     for number in range(PAGES):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -65,7 +66,7 @@ def test_maintenance_benchmarks_on_one_member(tmp_path: Path) -> None:
         before = side.revision()
         assert compaction(side, sizes)["p99 ms of puts during"] > 0
         assert side.revision() - before > 2000 * 7 // 100, "the keys were not rewritten"
-        assert 0 < page(side, sizes)["CPU ms, median"] < 1000
+        assert 0 < page(side, replace(sizes, keys=1999))["CPU ms, median"] < 1000
         assert backup(side, sizes)["MB"] > 0.2
         assert side.count() == 2000
 
