@@ -20,7 +20,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 from typing import Final, Self
 
@@ -385,13 +384,12 @@ def image_reader(file: File) -> Callable[[int, int], bytes]:
         position += _FRAME.size + length
 
     def read(offset: int, size_bytes: int) -> bytes:
-        chunk, stop = bisect_right(starts, offset) - 1, offset + size_bytes
-        if chunk == len(positions):
-            return b""
-        if stop <= starts[chunk + 1]:
-            return file.read_at(positions[chunk] + offset - starts[chunk], size_bytes)
-        bounds = [offset, *starts[chunk + 1 : bisect_right(starts, stop)], stop]
-        return b"".join([read(begin, end - begin) for begin, end in pairwise(bounds)])
+        parts, chunk = [], bisect_right(starts, offset) - 1
+        while size_bytes and chunk < len(positions):
+            length = min(size_bytes, starts[chunk + 1] - offset)
+            parts.append(file.read_at(positions[chunk] + offset - starts[chunk], length))
+            offset, size_bytes, chunk = offset + length, size_bytes - length, chunk + 1
+        return b"".join(parts)
 
     return read
 

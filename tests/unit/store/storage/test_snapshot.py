@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import weakref
 from pathlib import Path
 
 import pytest
@@ -75,6 +76,9 @@ def test_image_is_readable_at_any_offset(disk: FakeDisk, chunks: tuple[bytes, ..
     for offset in range(12):
         for size in range(12):
             assert read(offset, size) == b"".join(chunks)[offset : offset + size]
+    reference = weakref.ref(read)
+    del read
+    assert reference() is None, "the reader is in a reference cycle"
 
 
 def test_empty_image_is_valid(disk: FakeDisk) -> None:
