@@ -7,6 +7,7 @@ import logging
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -142,15 +143,14 @@ async def test_writes_during_the_copy_reach_the_new_store(
         node = nodes.by_name["a"]
         await fragment(node)
         copies = runtime_of(node).copies
-        run = copies.run
 
         async def slow(job: Any) -> Any:
-            copies.run = run
-            result = await run(job)
+            runtime_of(node).copies = copies
+            result = await copies.run(job)
             await asyncio.sleep(3)
             return result
 
-        copies.run = slow
+        runtime_of(node).copies = Mock(wraps=copies, run=slow)  # A compiled method is read-only.
         defragmenting = asyncio.create_task(node.maintenance.defragment())
         waited = 0
         for number in range(20):
