@@ -7,3 +7,6 @@ from tests.support import builds
 # therefore loads the node package from source and uses the compiled build only for the lower
 # layers: Raft, the state machine, the WAL and watches.
 builds.keep_source("kvstore.store.node")
+# If compiled, these would reject the node's source classes and the simulator's network.
+builds.keep_source("kvstore.store.peers")
+builds.keep_source("kvstore.registry")
