@@ -246,7 +246,8 @@ class SnapshotWriter(_TempSnapshot):
     ) -> Path:
         """Syncs, verifies and publishes the file, and returns its path.
 
-        Raises SnapshotCorruptError if the data read back differs, or DiskError.
+        Raises SnapshotCorruptError if the data read back differs, DiskError, or CopyCanceledError
+        once `stop` returns True.
         """
         self._append(self._frames.end())
         self._publish(check, stop)

@@ -142,7 +142,8 @@ class Snapshots:
             try:
                 self._files.check_written()
                 await self._release_space()
-                if self.due():
+                # A snapshot in progress may make this one unnecessary, so do not queue behind it.
+                if not self._create_lock.locked() and self.due():
                     self._periodic_index = self._runtime.core.applier.applied_index
                     await self.make(stop=lambda: self.is_held() or not self._periodic_index)
             except CopyCanceledError:

@@ -168,6 +168,44 @@ async def test_followers_cancel_only_a_periodic_snapshot_that_is_too_old(
         await until_async(lambda: snapshots.latest.index > sent.index)
 
 
+@in_real_time("the copy thread waits for the loop")
+async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resume, begun, checks = threading.Event(), [], AsyncMock()
+
+    def pause(name: str) -> None:
+        if name == "snapshot.begun":
+            begun.append(name)
+            resume.wait(60)
+
+    monkeypatch.setattr(f"{Snapshots.__module__}.SNAPSHOT_CHECK_S", 0.01)
+    monkeypatch.setattr(Snapshots, "_release_space", checks)
+    options = {"snapshot_count": 1, "snapshot_min_wal_bytes": 0, "unsafe_no_fsync": True}
+    async with running(tmp_path, "a", **options) as nodes:
+        snapshots = runtime_of(node := nodes.by_name["a"]).snapshots
+        await put(node, b"k")
+        await snapshots.make()
+        snapshots.hold_copies()
+        await put(node, b"k", bytes(1 << 20))
+        await forget_logs(node)
+        snapshots.allow_copies()
+        assert snapshots.due()
+        faults.install(pause)
+        try:
+            checks.reset_mock()
+            checks.side_effect = resume.set
+            sent = await snapshots._usable()
+            finished_at = checks.await_count
+            await until_async(lambda: checks.await_count > finished_at + 1)
+        finally:
+            faults.install(None)
+        assert len(begun) == 1
+        await put(node, b"k", bytes(1 << 20))
+        await put(node, b"k", bytes(1 << 20))
+        await until_async(lambda: snapshots.latest.index > sent.index)
+
+
 @on_loop
 async def test_cleanup_of_a_stale_snapshot_does_not_delete_the_resent_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
