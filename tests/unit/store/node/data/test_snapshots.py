@@ -181,6 +181,8 @@ async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
 
     monkeypatch.setattr(f"{Snapshots.__module__}.SNAPSHOT_CHECK_S", 0.01)
     monkeypatch.setattr(Snapshots, "_release_space", checks)
+    # After `forget_logs`, any entry that the member proposes by itself would require another.
+    monkeypatch.setattr(Snapshots, "_needs_second_snapshot", lambda _self, _applied: False)
     options = {"snapshot_count": 1, "snapshot_min_wal_bytes": 0, "unsafe_no_fsync": True}
     async with running(tmp_path, "a", **options) as nodes:
         snapshots = runtime_of(node := nodes.by_name["a"]).snapshots
