@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from kvstore.store.storage.errors import WalCorruptError
 from kvstore.store.storage.wal.log import Wal, WalIdentity, log_exists
+from kvstore.store.storage.wal.witness import WITNESS_NAME
 from raft.types import EMPTY_HARD_STATE, Entry, HardState
 from tests.props.example_counts import examples
 from tests.unit.store.storage.fake_disk import Crashed, FakeDisk
@@ -43,8 +44,6 @@ class Run:
         self.random = random.Random(seed)
         self.disk = FakeDisk()
         self.possible = [State(EMPTY_HARD_STATE, (0, 0), ())]
-        self.history = list(self.possible)
-        """Every state written since the log was created or reset."""
         self.released = 0
         self.happened: Counter[str] = Counter()
         self.wal: Wal | None = None
@@ -136,7 +135,6 @@ class Run:
         sync = self.random.random() < 0.6
         batch = wal.encode(hard_state, entries)
         self.possible.append(after)
-        self.history.append(after)
         wal.write(batch, sync)
         if sync:
             self.possible = [after]
@@ -149,7 +147,6 @@ class Run:
         self.possible.append(after)
         wal.reset(index, term, hard_state)
         self.possible = [after]
-        self.history = [after]
 
     def release(self, wal: Wal) -> None:
         self.released = max(self.released, self.state.hard_state.commit)
@@ -227,15 +224,9 @@ def test_corrupt_data_is_never_returned(seed: int, data: st.DataObject) -> None:
         assert bytes(disk.content(path)) != before
         return
     if kind == "cut":
-        # Everything that was applied is present, and nothing that was never written.
-        assert path.name == names[-1]
-        found = State(recovered.hard_state, recovered.base, tuple(recovered.entries))
-        assert found in run.history
-        assert found.last >= applied
-        return
-    # The corruption hit either unused space or the final sync marker, which looks unacknowledged.
-    assert recovered.entries == list(run.state.entries)
-    assert recovered.hard_state == run.state.hard_state
+        assert path.name in (max(name for name in names if name.endswith(".wal")), WITNESS_NAME)
+    # The corruption hit unused space, the witness or the final sync marker, so nothing is lost.
+    assert State(recovered.hard_state, recovered.base, tuple(recovered.entries)) == run.state
 
 
 @pytest.mark.parametrize("seed", range(3))
