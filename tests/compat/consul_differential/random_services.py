@@ -44,7 +44,8 @@ _TEMPLATES = (
     ("geo-", "", "${name.suffix}", []),
     ("geo-", "^geo-(.*)$", "${match(1)}", ["${match(2)}"]),
     ("t-", "^t-([^-]*)-(?P<service>.+)$", "${match(2)}", ["${match(1)}"]),
-    ("t-", "(?i)(V1|blue)?-(web|db)", "${ match(2) }", ["!${match(1)}", "${agent.segment}"]),
+    # Must not match within a deleted query's ID, which is random on each side and may contain -db.
+    ("t-", r"(?i)(V1|blue)?-(web|db)\b", "${ match(2) }", ["!${match(1)}", "${agent.segment}"]),
     ("t", "", "web", ["!${name.prefix}"]),
     ("t-", "(", "web", []),
     ("t-", "", "${name.other}", []),
