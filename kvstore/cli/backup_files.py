@@ -5,6 +5,8 @@ An extension's `backup_source` replaces `BackupFile` with a subclass that knows 
 
 from __future__ import annotations
 
+import io
+import select
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -63,10 +65,10 @@ class BackupFile:
 
         return None if options["to_revision"] is None else Target(revision=options["to_revision"])
 
-    def store(self, session: Session, download: Callable[[Path], str]) -> bool:
+    def store(self, session: Session, download: Callable[[Path], None]) -> bool:
         """Saves a backup, or returns False if the location is a file, which the caller then writes.
 
-        `download` writes a snapshot, and returns the member's warning.
+        `download` writes a snapshot, and prints the member's warning, if any.
         """
         return False
 
@@ -103,6 +105,18 @@ def warn(*warnings: str) -> None:
         click.echo(f"Warning: {escape_unprintable(warning)}", err=True)
 
 
+class _Pipe(io.FileIO):
+    """Lets signal handlers run while the writer stalls.
+
+    A blocking read misses a signal that arrives just before it, or together with data.
+    """
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        while not select.select([self], [], [], 0.2)[0]:
+            pass
+        return super().read(size)
+
+
 @contextmanager
 def open_local(name: str) -> Iterator[Path | BinaryIO]:
     """Yields a regular file as a path, and standard input or a pipe as a stream."""
@@ -112,11 +126,11 @@ def open_local(name: str) -> Iterator[Path | BinaryIO]:
             raise bad_args("cannot read a backup: standard input is closed; specify a file")
         if sys.stdin.isatty():
             raise bad_args("cannot read a backup from a terminal; redirect standard input")
-        yield sys.stdin.buffer
+        yield sys.stdin.buffer if sys.stdin.seekable() else _Pipe(sys.stdin.fileno(), closefd=False)
     elif path.is_file():
         yield path
     elif path.is_fifo():
-        with path.open("rb") as pipe:
+        with _Pipe(path) as pipe:
             yield pipe
     else:
         raise CliError(f"file not found: {name}", IO)

@@ -26,6 +26,9 @@ def interrupt(directory: Path, number: signal.Signals, *words: str) -> None:
         process.stdin.write(bytes(4096))
         process.stdin.flush()
         until(lambda: any(directory.rglob("input")), "the command reads its input")
+        # The signal then arrives together with data, and so interrupts no system call.
+        process.stdin.write(bytes(4096))
+        process.stdin.flush()
         process.send_signal(number)
         assert process.wait() != 0
 

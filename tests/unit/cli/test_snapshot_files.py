@@ -7,6 +7,7 @@ import gzip
 import hashlib
 import io
 import lzma
+import os
 import shutil
 import struct
 import subprocess
@@ -128,6 +129,16 @@ def test_truncated_archive_is_rejected(backup: bytes, formats: str) -> None:
 def test_standard_input(backup: bytes) -> None:
     result = CliRunner().invoke(cli, ["snapshot", "restore", "-"], input=packed(backup, "zip"))
     assert result.output.startswith("Restored revision 2 ")
+
+
+@pytest.mark.parametrize("name", ["-", "pipe"])
+def test_stalled_pipe_is_read_to_its_end(backup: bytes, name: str) -> None:
+    Path("whole").write_bytes(backup)
+    os.mkfifo("pipe")
+    write = "(head -c 3 whole; sleep 1; tail -c +4 whole)" + (" |" if name == "-" else " >pipe &")
+    script = f'{write} "$0" -m kvstore.cli.main snapshot restore {name}'
+    output = subprocess.check_output(["sh", "-c", script, sys.executable], text=True)
+    assert output.startswith("Restored revision 2 ")
 
 
 def test_ambiguous_archives_are_rejected(backup: bytes) -> None:
