@@ -105,7 +105,8 @@ def message_fields(message: Any) -> dict[str, Any]:
         nested: Callable[[Any], Any] = message_fields if field.message_type else lambda it: it
         if field.containing_oneof is not None:
             if message.WhichOneof(field.containing_oneof.name) == field.name:
-                fields[field.containing_oneof.name.title()] = {_camel(field.name): nested(value)}
+                go_name = field.name.title().replace("_", "")
+                fields[field.containing_oneof.name.title()] = {go_name: nested(value)}
         elif is_repeated(field):
             if value:
                 fields[field.name] = [nested(each) for each in value]
@@ -122,7 +123,3 @@ def is_repeated(field: Any) -> bool:
     # Newer protobuf versions have only `is_repeated`; older ones have only `label`.
     flag = getattr(field, "is_repeated", None)
     return bool(field.label == field.LABEL_REPEATED if flag is None else flag)
-
-
-def _camel(name: str) -> str:
-    return "".join(part.title() for part in name.split("_"))

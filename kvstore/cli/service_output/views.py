@@ -262,17 +262,14 @@ def events(result: HistoryResult, *, with_service: bool) -> TableView:
                 format_time(each.time_ms),
                 str(each.event.revision),
                 Cell(each.event.event, EVENT_COLORS.get(each.event.event, "")),
-                _instance_name(each.event.instance, with_service=with_service),
+                (f"{each.event.instance.service}/" if with_service else "")
+                + each.event.instance.id,
                 _status_after(each.event),
                 reason_text(each.event.reason),
             ]
             for each in ordered
         ],
     )
-
-
-def _instance_name(instance: Instance, *, with_service: bool) -> str:
-    return f"{instance.service}/{instance.id}" if with_service else instance.id
 
 
 def _status_after(event: InstanceEvent) -> Cell:
