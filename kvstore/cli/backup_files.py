@@ -6,11 +6,11 @@ An extension's `backup_source` replaces `BackupFile` with a subclass that knows 
 from __future__ import annotations
 
 import io
-import select
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, fields
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final, Self, TypeVar
 
@@ -65,10 +65,10 @@ class BackupFile:
 
         return None if options["to_revision"] is None else Target(revision=options["to_revision"])
 
-    def store(self, session: Session, download: Callable[[Path], None]) -> bool:
+    def store(self, session: Session, download: Callable[[Path], str]) -> bool:
         """Saves a backup, or returns False if the location is a file, which the caller then writes.
 
-        `download` writes a snapshot, and prints the member's warning, if any.
+        `download` writes a snapshot, and returns the member's warning.
         """
         return False
 
@@ -112,7 +112,7 @@ class _Pipe(io.FileIO):
     """
 
     def read(self, size: int | None = -1, /) -> bytes:
-        while not select.select([self], [], [], 0.2)[0]:
+        while not wait([self.fileno()], timeout=0.2):
             pass
         return super().read(size)
 

@@ -50,26 +50,26 @@ def save(session: Session, /, file: str, **options: Any) -> None:
     if SOURCE.of(file, options).store(session, partial(_download, session)):
         return
     to_stdout = file == "-" or _is_stdout(file)
-    _download(session, _stdout() if to_stdout else _target(file))
+    warning = _download(session, _stdout() if to_stdout else _target(file))
     if to_stdout:
         sys.stdout.buffer.flush()
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             os.fsync(sys.stdout.fileno())
+    warn(*filter(None, [warning]))
     destination = "to standard output" if file == "-" else f"at {file}"
     click.echo(f"Snapshot saved {destination}", err=to_stdout)
 
 
-def _download(session: Session, target: Path | BinaryIO) -> None:
-    """Writes a snapshot to the target, and prints the member's warning, if any."""
+def _download(session: Session, target: Path | BinaryIO) -> str:
+    """Writes a snapshot to the target. Returns the member's warning, if any."""
     from kvstore.cli.progress import progress_bar
 
     with progress_bar("Saving", sizes=True) as update:
-        warning = session.client.snapshot(
+        return session.client.snapshot(
             target,
             endpoint=session.endpoints[0],
             progress=lambda received, remaining: update(received, received + remaining),
         ).warning
-    warn(*filter(None, [warning]))
 
 
 def _is_stdout(name: str) -> bool:

@@ -194,7 +194,7 @@ class BackupSource(BackupFile):
                 "2026-01-01T12:00:00Z or 2026-01-01T13:00:00+01:00"
             ) from None
 
-    def store(self, session: Session, download: Callable[[Path], None]) -> bool:
+    def store(self, session: Session, download: Callable[[Path], str]) -> bool:
         from tempfile import TemporaryDirectory
 
         location = self.location
@@ -205,10 +205,9 @@ class BackupSource(BackupFile):
                     f"{location} is a file; specify DIRECTORY/ or s3://BUCKET/PREFIX"
                 )
             if location != "-" and Path(location).is_dir():
+                path = Path(location)
                 raise CliError(
-                    f"{location} is a directory; specify a file path, or {location}/ for a "
-                    "destination",
-                    IO,
+                    f"{path} is a directory; specify a file path, or {path}/ for a destination", IO
                 )
             return False
         destination = self.destination()
@@ -219,8 +218,10 @@ class BackupSource(BackupFile):
             TemporaryDirectory(prefix="kvstore-") as name,
         ):
             file, started = Path(name) / "snapshot.db", time.time()
-            download(file)
+            warning = download(file)
             manifest = destination.store(file, cluster_id=cluster_id, time=started)
+        if warning:
+            warn(warning)
         click.echo(f"Snapshot saved at {location.rstrip('/')}/{manifest.name}")
         return True
 
