@@ -219,6 +219,7 @@ async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> 
                 await tab.press("ArrowRight")
                 await tab.until(f"{heading}?.includes('8 of 10')")
                 await tab.press("End")
+                await tab.until(f"{heading} == '8 of 10 instances are routable'")
 
                 await tab.click("a[href$='instance=payment-1']")
                 await tab.click(".actions button")
