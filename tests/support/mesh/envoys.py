@@ -50,6 +50,9 @@ class XdsServer:
         from envoy.service.discovery.v3 import ads_pb2_grpc
 
         self._load(translation)
+        self._lock = threading.Lock()
+        """Each stream has a thread, but a translation is not thread-safe: members use it only on
+        their event loop."""
         self.nacks: list[str] = []
         self.streams: list[_Stream] = []
         self._pool = ThreadPoolExecutor(16)
@@ -74,10 +77,11 @@ class XdsServer:
 
     def publish(self, translation: Any) -> None:
         """Pushes the changes and waits until every client has sent an ACK or NACK."""
-        self._load(translation)
-        for stream in self.streams:
-            stream.idle.clear()
-            stream.inbox.put("publish")
+        with self._lock:
+            self._load(translation)
+            for stream in tuple(self.streams):
+                stream.idle.clear()
+                stream.inbox.put("publish")
         until(lambda: all(each.idle.is_set() for each in self.streams), "acknowledgements")
 
     def DeltaAggregatedResources(self, requests: Any, context: Any) -> Iterator[Any]:
@@ -99,9 +103,11 @@ class XdsServer:
         self.streams.append(stream)
         try:
             while (event := stream.inbox.get()) is not None:
-                yield from stream.take(event)
-                if stream.inbox.empty() and not stream.unacked:
-                    stream.idle.set()
+                with self._lock:
+                    responses = list(stream.take(event))
+                    if stream.inbox.empty() and not stream.unacked:
+                        stream.idle.set()
+                yield from responses
         finally:
             self.streams.remove(stream)
             stream.idle.set()
