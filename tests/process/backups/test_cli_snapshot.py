@@ -252,6 +252,19 @@ def test_stale_backup_to_stdout_is_valid_and_warns(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_stale_backup_is_stored_even_if_the_warning_cannot_be_printed(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster, Path("/dev/full").open("wb") as full:
+        (server,) = cluster.servers
+        at(server, "put", "k", "v")
+        at(server, "member", "add", "absent", f"--peer-urls=http://127.0.0.1:{free_ports(1)[0]}")
+        command = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={server.endpoint}"]
+        subprocess.run([*command, "snapshot", "save", f"{tmp_path}/d/"], stderr=full, check=False)
+    flags = ("--latest", f"--data-dir={tmp_path}/restored")
+    output = kvstore("snapshot", "restore", f"{tmp_path}/d/", *flags)
+    assert "Restored revision 2 " in output
+
+
+@pytest.mark.slow
 def test_save_to_a_destination_records_the_cluster_and_revision(tmp_path: Path) -> None:
     keys = f"--encryption-key-file={write_keys(tmp_path / 'keys', 1)}"
     with make_cluster(tmp_path) as cluster:

@@ -19,7 +19,8 @@ from tests.support.time_limits import until
 
 def interrupt(directory: Path, number: signal.Signals, *words: str) -> None:
     """Sends the signal while the command waits for the rest of its standard input."""
-    command = [sys.executable, "-m", "kvstore.cli.main", "snapshot", *words, "-"]
+    command = ["env", "--default-signal=INT"]  # a shell's background job ignores SIGINT
+    command += [sys.executable, "-m", "kvstore.cli.main", "snapshot", *words, "-"]
     environment = {**os.environ, "TMPDIR": str(directory)}
     with subprocess.Popen(command, stdin=subprocess.PIPE, env=environment) as process:
         assert process.stdin is not None
@@ -51,8 +52,9 @@ def test_no_empty_cluster_starts_from_a_killed_restore(tmp_path: Path) -> None:
         files.close(clean=False)
 
 
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
 @pytest.mark.parametrize("command", ["restore", "status"])
-def test_sigterm_leaves_nothing_behind(tmp_path: Path, command: str) -> None:
+def test_signal_leaves_nothing_behind(tmp_path: Path, command: str, name: str) -> None:
     flags = [f"--data-dir={tmp_path / 'data'}"] if command == "restore" else []
-    interrupt(tmp_path, signal.SIGTERM, command, *flags)
+    interrupt(tmp_path, signal.Signals[name], command, *flags)
     assert not list(tmp_path.iterdir())

@@ -141,6 +141,20 @@ def test_stalled_pipe_is_read_to_its_end(backup: bytes, name: str) -> None:
     assert output.startswith("Restored revision 2 ")
 
 
+def test_pipe_whose_descriptor_exceeds_the_limit_of_select(backup: bytes) -> None:
+    script = (
+        'ulimit -n 2048; for n in {3..1100}; do eval "exec $n</dev/null"; done; '
+        'exec "$0" -m kvstore.cli.main snapshot restore /dev/stdin'
+    )
+    output = subprocess.check_output(["bash", "-ec", script, sys.executable], input=backup)
+    assert output.startswith(b"Restored revision 2 ")
+
+
+def test_error_for_an_empty_name_does_not_suggest_the_root_directory() -> None:
+    result = CliRunner().invoke(cli, ["--endpoints=127.0.0.1:1", "snapshot", "save", ""])
+    assert ". is a directory; specify a file path, or ./ for a destination" in result.stderr
+
+
 def test_ambiguous_archives_are_rejected(backup: bytes) -> None:
     assert "several backups" in snapshot("status", zipped(backup, backup)).output
     assert "data directory" in snapshot("status", tarred(b"", "member/wal/0-0.wal")).output
