@@ -73,7 +73,7 @@ class WatchCursor:
         self.created = self.needs_revision_check = False
         create = pb.WatchCreateRequest()
         create.CopyFrom(self._create)
-        create.start_revision = self.next_revision
+        create.start_revision = min(self.next_revision, 2**63 - 1)  # the field is an int64
         create.progress_notify = True
         return pb.WatchRequest(create_request=create)
 

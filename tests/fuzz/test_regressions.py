@@ -366,6 +366,17 @@ def test_watch_drops_events_with_earlier_revisions() -> None:
     assert cursor.next_revision == 8
 
 
+@pytest.mark.parametrize("kind", ["created", "progress", "event"])
+def test_watch_resumes_after_the_largest_revision_without_duplicates(kind: str) -> None:
+    largest = 2**63 - 1
+    event = rpc_pb2.WatchResponse(events=[{"kv": {"mod_revision": largest}}])
+    other = rpc_pb2.WatchResponse(header={"revision": largest}, created=kind == "created")
+    cursor = WatchCursor(rpc_pb2.WatchCreateRequest(key=b"k"))
+    cursor.feed(event if kind == "event" else other)
+    assert cursor.open_request().create_request.start_revision == largest
+    assert cursor.feed(event) is None
+
+
 def test_unexpected_lock_txn_response_has_unknown_outcome() -> None:
     empty = rpc_pb2.TxnResponse(succeeded=True)
     wrong = rpc_pb2.TxnResponse(responses=[rpc_pb2.ResponseOp(), rpc_pb2.ResponseOp()])
