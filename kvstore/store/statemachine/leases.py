@@ -49,7 +49,8 @@ _DELAYS: Final = b"/kvstore/consul/delays/"
 _LOCK_DELAY: Final = re.compile(rb'"LockDelay": ?(\d{1,40})')
 """Finds a session's delay. Unlike a JSON parser, it behaves the same in every build."""
 _KEY_STEP_BYTES: Final = 256
-"""A long key is stored in segments. This many bytes of it cost as much as a short key."""
+"""A long key is stored in segments. This many bytes of it cost as much as deleting a short key, or
+as scanning four."""
 _FIRST_DELAY_LEASE: Final = 1 << 61
 """Leaves room below 2**63 for the highest revision, which is added to it."""
 
@@ -243,7 +244,7 @@ def attached_keys(txn: ReadTxn, number: int) -> Job[list[bytes]]:
     keys, left = [], SLICE_RECORDS
     for attached, _ in txn.scan(LEASE_KEYS, prefix, prefix_end(prefix)):
         keys.append(attached[len(prefix) :])
-        if (left := left - 1 - len(attached) // _KEY_STEP_BYTES) <= 0:
+        if (left := left - 1 - 4 * (len(attached) // _KEY_STEP_BYTES)) <= 0:
             left = SLICE_RECORDS
             yield
     return keys

@@ -37,7 +37,7 @@ _RESPONSES_FIELD: Final = 3
 _REVISION_FIELD: Final = 3
 _PUT_FIELD: Final = 2
 _OPERATION_BYTES: Final = SLICE_BYTES // SLICE_OPERATIONS
-"""Reading this many bytes takes as long as an operation."""
+"""Copying this many bytes takes as long as an operation."""
 _OP_FIELD: Final = {
     "request_range": 1,
     "request_put": _PUT_FIELD,
@@ -78,8 +78,9 @@ class _TxnContext:
         return True
 
     def charge(self, chunks: list[bytes]) -> list[bytes]:
-        """Counts data that an operation has read, and returns it."""
-        self._left -= sum(map(len, chunks)) // _OPERATION_BYTES
+        """Counts data that an operation has read, and returns it. Reading, verifying and decoding
+        copy it about four times."""
+        self._left -= 4 * (sum(map(len, chunks)) // _OPERATION_BYTES)
         return chunks
 
 

@@ -60,7 +60,7 @@ class LeaseService:
     async def time_to_live(self, call: Call) -> bytes:
         """Returns a lease's remaining TTL, or −1 (not an error) if the lease does not exist."""
         request = validation.parse(rpc_pb2.LeaseTimeToLiveRequest, call.payload)
-        response = rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID)
+        message = rpc_pb2.LeaseTimeToLiveResponse
         call.principal = self._interceptors.principal_of(call)
         # The leader's response may be newer than the first user that this member knows of.
         await self._node.users.permit_leases(call.principal, (), writing=False)
@@ -70,12 +70,12 @@ class LeaseService:
         except EtcdError as error:
             if error != LEASE_NOT_FOUND:
                 raise
-            response.TTL = -1
-        else:
-            response.TTL = times.ttl
-            response.grantedTTL = times.granted_ttl
-            response.keys.extend(times.keys)
-        return serialize(response, self._node.header(self._node.revision))
+            return serialize(message(ID=request.ID, TTL=-1), self._node.header(self._node.revision))
+        response = message(ID=request.ID, TTL=times.ttl, grantedTTL=times.granted_ttl)
+        # Concatenated messages merge. Encoding one large message allocates five times its size.
+        batches = (times.keys[at : at + 16] for at in range(0, len(times.keys), 16))
+        keys = (serialize(message(keys=each)) for each in batches)
+        return b"".join((serialize(response, self._node.header(self._node.revision)), *keys))
 
     async def leases(self, call: Call) -> bytes:
         """Lists the leases known to this member. The leader sorts them by expiry, soonest first."""

@@ -356,6 +356,24 @@ def test_huge_transaction_takes_many_slices(bench: Bench) -> None:
     assert len(bench.pairs()) == 4000
 
 
+@pytest.mark.parametrize(("size", "steps"), [(1_500_000, 9), (100_000, 1)])
+def test_compare_of_a_large_value_ends_a_slice(bench: Bench, size: int, steps: int) -> None:
+    bench.put(b"large", bytes(size))
+    differs = {"key": b"large", "target": "VALUE", "result": "NOT_EQUAL", "value": b"x"}
+    assert _steps(bench, *[TxnRequest(compare=[differs], success=_many_puts(1))] * 8) == steps
+    assert bench.machine.revision == 10
+
+
+@pytest.mark.parametrize(("size", "yields"), [(30_000, 2), (200, 0)])
+def test_long_keys_of_a_lease_are_listed_in_slices(bench: Bench, size: int, yields: int) -> None:
+    bench.apply(LeaseGrantRequest(ID=7, TTL=60))
+    keys = [(b"%02d" % number).ljust(size) for number in range(20)]
+    bench.apply_all(PutRequest(key=key, lease=7) for key in keys)
+    with bench.machine.view() as view:
+        assert len(list(view.lease_keys(7))) == yields
+        assert run(view.lease_keys(7)) == keys
+
+
 def test_batch_of_large_transactions_takes_many_slices(bench: Bench) -> None:
     wide = [TxnRequest(success=_many_puts(100, at)) for at in range(0, 4000, 100)]
     assert _steps(bench, *wide) >= 4000 // 700
