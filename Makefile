@@ -76,8 +76,8 @@ verify: setup-dev ## Check formatting, lint, types, generated code and import la
 	@scripts/verify $(VERIFY)
 
 fix: setup-dev ## Reformat the code and apply automatic lint fixes
-	$(PY) -m ruff check --fix setup.py scripts packaging/client raft kvstore tests protos benchmarks examples
-	$(PY) -m ruff format setup.py scripts packaging/client raft kvstore tests protos benchmarks examples
+	$(PY) -m ruff check --fix setup.py scripts packaging/client raft kvstore tests protos benchmarks examples deploy
+	$(PY) -m ruff format setup.py scripts packaging/client raft kvstore tests protos benchmarks examples deploy
 
 bench: compiled ## Compare with Consul, CoreDNS and etcd (25 minutes, after `make compiled`); for chosen etcd loads: make bench BENCH="--only put --nodes 3"
 	$(PY) -m $(if $(BENCH),benchmarks $(BENCH),benchmarks.comparison)
