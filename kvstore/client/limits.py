@@ -75,8 +75,9 @@ TLS_DIAGNOSIS_INTERVAL_S = 1.0
 RECONNECT_MAX_S = 1.0
 """Maximum backoff between a channel's connection attempts."""
 
-LOOKUP_INTERVAL_S = 1.0
-"""Minimum interval between lookups of an unreachable endpoint's name. gRPC's default is 30 s."""
+LOOKUP_INTERVAL_S = 0.85
+"""Minimum interval between lookups of an unreachable endpoint's name. gRPC's default is 30 s.
+It is below WATCH_BACKOFF_MAX_S less its jitter, so that no retry at that backoff skips a lookup."""
 
 PING_INTERVAL_S = 10.0
 """HTTP/2 ping interval while calls are in flight. etcd requires at least 5 s."""
