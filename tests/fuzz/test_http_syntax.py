@@ -7,6 +7,7 @@ again, run `python -m tests.fuzz.test_http_syntax` with Consul 1.7.3 on the PATH
 from __future__ import annotations
 
 import asyncio
+import itertools
 import re
 import tempfile
 import zlib
@@ -28,6 +29,7 @@ from tests.support.sizes import sized
 from tests.support.tools import require
 
 RECORDED = Path(__file__).with_name("consul_verdicts.txt")
+BARRIERS = itertools.count()
 READ = b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n"
 PUT = b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\n"
 CHUNKED = PUT + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -59,6 +61,7 @@ STRICTER = {
     "a control character in a chunk extension": rb"\n\w+;[^\n]*[^\t\n -~\x80-\xff][^\n]",
     "an invalid trailer": rb"\r\n0\r\n(?!A: b\r\n\r\n)",
     "an empty chunk size, which Consul takes for the end": rb"(chunked\r\n|va|lue)\r\n[ \t]*[\r;]",
+    "a version number with several digits (RFC 9112, 2.3)": rb" HTTP/(\d\d+\.\d+|\d\.\d\d+)\r?\n",
     "a request line over 8 KiB": rb"[A-Z] /[^\n]{8192}",
     "a method over 32 bytes": rb"(?m)^(value)?[^ \n]{33,} \S+ HTTP/",
     "an unknown expectation (RFC 9110, 10.1.1)": rb"(?i)\nexpect:(?!( *100-continue,?)+\r?\n)",
@@ -102,6 +105,9 @@ async def verdict(port: int, data: bytes) -> str:
     """Returns checksums of the input and of the value that it stored, and its successes."""
     await exchange(port, b"PUT /v1/kv/a HTTP/1.0\r\nContent-Length: 1\r\n\r\n-")
     served = len(re.findall(rb"HTTP/1\.[01] 200 ", await exchange(port, data)))
+    # A write whose connection closed without a response can still commit. This write follows it in
+    # the log. Its flags are new, because a member does not log a write that changes nothing.
+    await exchange(port, b"PUT /v1/kv/barrier?flags=%d HTTP/1.0\r\n\r\n" % next(BARRIERS))
     value = (await exchange(port, b"GET /v1/kv/a?raw HTTP/1.0\r\n\r\n")).partition(b"\r\n\r\n")[2]
     return f"{zlib.crc32(data):08x} {zlib.crc32(value):08x} {served}"
 
