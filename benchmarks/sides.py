@@ -39,6 +39,7 @@ FLAGS = ("--quota-backend-bytes=8589934592",)
 """The flags for both servers, apart from names and addresses. All else is left at its default."""
 
 SETTLE_S = 60.0
+FILL_S = 900.0
 _HTTP_URLS = "--listen-client-http-urls"
 _OURS = (sys.executable, "-m", "kvstore.cli.main", "serve")
 
@@ -339,7 +340,7 @@ class Side:
                 ports=[self.leader.client_port],
                 connections=4,
                 inflight=16,
-                seconds=900,
+                seconds=FILL_S,
                 warmup_s=0,
                 methods=[batch.to_json()],
                 keys=keys,
@@ -348,8 +349,9 @@ class Side:
                 token=settings.token,
             )
         )
-        if done.failures or self.count(keys) < keys:
+        if (count := self.count(keys)) < keys or done.failures:
+            timeout = f"loading stops after {FILL_S:g} s; use an idle host, or fewer keys"
             raise StoreError(
-                f"{self.kind.name} has only {self.count(keys):,} of {keys:,} keys: {done.failures}"
+                f"{self.kind.name} has only {count:,} of {keys:,} keys: {done.failures or timeout}"
             )
         self.loaded = (max(keys, have if size == value_bytes else 0), value_bytes)

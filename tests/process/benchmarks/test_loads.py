@@ -13,7 +13,7 @@ from benchmarks.operations.maintenance import backup, compaction, page
 from benchmarks.operations.sizes import Sizes
 from benchmarks.rows import LOADS, Row
 from benchmarks.security import Security
-from benchmarks.sides import Kind, Side
+from benchmarks.sides import Kind, Side, StoreError
 from benchmarks.specials import run_special
 from tests.support.servers import KVSTORE
 
@@ -94,3 +94,13 @@ def test_unexpected_revision_count_voids_the_run(tmp_path: Path) -> None:
         side.loaded = (1000, 100)
         empty = run_load(side, Row("txn", nodes=1, inflight=1, keys=1000), TIMING, seed=1)
     assert any("the revision advanced by" in why for why in empty.void)
+
+
+def test_loading_that_times_out_names_the_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr("benchmarks.sides.FILL_S", 0.2)
+    with (
+        Side.running(Kind("one", KVSTORE), tmp_path, 1) as side,
+        side.active(),
+        pytest.raises(StoreError, match=r"of 10,000,000 keys: loading stops after 0\.2 s"),
+    ):
+        side.fill(10_000_000, 100)
