@@ -11,8 +11,8 @@ import itertools
 import re
 import tempfile
 import zlib
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -117,10 +117,15 @@ async def verdicts_of_consul(directory: Path, cases: Sequence[bytes]) -> list[st
         return [await verdict(consul.http_port, each) for each in cases]
 
 
+@asynccontextmanager
+async def member(directory: Path) -> AsyncIterator[int]:
+    async with http_frontends(directory, make_app) as frontends:
+        yield int(next(iter(frontends.urls.values())).rpartition(":")[2])
+
+
 async def compare(directory: Path, cases: Sequence[bytes], expected: Sequence[str]) -> None:
     unexplained = []
-    async with http_frontends(directory, make_app) as frontends:
-        port = int(next(iter(frontends.urls.values())).rpartition(":")[2])
+    async with member(directory) as port:
         for data, theirs in zip(cases, expected, strict=True):
             ours = await verdict(port, data)
             assert ours[:8] == theirs[:8], "the inputs have changed; record the verdicts again"
@@ -141,6 +146,25 @@ async def test_requests_get_the_recorded_verdicts_of_consul(tmp_path: Path, step
     cases = inputs(1, len(expected))
     sample = [at for at, data in enumerate(cases) if at % step == 0 or data in SEEDS]
     await compare(tmp_path, [cases[at] for at in sample], [expected[at] for at in sample])
+
+
+@pytest.mark.integration
+@on_loop
+async def test_a_version_with_several_digits_is_rejected(tmp_path: Path) -> None:
+    async with member(tmp_path) as port:
+        response = await exchange(port, READ.replace(b"1.1", b"1.11"))
+    assert response.split()[1] == b"400"
+
+
+@pytest.mark.slow
+@in_real_time("races a commit with the next request", limit_s=120)
+async def test_an_unanswered_write_does_not_change_the_next_verdict(tmp_path: Path) -> None:
+    unanswered = PUT + b"Upgrade: websocket\r\n\r\n" + READ * 2
+    async with member(tmp_path) as port:
+        expected = await verdict(port, READ)
+        for _ in range(200):
+            await verdict(port, unanswered)
+            assert await verdict(port, READ) == expected
 
 
 @pytest.mark.slow

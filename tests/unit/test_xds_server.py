@@ -9,7 +9,7 @@ from tests.support.mesh.envoys import XdsServer, _Stream
 
 
 @pytest.mark.integration
-def test_two_streams_never_use_the_translation_at_once():
+def test_two_streams_never_use_the_translation_concurrently():
     pytest.importorskip("envoy.config", reason="xds-protos is not installed")
     both_inside = threading.Barrier(2)
 
