@@ -110,7 +110,10 @@ grpc.channel_ready_future(channel).result(timeout=30)
 print("ready", flush=True)
 sys.stdin.readline()
 began = time.monotonic()
-channel.unary_unary(path)(bytes.fromhex(request), timeout=600)
+try:
+    channel.unary_unary(path)(bytes.fromhex(request), timeout=600)
+except grpc.RpcError as error:
+    sys.exit(f"{path} failed after {time.monotonic() - began:.1f} s: {error.details()}")
 print(time.monotonic() - began, flush=True)
 """
 
@@ -119,6 +122,7 @@ async def puts_during(call: Caller, path: str, request: Any) -> tuple[float, flo
     """Sends puts continuously while a separate process makes one heavy request.
 
     Returns the request's duration, the p99 and maximum put latency in seconds, and the put count.
+    The duration is NaN if the request failed. A put that timed out counts with the time it waited.
     """
     latencies: list[float] = []
     heavy = await asyncio.create_subprocess_exec(
@@ -143,11 +147,13 @@ async def puts_during(call: Caller, path: str, request: Any) -> tuple[float, flo
     async def prober(number: int) -> None:
         while not task.done():
             at = time.monotonic()
-            await call(
-                "KV/Put",
-                rpc_pb2.PutRequest(key=b"probe/%d" % number, value=b"x"),
-                rpc_pb2.PutResponse,
-            )
+            put = rpc_pb2.PutRequest(key=b"probe/%d" % number, value=b"x")
+            try:
+                await call("KV/Put", put, rpc_pb2.PutResponse)
+            except grpc.aio.AioRpcError as error:
+                if "timed out" not in str(error.details()):
+                    raise
+                print(f"a put timed out during {path}", file=sys.stderr)
             latencies.append(time.monotonic() - at)
             await asyncio.sleep(0.005)
 

@@ -52,10 +52,12 @@ def run_measurements(options: argparse.Namespace, measurements: Mapping[str, Wor
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     options.directory.mkdir(parents=True, exist_ok=True)
     report = Report()
-    for name, work in measurements.items():
-        report.record(f"{name}: initial load average", round(os.getloadavg()[0], 1))
-        with tempfile.TemporaryDirectory(dir=options.directory, prefix="measured-") as scratch:
-            asyncio.run(work(report, Path(scratch)))
+    # They share an event loop, because grpcio completes canceled calls on their loop later.
+    with asyncio.Runner() as runner:
+        for name, work in measurements.items():
+            report.record(f"{name}: initial load average", round(os.getloadavg()[0], 1))
+            with tempfile.TemporaryDirectory(dir=options.directory, prefix="measured-") as scratch:
+                runner.run(work(report, Path(scratch)))
     if options.json:
         options.json.write_text(json.dumps(report.results, indent=1) + "\n")
     for name in report.missed:
