@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import http.client
 import json
+import mmap
 import sys
 import threading
 from collections.abc import Iterator
@@ -34,6 +35,21 @@ GATEWAY, KV = "/kvstore.gateway.v1.Gateway/", "/etcdserverpb.KV/"
 WATCH, KEEP_ALIVE = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"
 XDS = "/envoy.service.discovery.v3.AggregatedDiscoveryService/"
 ROOT = {"name": "root", "password": "secret"}
+_BACKED_BYTES = 256 * 2**20
+
+
+def _back_free_memory() -> None:
+    """Uses and frees the pages that Linux will allocate next, so that the hypervisor backs them.
+
+    A virtual machine may return its free memory to the host. The next thread to use such a page
+    waits for the host, and that counts as its CPU time: 10 µs or more, where an ordinary page fault
+    takes 1 µs. Heaps take single pages and the page cache large blocks, so both kinds are used.
+    """
+    for advice in (mmap.MADV_NOHUGEPAGE, mmap.MADV_HUGEPAGE):
+        with mmap.mmap(-1, _BACKED_BYTES, mmap.MAP_PRIVATE) as memory:
+            with suppress(OSError):  # a kernel without transparent huge pages
+                memory.madvise(advice)
+            memory[:: mmap.PAGESIZE] = bytes(_BACKED_BYTES // mmap.PAGESIZE)
 
 
 class Client:
@@ -47,6 +63,8 @@ class Client:
 
     @contextmanager
     def within_budget(self, *, counts: bool) -> Iterator[None]:
+        if not counts:
+            _back_free_memory()
         meter = self.meter
         meter.counts = counts
         self._next_samples()
