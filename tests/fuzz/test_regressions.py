@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -26,12 +28,14 @@ from kvstore.client.recipes import claim, read_tree
 from kvstore.client.values import AlarmType
 from kvstore.client.watching import WatchCursor
 from kvstore.errors import Code, EtcdError
+from kvstore.extensions.consul.dns.remote_cache import read_instances
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.address import ListenError, _split
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import length_delimited
 from kvstore.frontends.grpc.limits import TXN_INLINE_BYTES, TXN_LEVELS_MAX
 from kvstore.frontends.grpc.validation import nesting_depth
+from kvstore.model.names import ServiceName
 from kvstore.pb import rpc_pb2
 from kvstore.pb.names import alarm_name
 from kvstore.server.config import build_config
@@ -51,6 +55,7 @@ from kvstore.store.node.timing import Timing
 from kvstore.store.statemachine import command
 from kvstore.store.statemachine.alarms import load_alarms
 from kvstore.store.statemachine.command import CommandError, CommandKind, encode
+from kvstore.store.statemachine.features import unpack_features
 from kvstore.store.statemachine.jobs import run
 from kvstore.store.statemachine.machine import StateMachine
 from kvstore.store.storage.check import check_data_dir
@@ -64,6 +69,8 @@ from kvstore.store.storage.wal.format import HEADER_BYTES, HEADER_MAGIC, decode_
 from raft.errors import WireError
 from raft.messages import from_wire
 from raft.types import Entry, EntryKind
+from tests.fuzz.targets import TARGETS
+from tests.support.consul.fake import FakeConsul
 from tests.support.event_loops import run_simulated
 from tests.support.in_process.apis import build_api
 from tests.support.memory_store import MemoryStore
@@ -152,6 +159,42 @@ def test_deeply_nested_raft_message_is_rejected() -> None:
     for message in ([13, 2, 1, 4, 6, [deep]], [2, 2, 1, 4, deep], [deep], [14, deep, 1, 4]):
         with pytest.raises(WireError, match="list"):
             from_wire(message)
+
+
+@pytest.mark.parametrize("opening", [b"\x91", b"\x81\xa1a"], ids=["array", "map"])
+@pytest.mark.parametrize("name", ["command", "znodes-command", "membership change"])
+def test_deeply_nested_value_in_an_entry_raises_a_declared_error(name: str, opening: bytes) -> None:
+    """msgpack decodes more levels than `repr` can format."""
+    (target,) = (each for each in TARGETS if each.name == name)
+    rejected = 0
+    with target.open() as feed:
+        for seed in target.seeds():
+            for at in range(len(seed)):
+                try:
+                    feed(seed[:at] + opening * 1010 + b"\1" + after_msgpack_value(seed[at:]))
+                except target.declared:
+                    rejected += 1
+    assert rejected
+
+
+def after_msgpack_value(data: bytes) -> bytes:
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(data)
+    with suppress(ValueError, msgpack.OutOfData):
+        unpacker.skip()
+    return data[unpacker.tell() :]
+
+
+def test_deeply_nested_features_are_rejected() -> None:
+    with pytest.raises(ValueError, match="expected a map of feature names"):
+        unpack_features(b"\x91" * 1010 + b"\1")
+
+
+@pytest.mark.parametrize("status", [[], {}, ["passing"], None, 1])
+def test_remote_instance_with_a_wrongly_typed_check_status_is_omitted(status: Any) -> None:
+    body = [FakeConsul.instance("a", "10.0.0.1", 80, status), FakeConsul.instance("b")]
+    *_, found = read_instances(json.dumps(body).encode(), ServiceName("default", "web"))
+    assert [each.id for each in found] == ["b"]
 
 
 @pytest.mark.parametrize("fields", [[1, 2], ["1", [2]], [1, ["2"]], [1, {}], [1, [[]]], {}, 7])

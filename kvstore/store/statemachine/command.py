@@ -7,6 +7,7 @@ in the payload.
 
 from __future__ import annotations
 
+import reprlib
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
@@ -183,8 +184,7 @@ def expiry_payload(term: int, lease_ids: list[int], time_ms: int) -> bytes:
 
     `time_ms` is the leader's wall clock in Unix time, for the journal.
     """
-    packed: bytes = msgpack.packb([term, lease_ids, time_ms])
-    return packed
+    return cast("bytes", msgpack.packb([term, lease_ids, time_ms]))
 
 
 def read_expiry(payload: bytes) -> tuple[int, list[int], int]:
@@ -206,8 +206,7 @@ def login_payload(user: str, digest: bytes, at: int) -> bytes:
 
     `digest` is the SHA-256 of the random prefix of the client's token.
     """
-    packed: bytes = msgpack.packb([user, digest, at])
-    return packed
+    return cast("bytes", msgpack.packb([user, digest, at]))
 
 
 def read_login(payload: bytes) -> tuple[str, bytes, int]:
@@ -271,14 +270,13 @@ _ITEM_TYPES: Final = [bytes, int, int, bytes, int, int, str]
 
 def _batch_item(fields: object) -> BatchItem:
     if not isinstance(fields, list) or list(map(type, fields)) != _ITEM_TYPES:
-        raise CommandError(f"invalid batch item: {fields!r:.100}")
+        raise CommandError(f"invalid batch item: {reprlib.repr(fields)}")
     return BatchItem._make(fields)
 
 
 def outcomes_body(outcomes: Sequence[tuple[int, int]]) -> bytes:
     """Encodes the result of a BATCH: (failure, revision) for each item, in order."""
-    packed: bytes = msgpack.packb(outcomes)
-    return packed
+    return cast("bytes", msgpack.packb(outcomes))
 
 
 def read_outcomes(body: bytes) -> list[BatchOutcome]:
@@ -292,8 +290,7 @@ _FAILURES: Final = {int(failure): failure for failure in BatchFailure}
 
 def member_attributes_payload(member_id: int, name: str, client_urls: tuple[str, ...]) -> bytes:
     """Encodes a MEMBER_ATTRIBUTES payload, which a member publishes after it starts."""
-    packed: bytes = msgpack.packb([member_id, name, client_urls])
-    return packed
+    return cast("bytes", msgpack.packb([member_id, name, client_urls]))
 
 
 def read_member_attributes(payload: bytes) -> tuple[int, str, tuple[str, ...]]:

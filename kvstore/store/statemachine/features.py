@@ -13,6 +13,7 @@ required version. While no feature is enabled, the data has the original format.
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -142,5 +143,5 @@ def _checked(features: Any) -> dict[str, str]:
     if type(features) is not dict or not all(
         type(text) is str for pair in features.items() for text in pair
     ):
-        raise ValueError(f"expected a map of feature names to versions: {features!r:.100}")
+        raise ValueError(f"expected a map of feature names to versions: {reprlib.repr(features)}")
     return features

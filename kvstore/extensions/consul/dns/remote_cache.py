@@ -477,7 +477,9 @@ def _text(value: Any) -> str:
 def _status(checks: Any) -> Status | None:
     """Returns the worst status of the checks, or None if any is critical."""
     words = (
-        {as_object(check).get("Status") for check in checks} if isinstance(checks, list) else set()
+        {_text(as_object(each).get("Status")) for each in checks}
+        if isinstance(checks, list)
+        else set()
     )
     if not words <= {"passing", "warning"}:
         return None

@@ -7,6 +7,7 @@ except that the receiving member has hashed any password. Checks run in the same
 from __future__ import annotations
 
 import binascii
+import reprlib
 from collections.abc import Callable, Mapping
 from enum import IntEnum
 from typing import Any, Final
@@ -240,7 +241,7 @@ def _token_create(auth: AuthState, request: Any) -> AuthState:
             pass
         case _:
             raise CommandError(
-                f"invalid token, expected a name, a user and a hash: {request!r:.50}"
+                f"invalid token, expected a name, a user and a hash: {reprlib.repr(request)}"
             )
     _user(auth, owner)
     if name in auth.tokens:
@@ -251,7 +252,7 @@ def _token_create(auth: AuthState, request: Any) -> AuthState:
 
 def _token_revoke(auth: AuthState, name: Any) -> AuthState:
     if type(name) is not str:
-        raise CommandError(f"invalid token revocation, expected a name: {name!r:.50}")
+        raise CommandError(f"invalid token revocation, expected a name: {reprlib.repr(name)}")
     if name not in auth.tokens:
         raise errors.TOKEN_NOT_FOUND
     return auth.changed(tokens=_without(auth.tokens, name))

@@ -6,6 +6,7 @@ arguments...].
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeAlias, cast
@@ -296,7 +297,7 @@ def _tagged(table: _Table, array: Any) -> Any:
     values = _array(array)
     tag = values[0] if values else None
     if type(tag) is not int or not 0 <= tag < len(table):
-        raise ValueError(f"unknown tag {tag!r:.100}")
+        raise ValueError(f"unknown tag {reprlib.repr(tag)}")
     kind, letters = table[tag]
     return _fields(kind, letters, values[1:])
 
@@ -304,7 +305,7 @@ def _tagged(table: _Table, array: Any) -> Any:
 def _fields(kind: Any, letters: list[str], values: tuple[Any, ...]) -> Any:
     """Builds a named tuple from values that must match `letters` (see `_field`)."""
     if len(values) != len(letters):
-        raise ValueError(f"expected the fields of {kind.__name__}: {values!r:.100}")
+        raise ValueError(f"expected the fields of {kind.__name__}: {reprlib.repr(values)}")
     for at, value in enumerate(values):
         if (field := _field(letters[at], value)) is not value:
             values = (*values[:at], field, *values[at + 1 :])
@@ -335,13 +336,13 @@ def _field(letter: str, value: Any) -> object:
     else:
         is_valid = False
     if not is_valid:
-        raise ValueError(f"expected a field of type {letter}: {value!r:.100}")
+        raise ValueError(f"expected a field of type {letter}: {reprlib.repr(value)}")
     return value
 
 
 def _array(value: Any) -> tuple[Any, ...]:
     if type(value) is not tuple:
-        raise TypeError(f"expected an array: {value!r:.100}")
+        raise TypeError(f"expected an array: {reprlib.repr(value)}")
     return value
 
 
