@@ -69,6 +69,7 @@ def _feed_node(data: bytes) -> None:
     name, _, node = data.partition(b"\n")
     try:
         metadata = json.loads(node)
+        json.dumps(metadata, ensure_ascii=False).encode()  # protobuf has no unpaired surrogates
     except (ValueError, RecursionError):
         raise RejectedError("no JSON") from None
     if not isinstance(metadata, dict):
