@@ -15,7 +15,7 @@ jobs:
       matrix:
         stages:
           - seeds
-          - mutants determinism checkers properties logs crashes fuzz
+          - mutants determinism scenarios checkers properties logs crashes fuzz
           - nemesis faultpoints stores damage bounds servers policies growth
           - soak space
           - compiled
