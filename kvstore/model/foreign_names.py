@@ -12,7 +12,7 @@ import re
 from hashlib import sha256
 from typing import Final
 
-from kvstore.model.limits import INSTANCE_ID_CHARS_MAX, LABEL_CHARS_MAX
+from kvstore.model.limits import INSTANCE_ID_CHARS_MAX, LABEL_CHARS_MAX, TEXT_CHARS_MAX
 
 _LABEL_HASH_CHARS: Final = 8
 _ID_HASH_CHARS: Final = 16
@@ -44,6 +44,12 @@ def id_of(original: str) -> str:
         return sanitized
     sanitized = sanitized[: INSTANCE_ID_CHARS_MAX - _ID_HASH_CHARS - 1].strip("-")
     return f"{sanitized or 'x'}-{_hash(original, _ID_HASH_CHARS)}"
+
+
+def short_text(text: object) -> str:
+    """Returns a zone, region or version if it is valid, otherwise "". A longer one remains in the
+    metadata."""
+    return text if isinstance(text, str) and len(text) <= TEXT_CHARS_MAX else ""
 
 
 def _hash(text: str, chars: int) -> str:

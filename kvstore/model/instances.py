@@ -177,6 +177,11 @@ class Instance(NamedTuple):
         """The time of the last change in RFC 3339 format."""
         return rfc3339(self.changed_ms)
 
+    def extra_object(self, name: str) -> Mapping[str, Any]:
+        """Returns an object in `extra`, or an empty one if it is missing or has another type."""
+        found = self.extra.get(name)
+        return found if isinstance(found, dict) else {}
+
     def changed(self, reason: Reason, now_ms: int, **fields: Any) -> Instance:
         """Returns a copy with the given fields, reason and change time."""
         return self._replace(reason=reason, changed_ms=now_ms, **fields)

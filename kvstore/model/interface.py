@@ -3,7 +3,7 @@
 from kvstore.model import limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.fields import DEFAULT_NAMESPACE, FIELDS, InstanceName, Kind, ServiceName, Status
-from kvstore.model.foreign_names import id_of, label_of
+from kvstore.model.foreign_names import id_of, label_of, short_text
 from kvstore.model.limits import (
     CHECK_OUTPUT_BYTES_MAX,
     DEFAULT_GRACE_S,
@@ -11,7 +11,6 @@ from kvstore.model.limits import (
     METADATA_BYTES_MAX,
     REASON_CHARS_MAX,
     SERVICE_NAME_CACHE_SIZE,
-    TEXT_CHARS_MAX,
     VALUE_BYTES_MAX,
     WEIGHT_MAX,
 )
@@ -33,7 +32,7 @@ from kvstore.model.names import (
     split_key,
 )
 from kvstore.model.routability import Capacity, StandbyRule, routable, standby_rule
-from kvstore.model.times import milliseconds, rfc3339
+from kvstore.model.times import format_time, milliseconds, rfc3339
 
 __all__ = (
     "ADDRESSES_PREFIX",
@@ -55,13 +54,13 @@ __all__ = (
     "ServiceName",
     "StandbyRule",
     "Status",
-    "TEXT_CHARS_MAX",
     "VALUE_BYTES_MAX",
     "ValidationError",
     "WEIGHT_MAX",
     "address_key",
     "check_instance_id",
     "check_label",
+    "format_time",
     "id_of",
     "instance_key",
     "is_wildcard",
@@ -74,6 +73,7 @@ __all__ = (
     "routable",
     "service_of_key",
     "service_prefix",
+    "short_text",
     "split_key",
     "standby_rule",
     "wildcard_message",

@@ -31,6 +31,11 @@ def rfc3339(unix_ms: int) -> str:
     return f"{_minute(minutes)}{digits[1:3]}.{digits[3:]}Z"
 
 
+def format_time(unix_ms: int) -> str:
+    """Like `rfc3339`, but returns "" for 0, which means unknown."""
+    return rfc3339(unix_ms) if unix_ms else ""
+
+
 @lru_cache(maxsize=MINUTE_CACHE_SIZE)
 def _minute(unix_minutes: int) -> str:
     """Formats a timestamp up to its minute. Cached, because most timestamps are in the current

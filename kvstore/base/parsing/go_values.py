@@ -41,10 +41,14 @@ def json_object(text: str | bytes) -> dict[str, Any]:
     import json  # the CLI imports this module on every start
 
     try:
-        value = json.loads(text)
+        return as_object(json.loads(text))
     except (ValueError, RecursionError):
         return {}
-    return value if isinstance(value, dict) else {}
+
+
+def as_object(raw: Any) -> dict[str, Any]:
+    """Returns a JSON object as it is, and an empty dict for any other value."""
+    return raw if isinstance(raw, dict) else {}
 
 
 def parse_bool(text: str) -> bool:

@@ -19,10 +19,10 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.interface import (
     DEFAULT_NAMESPACE,
     DURATION_MAX_S,
-    TEXT_CHARS_MAX,
     ValidationError,
     id_of,
     label_of,
+    short_text,
 )
 
 STATUSES: Final = ("DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN", "UP")
@@ -96,7 +96,7 @@ def from_eureka(raw: Mapping[str, Any]) -> Instance:
         address=record["ipAddr"],
         ports=_ports(record),
         zone=_zone(record, metadata),
-        version=_short(metadata.get("version", "")),
+        version=short_text(metadata.get("version", "")),
         metadata=metadata,
         reported=Status(record.pop("status", "UP")),
         override=None if overridden == "UNKNOWN" else Status(overridden),
@@ -115,7 +115,7 @@ def with_metadata(instance: Instance, more: Mapping[str, str]) -> Instance:
     return instance._replace(
         metadata={**instance.metadata, **more},
         zone=_zone(to_eureka(instance), more) if "zone" in more else instance.zone,
-        version=_short(more.get("version", instance.version)),
+        version=short_text(more.get("version", instance.version)),
     )
 
 
@@ -144,7 +144,7 @@ def _default_id(record: Mapping[str, Any]) -> str:
 def _zone(record: Mapping[str, Any], metadata: Mapping[str, str]) -> str:
     """Returns the availability zone on Amazon, and otherwise the zone in the metadata."""
     amazon = record["dataCenterInfo"].get("metadata", {})
-    return _short(amazon.get("availability-zone", "")) or _short(metadata.get("zone", ""))
+    return short_text(amazon.get("availability-zone", "")) or short_text(metadata.get("zone", ""))
 
 
 def _ports(record: Mapping[str, Any]) -> dict[str, int]:
@@ -157,12 +157,6 @@ def _ports(record: Mapping[str, Any]) -> dict[str, int]:
         if each["@enabled"] == "true" and each["$"]
     }
     return ports or {"http": 0}
-
-
-def _short(text: str) -> str:
-    """Returns the text if it is within the field length limit. Longer values remain only in the
-    metadata."""
-    return text if len(text) <= TEXT_CHARS_MAX else ""
 
 
 # ---- to Eureka -----------------------------------------------------------------------------------
@@ -217,7 +211,7 @@ def hash_code(counts: Mapping[str, int]) -> str:
 
 def app_of(instance: Instance) -> str:
     """Returns the application name as registered, or otherwise the service name, in uppercase."""
-    app = _raw_extra(instance).get("app")
+    app = instance.extra_object("eureka").get("app")
     # `extra` is untrusted and must not move an instance to another service.
     if isinstance(app, str) and service_of(app) == instance.service:
         return app.upper()
@@ -226,7 +220,7 @@ def app_of(instance: Instance) -> str:
 
 def vips_of(instance: Instance) -> set[tuple[bool, str]]:
     """Returns whether each of an instance's VIP addresses is secure, and its lowercase name."""
-    raw, names = _raw_extra(instance), ("vipAddress", "secureVipAddress")
+    raw, names = instance.extra_object("eureka"), ("vipAddress", "secureVipAddress")
     stored = _read({name: raw[name] for name in names if name in raw}, strict=False) if raw else {}
     return {
         (name != "vipAddress", each.strip())
@@ -237,21 +231,16 @@ def vips_of(instance: Instance) -> set[tuple[bool, str]]:
 
 def dirty_ms(instance: Instance) -> int:
     """Returns the client's `lastDirtyTimestamp`, or otherwise the registration time."""
-    raw = _raw_extra(instance).get("lastDirtyTimestamp")
+    raw = instance.extra_object("eureka").get("lastDirtyTimestamp")
     try:
         return instance.registered_ms if raw is None else _number(raw)
     except MalformedRecordError:
         return instance.registered_ms
 
 
-def _raw_extra(instance: Instance) -> Mapping[str, Any]:
-    raw = instance.extra.get("eureka")
-    return raw if isinstance(raw, dict) else {}
-
-
 def _extra_fields(instance: Instance) -> dict[str, Any]:
     """Returns the stored Eureka fields, validated again because other clients can modify them."""
-    raw_extra = _raw_extra(instance)
+    raw_extra = instance.extra_object("eureka")
     if not raw_extra:
         return {}
     extra_fields = {
@@ -268,7 +257,7 @@ def _extra_fields(instance: Instance) -> dict[str, Any]:
 
 def _metadata(instance: Instance) -> dict[str, str]:
     metadata = dict(instance.metadata)
-    if not _raw_extra(instance):
+    if not instance.extra_object("eureka"):
         for name, value in (("zone", instance.zone), ("version", instance.version)):
             if value:
                 metadata.setdefault(name, value)

@@ -5,18 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from kvstore.model.instances import Instance, Status, results_of, to_json
-from kvstore.model.interface import ServiceName, rfc3339
+from kvstore.model.interface import ServiceName, format_time
 from kvstore.registry.interface import (
     CatalogEntry,
     Explanation,
     HistoryEvent,
     SelfPreservationRecord,
 )
-
-
-def timestamp(unix_ms: int) -> str:
-    """Formats a timestamp as RFC 3339. Returns "" for 0, which means unknown."""
-    return rfc3339(unix_ms) if unix_ms else ""
 
 
 def entry(stored: CatalogEntry) -> dict[str, Any]:
@@ -41,7 +36,7 @@ def history_event(event: HistoryEvent) -> dict[str, Any]:
     name."""
     value = event.instance
     return {
-        "time": timestamp(event.time_ms),
+        "time": format_time(event.time_ms),
         "event": event.event,
         "reason": event.reason._asdict(),
         "revision": event.revision,

@@ -13,7 +13,7 @@ from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reje
 from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
 from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.frontends.http.interface import ServerContext, offer
-from kvstore.model.interface import InstanceName, ServiceName
+from kvstore.model.interface import InstanceName, ServiceName, format_time
 from kvstore.registry.interface import (
     EVERYTHING,
     HEALTHY,
@@ -201,7 +201,7 @@ class HistoryHandlers(HandlerGroup):
     async def _oldest_time(self) -> str:
         """Returns the time of the oldest history that this member retains."""
         oldest = await self._registry.history.oldest()
-        return "" if oldest is None else representations.timestamp(oldest[1])
+        return "" if oldest is None else format_time(oldest[1])
 
     async def _instances_at(self, service: ServiceName, time_ms: int) -> web.StreamResponse:
         """Returns a service's instances as they were at the given time."""
@@ -211,7 +211,7 @@ class HistoryHandlers(HandlerGroup):
         unknown = [each.name.id for each in past.instances if each.instance is None]
         serialized = await json_list(instances, representations.instance)
         return respond_json(
-            f'{{"revision":{past.revision},"time":{json_text(representations.timestamp(past.time_ms))},'
+            f'{{"revision":{past.revision},"time":{json_text(format_time(past.time_ms))},'
             f'"instances":{serialized},"unknown":{json_text(unknown)}}}'.encode()
         )
 

@@ -15,19 +15,20 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import unquote_plus, urlsplit
 
+from kvstore.base.parsing.go_values import as_object
 from kvstore.model.instances import Instance, Status, check, encode
 from kvstore.model.interface import (
     DEFAULT_NAMESPACE,
-    TEXT_CHARS_MAX,
     VALUE_BYTES_MAX,
     InstanceName,
     ValidationError,
     id_of,
     label_of,
+    short_text,
 )
 
 SERVICES_PATH: Final = "/services"
@@ -86,7 +87,7 @@ def from_curator(name: str, id_: str, data: bytes) -> Instance:
     payload = record.get("payload")
     has_metadata = _has_metadata(payload)
     metadata = _strings(payload.get("metadata")) if has_metadata and payload else {}
-    is_dubbo = _mapping(payload).get("@class") == _DUBBO_CLASS
+    is_dubbo = as_object(payload).get("@class") == _DUBBO_CLASS
     ports = {
         port_name: _port(field, record[field])
         for port_name, field in (("dubbo" if is_dubbo else "http", "port"), ("https", "sslPort"))
@@ -96,7 +97,7 @@ def from_curator(name: str, id_: str, data: bytes) -> Instance:
     original = {
         "name": name,
         "id": id_,
-        "payload": {**_mapping(payload), "metadata": None} if has_metadata else payload,
+        "payload": {**as_object(payload), "metadata": None} if has_metadata else payload,
         "uriSpec": record.get("uriSpec"),
     }
     return _validated(
@@ -106,8 +107,8 @@ def from_curator(name: str, id_: str, data: bytes) -> Instance:
             id=id_of(id_),
             address=_host(address),
             ports={port_name: port for port_name, port in ports.items() if port} or {"http": 0},
-            zone=_short(metadata.get("zone", "")),
-            version=_short(metadata.get("version", "")),
+            zone=short_text(metadata.get("zone", "")),
+            version=short_text(metadata.get("version", "")),
             metadata=metadata,
             reported=Status.UP if is_up else Status.OUT_OF_SERVICE,
             extra={_KEY: original},
@@ -138,7 +139,7 @@ def from_dubbo(interface: str, node_name: str) -> Instance:
             id=id_of(f"{host}:{port}"),
             address=host,
             ports={label_of(url.scheme or "dubbo"): port},
-            zone=_short(options.get("zone", "")),
+            zone=short_text(options.get("zone", "")),
             metadata={key: options[key] for key in _DUBBO_METADATA if key in options},
             reported=Status.UP if is_up else Status.OUT_OF_SERVICE,
         )
@@ -158,7 +159,7 @@ def curator_names(
     Outside the `default` namespace, the service's node is `<service>.<namespace>`. The
     registered names are ignored if `is_taken` reports that another namespace has the first one.
     """
-    original = _original(instance)
+    original = instance.extra_object(_KEY)
     name, id_ = original.get("name"), original.get("id")
     # `extra` is untrusted and must not move an instance to another service or ID.
     if (
@@ -184,13 +185,13 @@ def to_curator(instance: Instance, names: tuple[str, str] | None = None) -> byte
     null is valid for every class.
     """
     name, id_ = names or curator_names(instance)
-    original = _original(instance)
+    original = instance.extra_object(_KEY)
     payload = original.get("payload")
     if instance.metadata.get(_PAYLOAD_OPTION) == "spring":
         payload = {"@class": _SPRING_CLASS, "id": id_, "name": name}
     if _has_metadata(payload):
         known = {key: value for key in ("zone", "version") if (value := getattr(instance, key))}
-        payload = {**_mapping(payload), "metadata": {**known, **instance.metadata}}
+        payload = {**as_object(payload), "metadata": {**known, **instance.metadata}}
     secure = instance.ports.get("https")
     is_secure = next(iter(instance.ports)) == "https"
     address = instance.address
@@ -239,20 +240,12 @@ def _validated(instance: Instance) -> Instance:
     return instance
 
 
-def _original(instance: Instance) -> Mapping[str, Any]:
-    return _mapping(instance.extra.get(_KEY))
-
-
-def _mapping(value: Any) -> Mapping[str, Any]:
-    return value if isinstance(value, Mapping) else {}
-
-
 def _has_metadata(payload: Any) -> bool:
-    return _mapping(payload).get("@class") in (_SPRING_CLASS, _DUBBO_CLASS)
+    return as_object(payload).get("@class") in (_SPRING_CLASS, _DUBBO_CLASS)
 
 
 def _strings(metadata: Any) -> dict[str, str]:
-    return {key: value for key, value in _mapping(metadata).items() if isinstance(value, str)}
+    return {key: value for key, value in as_object(metadata).items() if isinstance(value, str)}
 
 
 def _port(field: str, value: Any) -> int:
@@ -263,8 +256,3 @@ def _port(field: str, value: Any) -> int:
 
 def _host(address: str) -> str:
     return address[1:-1] if address.startswith("[") and address.endswith("]") else address
-
-
-def _short(text: str) -> str:
-    """Returns the text if it is within the field's limit. Longer values remain in the metadata."""
-    return text if len(text) <= TEXT_CHARS_MAX else ""

@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from kvstore.base.parsing.go_values import json_object
+from kvstore.base.parsing.go_values import as_object, json_object
 from kvstore.extensions.consul.checks.definitions import STATUSES, CheckDefinition, CheckRequest
 from kvstore.extensions.consul.checks.states import CheckState, after_node_check, with_maintenance
 from kvstore.model.instances import Instance
@@ -57,11 +57,6 @@ class NodeCheck(NamedTuple):
     output: str
     since_ms: int
     """When the check entered its current status."""
-
-
-def as_object(raw: Any) -> dict[str, Any]:
-    """Returns a JSON object, or an empty one for any other value."""
-    return raw if isinstance(raw, dict) else {}
 
 
 class ConsulNode(NamedTuple):

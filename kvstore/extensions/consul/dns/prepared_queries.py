@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from kvstore.base.parsing.go_values import json_object
-from kvstore.extensions.consul.catalog.nodes import ConsulNode, as_object
+from kvstore.base.parsing.go_values import as_object, json_object
+from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.checks.states import checks_of
 from kvstore.extensions.consul.dns.node_dependencies import NodesDependency
 from kvstore.extensions.consul.federation.datacenters import Datacenters

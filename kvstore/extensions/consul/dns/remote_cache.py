@@ -38,8 +38,8 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.base.metrics import by_label
+from kvstore.base.parsing.go_values import as_object
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.catalog.nodes import as_object
 from kvstore.extensions.consul.dns.prepared_queries import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter, has_leader
 from kvstore.extensions.consul.model.prepared_queries import ttl_s_of

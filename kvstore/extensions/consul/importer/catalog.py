@@ -18,8 +18,9 @@ from kvstore.agent.importer.http_client import SourceClient, SourceResponse
 from kvstore.agent.importer.importer import DEFAULT_PREFIX, read_local
 from kvstore.agent.importer.interface import SourceError, SourceSnapshot, limits
 from kvstore.base.async_interface import running
+from kvstore.base.parsing.go_values import as_object
 from kvstore.client.aio import AsyncClient
-from kvstore.extensions.consul.catalog.nodes import ALIVE, ConsulNode, as_object
+from kvstore.extensions.consul.catalog.nodes import ALIVE, ConsulNode
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import SESSIONS, ConsulEntry, Session

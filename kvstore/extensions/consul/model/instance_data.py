@@ -24,8 +24,7 @@ MAINTENANCE_FIELDS: Final = ("maintenance", "of_node")
 
 def consul_data(instance: Instance) -> Mapping[str, Any]:
     """Returns the instance's Consul-specific data. The content is untrusted."""
-    data = instance.extra.get(CONSUL_KEY)
-    return data if isinstance(data, dict) else {}
+    return instance.extra_object(CONSUL_KEY)
 
 
 def is_agent_managed(instance: Instance) -> bool:

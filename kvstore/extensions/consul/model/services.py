@@ -30,7 +30,14 @@ from kvstore.extensions.consul.http.body_fields import STORED_SERVICE
 from kvstore.extensions.consul.model.instance_data import CONSUL_KEY, consul_data, consul_string
 from kvstore.model.checks.interface import is_ip
 from kvstore.model.instances import Instance, Reason, Status
-from kvstore.model.interface import DEFAULT_NAMESPACE, ValidationError, id_of, label_of, limits
+from kvstore.model.interface import (
+    DEFAULT_NAMESPACE,
+    ValidationError,
+    id_of,
+    label_of,
+    limits,
+    short_text,
+)
 
 T = TypeVar("T")
 
@@ -95,9 +102,9 @@ def instance_of(service: Mapping[str, Any], node: str, node_address: str = "") -
         id=instance_id(node, id_),
         address=address,
         ports=ports,
-        zone=_short(locality.get("Zone") or meta.get("zone", "")),
-        region=_short(locality.get("Region") or meta.get("region", "")),
-        version=_short(meta.get("version", "")),
+        zone=short_text(locality.get("Zone") or meta.get("zone", "")),
+        region=short_text(locality.get("Region") or meta.get("region", "")),
+        version=short_text(meta.get("version", "")),
         weight=passing,
         tags=tuple(tags_taken),
         metadata=meta_taken,
@@ -232,11 +239,6 @@ def _ports(service: Mapping[str, Any]) -> dict[str, int]:
     for name, number in numbers.items():
         ports.setdefault(label_of(name), number)
     return ports
-
-
-def _short(text: Any) -> str:
-    """Returns a zone, region or version if it is valid, otherwise ""."""
-    return text if isinstance(text, str) and len(text) <= limits.TEXT_CHARS_MAX else ""
 
 
 def _tags_that_fit(tags: list[str]) -> list[str]:

@@ -14,7 +14,13 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.model.interface import DEFAULT_NAMESPACE, ValidationError, check_label, rfc3339
+from kvstore.model.interface import (
+    DEFAULT_NAMESPACE,
+    ValidationError,
+    check_label,
+    format_time,
+    rfc3339,
+)
 
 KEYS_MAX: Final = 8
 """Maximum number of valid keys per client."""
@@ -233,7 +239,7 @@ def _json(fields: Mapping[str, Any]) -> bytes:
 def client_json(client: Any) -> dict[str, Any]:
     """Returns the JSON representation of a `Client` message."""
     keys = [
-        {"created": _timestamp(each.created_ms), "until": _timestamp(each.until_ms)}
+        {"created": format_time(each.created_ms), "until": format_time(each.until_ms)}
         for each in client.keys
     ]
     return {"client": client.name, "plan": client.plan, "keys": keys}
@@ -259,7 +265,3 @@ def usage_json(usage: Any, *, by_hour: bool) -> dict[str, Any]:
     start = rfc3339(usage.from_ms)
     when = {"hour": start[: len("2026-01-31T12:00")] + "Z"} if by_hour else {"day": start[:10]}
     return {**when, "client": usage.client, "passed": usage.passed, "refused": usage.refused}
-
-
-def _timestamp(unix_ms: int) -> str:
-    return rfc3339(unix_ms) if unix_ms else ""

@@ -20,7 +20,6 @@ from kvstore.extensions.mesh.traffic_stats import (
     edge_json,
 )
 from kvstore.extensions.ui import limits
-from kvstore.extensions.ui.representations import timestamp
 from kvstore.extensions.ui.request import ANY_NAMESPACE, ApiRequest, ApiRoute, HandlerGroup, Param
 from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.schemas import (
@@ -34,7 +33,7 @@ from kvstore.extensions.ui.schemas import (
     with_fields,
 )
 from kvstore.frontends.http.interface import ServerContext
-from kvstore.model.interface import ServiceName
+from kvstore.model.interface import ServiceName, format_time
 from kvstore.pb import gateway_pb2
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse
@@ -139,7 +138,7 @@ def _proxy(proxy: Proxy) -> dict[str, Any]:
         "agent": proxy.agent,
         "peer": proxy.peer,
         "user": proxy.user,
-        "since": timestamp(proxy.since_ms),
+        "since": format_time(proxy.since_ms),
         "revision": proxy.revision,
         "refused": [
             {"kind": each.kind, "name": each.name, "document": document, "text": each.text}

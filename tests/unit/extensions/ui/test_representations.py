@@ -54,7 +54,7 @@ def test_instance_json_matches_cli(fields: dict[str, Any]) -> None:
     record = HistoryEvent(42, 9, instance.name, "updated", instance.reason, instance)
     event = convert.event(messages.past_event(record))
     assert representations.history_event(record) == {
-        "time": representations.timestamp(9),
+        "time": "1970-01-01T00:00:00.009Z",
         **_without_left(json_output.event(event)),
     }
 
