@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -250,14 +250,31 @@ def ports_in_order(ports: Mapping[str, int]) -> dict[str, int]:
 
 
 def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
-    """Serializes an instance for storage. Raises `ValidationError` if it exceeds `limit` bytes."""
+    """Serializes an instance for storage. Raises `ValidationError` if it exceeds `limit` bytes or
+    the nesting limit."""
     try:
         value = _json(instance).encode()
     except UnicodeEncodeError as error:
         raise ValidationError("instance contains invalid Unicode") from error
+    except RecursionError:
+        raise ValidationError(_TOO_DEEP) from None
     if len(value) > limit:
         raise ValidationError(f"instance is too large: {len(value)} bytes (limit {limit})")
+    _check_nesting(value, instance.extra.values())
     return value
+
+
+_TOO_DEEP: Final = f"instance is nested too deeply (limit {limits.NESTING_LEVELS_MAX} levels)"
+
+
+def _check_nesting(value: bytes, items: Iterable[Any]) -> None:
+    """Checks the depth of `items`, which are fields of the JSON object `value`."""
+    if value.count(b"[") + value.count(b"{") > limits.NESTING_LEVELS_MAX:
+        for _ in range(limits.NESTING_LEVELS_MAX):
+            nested = [each for each in items if type(each) in (dict, list)]
+            items = [each for it in nested for each in (it.values() if type(it) is dict else it)]
+        if nested:
+            raise ValidationError(_TOO_DEEP)
 
 
 def encode_stored(instance: Instance) -> bytes:
@@ -323,11 +340,14 @@ def decode(value: bytes, name: InstanceName) -> Instance:
             f"value is too large: {len(value)} bytes (limit {limits.VALUE_BYTES_MAX})"
         )
     try:
-        raw = fast_json.loads(value)
+        raw = fast_json.loads(value, strict_unicode=True)  # protobuf rejects surrogates
+    except UnicodeEncodeError as error:
+        raise ValidationError("value contains invalid Unicode: an unpaired surrogate") from error
     except (ValueError, RecursionError) as error:
         raise ValidationError(f"value is not JSON: {error}") from error
     if not isinstance(raw, dict):
         raise ValidationError("value is not a JSON object")
+    _check_nesting(value, raw.values())
     for part in ("namespace", "service", "id"):
         if raw.pop(part, getattr(name, part)) != getattr(name, part):
             raise ValidationError(f"{part} in the value does not match the key")

@@ -15,6 +15,7 @@ __all__ = (
     "LABEL_CHARS_MAX",
     "METADATA_BYTES_MAX",
     "MINUTE_CACHE_SIZE",
+    "NESTING_LEVELS_MAX",
     "PORTS_MAX",
     "HEARTBEAT_STATE_BYTES",
     "REASON_CHARS_MAX",
@@ -44,6 +45,11 @@ REASON_CHARS_MAX: Final = 512
 CHECK_OUTPUT_BYTES_MAX: Final = 4 * 1024
 VALUE_BYTES_MAX: Final = 64 * 1024
 """Maximum size of a stored instance."""
+NESTING_LEVELS_MAX: Final = 900
+"""Maximum depth of a stored instance's lists and objects, including the outermost object.
+
+Each level counts toward Python's recursion limit of 1,000 whenever the instance is parsed, compared
+or serialized. The remainder is for the caller's stack."""
 HEARTBEAT_STATE_BYTES: Final = 1024
 """Additional space allowed when the cluster records a missed heartbeat."""
 WEIGHT_MAX: Final = 65_535

@@ -53,7 +53,7 @@ class StatusPage:
         async for application in time_sliced(sorted(readable, key=lambda each: each.name)):
             parts += _row(application)
         parts.append("</table>" if readable else "</table><p>No applications are registered.")
-        return web.Response(text="\n".join(parts), headers=_HEADERS)
+        return web.Response(body="\n".join(parts).encode(errors="replace"), headers=_HEADERS)
 
     def _head(self, req: EurekaRequest) -> Iterator[str]:
         name = escape(self._node.config.name)

@@ -208,10 +208,7 @@ def to_curator(instance: Instance, names: tuple[str, str] | None = None) -> byte
         # `sslPort`.
         "uriSpec": original.get("uriSpec") or _uri_spec("ssl-port" if secure else "port"),
     }
-    try:
-        return json.dumps(record, separators=(",", ":")).encode()
-    except RecursionError:
-        return to_curator(instance._replace(extra={}), names)
+    return json.dumps(record, separators=(",", ":")).encode()
 
 
 def _uri_spec(port: str) -> dict[str, Any]:
@@ -233,10 +230,7 @@ def _json_object(data: bytes) -> dict[str, Any]:
 
 def _validated(instance: Instance) -> Instance:
     check(instance)
-    try:
-        encode(instance)
-    except RecursionError as error:
-        raise ValidationError("payload is nested too deeply") from error
+    encode(instance)
     return instance
 
 

@@ -266,3 +266,46 @@ def test_reason_line_round_trip(code: str, detail: str) -> None:
 def test_extra_fields_never_override_known_fields() -> None:
     data = to_json(instance()._replace(extra={"id": "another", "theirs": 1}))
     assert (data["id"], data["theirs"]) == (instance().id, 1)
+
+
+def nested(levels: int, opening: str = "[", closing: str = "]") -> str:
+    return opening * levels + "0" + closing * levels
+
+
+def with_field(name: str, value: str) -> bytes:
+    return f'{{"address":"h","port":80,"{name}":{value}}}'.encode()
+
+
+@pytest.mark.parametrize("brackets", [("[", "]"), ('{"a":', "}")])
+def test_nesting_is_limited_alike_when_reading_and_writing(brackets: tuple[str, str]) -> None:
+    inner = limits.NESTING_LEVELS_MAX - 1
+    deepest = decode(with_field("e", nested(inner, *brackets)), NAME)
+    assert decode(encode(deepest), NAME) == deepest
+    extra = deepest.extra
+    for _ in range(200):  # continues past Python's recursion limit
+        extra = {"e": [extra["e"]]}
+        with pytest.raises(ValidationError, match=r"nested too deeply \(limit 900 levels\)"):
+            encode(deepest._replace(extra=extra))
+    for name, levels in product(("e", "zone", "tags", "check"), range(inner + 1, 1010)):
+        with pytest.raises(ValidationError, match=r"nested too deeply|not JSON"):
+            decode(with_field(name, nested(levels, *brackets)), NAME)
+
+
+@pytest.mark.parametrize("value", [[[{}]] * 2000, "[{" * 2000], ids=["siblings", "text"])
+def test_brackets_that_are_not_nested_are_accepted(value: Any) -> None:
+    found = decode(with_field("e", json.dumps(value)), NAME)
+    assert json.loads(encode(found))["e"] == value
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("escaped", [True, False])
+def test_only_unpaired_surrogates_make_a_value_invalid(encoding: str, escaped: bool) -> None:
+    def decoded(name: str, value: Any) -> Instance:
+        text = json.dumps({"address": "h", "port": 80, name: value}, ensure_ascii=escaped)
+        return decode(text.encode(encoding, "surrogatepass"), NAME)
+
+    assert decoded("zone", "é😀\\ud800").zone == "é😀\\ud800"
+    for half in ("\ud83d", "\ude00", "\ud83dx", "\ude00\ud83d"):
+        for name, value in (("zone", half), ("tags", [half]), ("metadata", {half: ""}), (half, 1)):
+            with pytest.raises(ValidationError, match="unpaired surrogate"):
+                decoded(name, value)

@@ -335,7 +335,7 @@ def self_preservation_message(note: SelfPreservationRecord | None) -> Any:
         until_ms=_time_ms(state.get("until")),
         held=_count(state.get("silent")),
         total=_count(state.get("of")),
-        state=str(state.get("state", "")),
+        state=str(state.get("state", "")).encode(errors="replace").decode(),
     )
 
 

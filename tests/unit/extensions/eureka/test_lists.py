@@ -8,6 +8,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from kvstore.model.instances import Instance
+from kvstore.store.statemachine.command import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.extensions.eureka.eureka import JSON, ClientCache, eureka, record
@@ -188,3 +189,9 @@ async def test_status_page(tmp_path: Path) -> None:
         assert "javascript" not in page
         assert "UP (25)" in page
         assert "and 5 more" in page
+        # Any client with permission can write a self-preservation record.
+        held = rb'{"state":"holding","silent":"\ud83d","of":26}'
+        item = BatchItem(b"/kvstore/guards/default/many", ANY_REVISION, BatchAction.PUT_KEEP, held)
+        await client.frontends.world.registries["a"].node.kv.write_batch_async([item])
+        await until_async(lambda: registry.catalog.self_preservation, "the record is applied")
+        assert "? of 26 instances" in (await client.frontends.get("/")).text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 
 import pytest
 
@@ -57,3 +58,16 @@ def test_stored_names_cannot_move_an_instance() -> None:
     extra = {"zookeeper": {"name": "bank", "id": "p1"}}
     instance = Instance("default", "pay", "p1", "h", {"http": 1}, extra=extra)
     assert curator_names(instance) == ("pay", "p1")
+
+
+@pytest.mark.parametrize("template", ["%s", '{"metadata":{"a":%s}}'])
+def test_deeply_nested_payload_is_rejected_or_can_be_published(template: str) -> None:
+    accepted = []
+    for levels in range(890, 1010):
+        payload = template % ("[" * levels + "]" * levels)
+        data = curator(payload="?").replace(b'"?"', payload.encode())
+        with suppress(ValidationError):
+            assert to_curator(from_curator("payment", "p1", data)).count(b"[") >= levels
+            accepted.append(levels)
+    assert 890 in accepted
+    assert max(accepted) < 900

@@ -403,3 +403,44 @@ async def test_registry_appears_in_reflection_and_metrics(tmp_path: Path) -> Non
         served_methods = {m.name for m in table if m.path.startswith(SERVICE)}
         declared = pool.Default().FindServiceByName("kvstore.registry.v1.Registry").methods
         assert served_methods == {method.name for method in declared}
+
+
+@in_real_time("uses grpcio")
+async def test_deeply_nested_instance_does_not_fail_other_clients(tmp_path: Path) -> None:
+    """A value that the parser only just accepted could not be serialized from a deeper stack."""
+    async with served(tmp_path) as (_, call):
+        deepest = '{"e": ' + "[" * 899 + "]" * 899 + "}"
+        await call("Register", instance=instance(extra=deepest))
+        watch = call.watch(service=PAYMENT)
+        assert [each.extra for each in (await watch.next()).snapshot] == [deepest]
+        key = "/kvstore/services/default/payment/deep"
+        for levels in (900, *range(920, 1000)):
+            value = '{"e":' + "[" * levels + "]" * levels
+            code, _ = await call.error_of("Register", instance=instance(2, extra=value + "}"))
+            assert code is grpc.StatusCode.INVALID_ARGUMENT, levels
+            await call.put(key, f'{value},"address":"h","port":80}}'.encode())
+            response = await call("GetInstances", service=PAYMENT)
+            assert [each.extra for each in response.instances] == [deepest]
+            assert [each.key for each in response.strays] == [key]
+        await call("Deregister", name=NAME)
+        while not (events := (await watch.next()).events):
+            pass
+        assert [(each.event, each.instance.extra) for each in events] == [("deregistered", deepest)]
+        watch.cancel()
+
+
+@in_real_time("uses grpcio")
+async def test_unpaired_surrogate_does_not_fail_other_clients(tmp_path: Path) -> None:
+    """JSON can escape half of an emoji, but a protobuf string cannot contain one."""
+    async with served(tmp_path) as (_, call):
+        await call("Register", instance=instance())
+        key = "/kvstore/services/default/payment/half"
+        await call.put(key, rb'{"address":"h","port":80,"tags":["\ud83d"]}')
+        await call.put("/kvstore/guards/default/payment", rb'{"state":"\ud83d"}')
+        response = await call("GetInstances", service=PAYMENT)
+        assert [each.name.id for each in response.instances] == ["payment-1"]
+        assert [each.key for each in response.strays] == [key]
+        assert len((await call("ListServices")).services) == 1
+        watch = call.watch(service=PAYMENT)
+        assert [each.name.id for each in (await watch.next()).snapshot] == ["payment-1"]
+        watch.cancel()
