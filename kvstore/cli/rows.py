@@ -26,10 +26,6 @@ def ascii_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Itera
         yield rule
 
 
-def _flag(value: bool) -> str:
-    return "true" if value else "false"
-
-
 def members(response: Any) -> Rows:
     """Returns the rows for a MemberListResponse."""
     headings = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
@@ -40,7 +36,7 @@ def members(response: Any) -> Rows:
             member.name,
             ",".join(member.peerURLs),
             ",".join(member.clientURLs),
-            _flag(member.isLearner),
+            str(member.isLearner).lower(),
         ]
         for member in response.members
     ]
@@ -58,8 +54,8 @@ def status(response: Any) -> Rows:
             f"{endpoint_response.header.member_id:x}",
             endpoint_response.version,
             size(endpoint_response.dbSize),
-            _flag(endpoint_response.leader == endpoint_response.header.member_id),
-            _flag(endpoint_response.isLearner),
+            str(endpoint_response.leader == endpoint_response.header.member_id).lower(),
+            str(endpoint_response.isLearner).lower(),
             str(endpoint_response.raftTerm),
             str(endpoint_response.raftIndex),
             str(endpoint_response.raftAppliedIndex),
@@ -88,7 +84,8 @@ def hashes(response: Any) -> Rows:
 
 def _health(response: Any) -> Rows:
     return ("Endpoint", "Health", "Took", "Error"), [
-        [each.endpoint, _flag(each.healthy), duration(each.took_s), each.error] for each in response
+        [each.endpoint, str(each.healthy).lower(), duration(each.took_s), each.error]
+        for each in response
     ]
 
 
