@@ -353,6 +353,13 @@ def decode(value: bytes, name: InstanceName) -> Instance:
             raise ValidationError(f"{part} in the value does not match the key")
     instance = _instance(raw, name)
     _check_stored(instance)
+    # The leader must be able to record a missed heartbeat, whose reason takes under half of the
+    # reserve. Encoding adds defaults to a handwritten value, and up to quadruples numbers (1e15).
+    if instance.lease and len(value) > limits.VALUE_BYTES_MAX // 5:
+        encode(
+            instance._replace(reason=REGISTERED),
+            limit=limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES // 2,
+        )
     return instance
 
 

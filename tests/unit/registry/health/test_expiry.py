@@ -105,6 +105,37 @@ async def test_instance_at_size_limit_is_marked_down(tmp_path: Path) -> None:
         await until_async(lambda: statuses(registry.catalog) == {"payment-1": Status.UP})
 
 
+@pytest.mark.parametrize(
+    ("field", "is_valid"),
+    [
+        (f"[{','.join(['1e15'] * 3600)}]", False),
+        (f"[{','.join(['1e15'] * 3400)}]", True),
+        (json.dumps("y" * (VALUE_BYTES_MAX + 800)), False),
+        (json.dumps("y" * (VALUE_BYTES_MAX - 200)), True),
+    ],
+    ids=["too many numbers", "numbers", "too much text", "text"],
+)
+@on_loop
+async def test_handwritten_instance_is_invalid_unless_it_can_be_marked_down(
+    tmp_path: Path, field: str, is_valid: bool
+) -> None:
+    """It grows when it is encoded. That error discarded the whole batch of status changes."""
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = cluster.registries["a"]
+        await register(registry.node, payment(1, grace_s=20))
+        lease, name = await grant(registry.node, 21), InstanceName("default", "web", "hand")
+        value = f'{{"address":"h","port":1,"ttl_s":1,"grace_s":20,"lease":"{lease:x}","e":{field}}}'
+        await put(registry.node, instance_key(name), value.encode(), lease=lease)
+        await asyncio.sleep(1 + SLACK_S)
+        assert statuses(registry.catalog) == {"payment-1": Status.DOWN}
+        entry = registry.catalog.entry(name)
+        assert entry is not None
+        if is_valid:
+            assert entry.valid_instance.status is Status.DOWN
+        else:
+            assert "too large" in entry.problem
+
+
 @on_loop
 async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", max_request_bytes=500) as cluster:
