@@ -168,6 +168,11 @@ def ui_metadata(c: Client, size: int) -> bool:
     return c.http(HTTP, "POST", f"/api/v1/services/{new_name()}/instances", instance)
 
 
+@case("Nesting of an instance", GRPC)
+def nested_extra(c: Client, size: int) -> bool:
+    return register(c, extra='{"e":' + "[" * (size - 1) + "]" * (size - 1) + "}")
+
+
 @case("Registration, lookup or explanation over gRPC", GRPC, overhead=100)
 def lookup_tags(c: Client, size: int) -> bool:
     selection = {"tags": [f"{at:04x}" for at in range(size // 6 + 1)]}
