@@ -357,7 +357,7 @@ def decode(value: bytes, name: InstanceName) -> Instance:
     # reserve. Encoding adds defaults to a handwritten value, and up to quadruples numbers (1e15).
     if instance.lease and len(value) > limits.VALUE_BYTES_MAX // 5:
         encode(
-            instance._replace(reason=REGISTERED),
+            instance._replace(reason=REGISTERED, silent=False, stale=False),
             limit=limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES // 2,
         )
     return instance
@@ -438,7 +438,7 @@ def _take(raw: dict[str, Any], name: str, read: Callable[[Any], Any], default: A
         return default
     try:
         return read(raw.pop(name))
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, OverflowError) as error:
         raise ValidationError(f"{name}: {error}") from error
 
 
