@@ -64,10 +64,6 @@ _SUPPORT = {
 }
 
 
-def _default(flag: Flag) -> str:
-    return f"`{flag.default}`" if flag.default else ""
-
-
 def _effect(flag: Flag) -> str:
     reason = "" if flag.kind is FlagSupport.IMPLEMENTED else f": {flag.reason}"
     return _SUPPORT[flag.kind] + reason + ("; kvstore extension" if flag.is_extension else "")
@@ -85,7 +81,9 @@ def markdown() -> str:
         lines.append(_row(*["---"] * 4))
         for flag in flags:
             names = ", ".join(f"`--{name}`" for name in (flag.name, *flag.aliases))
-            lines.append(_row(names, _default(flag), flag.help, _effect(flag)))
+            lines.append(
+                _row(names, f"`{flag.default}`" if flag.default else "", flag.help, _effect(flag))
+            )
         lines.append("")
     lines += ["## Feature gates", "", _row("gate", "default", "support"), _row(*["---"] * 3)]
     for gate in GATES.values():
