@@ -17,6 +17,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.base.parsing import fast_json
+from kvstore.base.parsing.go_values import as_object
 from kvstore.model import fields, limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.checks.addresses import is_host
@@ -177,14 +178,33 @@ class Instance(NamedTuple):
         """The time of the last change in RFC 3339 format."""
         return rfc3339(self.changed_ms)
 
+    @property
+    def results(self) -> Mapping[str, Any]:
+        """The stored check results by name, which need not be valid."""
+        return as_object((self.check or {}).get("results"))
+
     def extra_object(self, name: str) -> Mapping[str, Any]:
         """Returns an object in `extra`, or an empty one if it is missing or has another type."""
-        found = self.extra.get(name)
-        return found if isinstance(found, dict) else {}
+        return as_object(self.extra.get(name))
 
     def changed(self, reason: Reason, now_ms: int, **fields: Any) -> Instance:
-        """Returns a copy with the given fields, reason and change time."""
-        return self._replace(reason=reason, changed_ms=now_ms, **fields)
+        """Returns a copy with the given fields, reason and change time.
+
+        A new reported status matters more than its explanation. If the copy is too large to store,
+        it therefore lacks the checks' output and the reason's message.
+        """
+        after = self._replace(reason=reason, changed_ms=now_ms, **fields)
+        if (
+            after.reported is self.reported
+            or not after.results
+            or len(_json(after).encode(errors="replace")) <= limits.VALUE_BYTES_MAX
+        ):
+            return after
+        results = {
+            name: each if name == ISSUERS else {**as_object(each), "output": ""}
+            for name, each in after.results.items()
+        }
+        return after._replace(reason=Reason(reason.code), check={"results": results})
 
 
 def to_json(instance: Instance) -> dict[str, Any]:
@@ -251,14 +271,17 @@ def ports_in_order(ports: Mapping[str, int]) -> dict[str, int]:
 
 def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
     """Serializes an instance for storage. Raises `ValidationError` if it exceeds `limit` bytes or
-    the nesting limit."""
+    the nesting limit. A failed check may use a part of the space for a missed heartbeat."""
     try:
         value = _json(instance).encode()
     except UnicodeEncodeError as error:
         raise ValidationError("instance contains invalid Unicode") from error
     except RecursionError:
         raise ValidationError(_TOO_DEEP) from None
-    if len(value) > limit:
+    if len(value) > limit and not (
+        instance.reason.code == "check_failed"
+        and len(value) <= limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES // 4
+    ):
         raise ValidationError(f"instance is too large: {len(value)} bytes (limit {limit})")
     _check_nesting(value, instance.extra.values())
     return value
@@ -444,8 +467,7 @@ def _take(raw: dict[str, Any], name: str, read: Callable[[Any], Any], default: A
 
 def _optional(raw: dict[str, Any], name: str, read: Callable[[Any], Any]) -> Any:
     if raw.get(name) is None:
-        raw.pop(name, None)
-        return None
+        return raw.pop(name, None)
     return _take(raw, name, read, None)
 
 

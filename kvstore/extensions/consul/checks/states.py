@@ -129,17 +129,12 @@ def _synthetic_check(
 
 
 def _node_status(instance: Instance) -> str:
-    return _state(_results(instance).get(_NODE)) or "passing"
-
-
-def _results(instance: Instance) -> Mapping[str, Any]:
-    results = (instance.check or {}).get("results")
-    return results if isinstance(results, dict) else {}
+    return _state(instance.results.get(_NODE)) or "passing"
 
 
 def _check_states(instance: Instance, definitions: Sequence[CheckDefinition]) -> list[CheckState]:
     """Returns the check states based only on the stored results."""
-    results = _results(instance)
+    results = instance.results
     heartbeat = heartbeat_check(instance, definitions)
     run = {check.title: check for check in instance.checks}
     found = []
@@ -168,7 +163,7 @@ def _state(stored: Any) -> str:
 
 def has_result(instance: Instance, request: CheckRequest) -> bool:
     """Returns whether the requested status and output are stored, and need no truncation."""
-    stored = _results(instance).get(registry_check_name(request.definition.id))
+    stored = instance.results.get(registry_check_name(request.definition.id))
     return (
         isinstance(stored, dict)
         and stored.get("status") == status_of((request.status,))
@@ -189,7 +184,7 @@ def maintenance_of(instance: Instance) -> str | None:
 
 def critical_since_ms(instance: Instance, definition: CheckDefinition) -> int | None:
     """Returns when a check became critical, or None if it is not critical."""
-    stored = _results(instance).get(registry_check_name(definition.id))
+    stored = instance.results.get(registry_check_name(definition.id))
     if stored is None or _state(stored) != "critical":
         return None
     try:
@@ -241,13 +236,13 @@ def with_checks(
         if id_ not in definitions:
             continue
         title = registry_check_name(id_)
-        stored = _results(before).get(title) if before is not None else None
+        stored = before.results.get(title) if before is not None else None
         if _state(stored) == state.status:
             results[title] = stored
         elif stored is not None or title not in probes:
             results[title] = _result(title, state.status, state.output, now_ms)
-    if before is not None and _NODE in _results(before):
-        results[_NODE] = _results(before)[_NODE]
+    if before is not None and _NODE in before.results:
+        results[_NODE] = before.results[_NODE]
     extra = {**consul_data(requested), "checks": [each.to_json() for each in definitions.values()]}
     if not definitions:
         del extra["checks"]
@@ -325,7 +320,7 @@ def without_check(instance: Instance, check_id: str) -> Instance:
     title = registry_check_name(check_id)
     definitions = [each for each in definitions_of(instance) if each.id != check_id]
     # Registering again counts as a heartbeat, so checks that have expired need a stored result.
-    results = dict(_results(with_checks(instance, (), instance, instance.changed_ms)))
+    results = dict(with_checks(instance, (), instance, instance.changed_ms).results)
     results.pop(title, None)
     extra = {**consul_data(instance), "checks": [each.to_json() for each in definitions]}
     return _with_ttl_and_status(
@@ -360,13 +355,13 @@ def after_check_update(
         and check_id == heartbeat_check(instance, definitions)
     )
     title = registry_check_name(check_id)
-    stored = _results(instance).get(title)
+    stored = instance.results.get(title)
     new = _result(title, status, output, now_ms)
     if isinstance(stored, dict) and stored.get("status") == new["status"]:
         new = {**stored, "output": output} if store_output else stored
         if new == stored and not revived:
             return instance
-    changed = instance._replace(check={"results": {**_results(instance), title: new}})
+    changed = instance._replace(check={"results": {**instance.results, title: new}})
     if revived:
         changed = changed._replace(silent=False, stale=False)
     return _with_new_status(instance, changed, f"{check_id}: {output or status}", now_ms)
@@ -379,7 +374,7 @@ def after_node_check(instance: Instance, status: str, text: str, now_ms: int) ->
     """
     if "node" not in consul_data(instance) or _node_status(instance) == status:
         return instance
-    results = {name: stored for name, stored in _results(instance).items() if name != _NODE}
+    results = {name: stored for name, stored in instance.results.items() if name != _NODE}
     if status != "passing":
         results[_NODE] = _result(_NODE, status, text, now_ms)
     return _with_new_status(instance, instance._replace(check={"results": results}), text, now_ms)

@@ -14,7 +14,8 @@ import pytest
 from kvstore.errors import EtcdError
 from kvstore.model.checks.spec import Check, HttpProbe, TcpProbe
 from kvstore.model.checks.target_policy import network
-from kvstore.model.instances import Instance, Status
+from kvstore.model.instances import Instance, Status, encode
+from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import (
     EXTENDED_CHECKERS_PREFIX,
     TLS_CHECKERS_PREFIX,
@@ -50,6 +51,7 @@ class Service:
 
     def __init__(self) -> None:
         self.status = 200
+        self.body = "hello"
         self.requests = 0
         self.port = 0
         self._server: asyncio.Server | None = None
@@ -65,11 +67,9 @@ class Service:
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.requests += 1
-        head = (
-            f"HTTP/1.1 {self.status} Test Status\r\nContent-Length: 5\r\nConnection: close\r\n\r\n"
-        )
+        head = f"HTTP/1.1 {self.status} Test Status\r\nContent-Length: {len(self.body)}\r\n"
         if await reader.readline():
-            writer.write(f"{head}hello".encode())
+            writer.write(f"{head}Connection: close\r\n\r\n{self.body}".encode())
         writer.close()
 
 
@@ -324,3 +324,30 @@ async def test_the_result_of_a_replaced_check_is_not_stored(tmp_path):
             assert status(registry) is Status.UP
         new.status = 500
         await until_async(lambda: status(registry) is Status.DOWN)
+
+
+@pytest.mark.parametrize(("room_bytes", "has_output"), [(0, False), (500, False), (5000, True)])
+@on_loop
+async def test_status_changes_even_if_the_output_does_not_fit(
+    tmp_path: Path, room_bytes: int, has_output: bool
+) -> None:
+    async with (
+        service() as server,
+        registry_cluster(tmp_path, "a", check_networks=LOOPBACK) as cluster,
+    ):
+        registry = cluster.registries["a"]
+        await until_async(lambda: registry.catalog.checkers)
+        await registry.service.register(checked(server.port, extra={"other": ""}))
+        await until_async(lambda: status(registry) is Status.UP and find(registry).check)
+        padding = "y" * (VALUE_BYTES_MAX - room_bytes - len(encode(find(registry))))
+        await registry.service.update(
+            find(registry).name, lambda instance, _: instance._replace(extra={"other": padding})
+        )
+        server.body = "x" * 2000
+        for server.status, expected in ((500, Status.DOWN), (200, Status.UP), (500, Status.DOWN)):
+            await asyncio.sleep(4)
+            assert status(registry) is expected
+            assert (server.body in find(registry).results["http"]["output"]) is has_output
+        revision = registry.catalog.entry(find(registry).name).revision
+        await asyncio.sleep(4)
+        assert registry.catalog.entry(find(registry).name).revision == revision

@@ -23,7 +23,9 @@ from kvstore.extensions.consul.checks.states import (
 from kvstore.extensions.consul.http.body_fields import AGENT_CHECK, AGENT_SERVICE, read
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.model.instances import Instance, Status, decode, encode
+from kvstore.model.instances import ISSUERS, Instance, Status, ValidationError, decode, encode
+from kvstore.model.limits import VALUE_BYTES_MAX
+from kvstore.registry.lifecycle import after_result
 
 SERVICE = {"Service": "web", "ID": "web-1", "Port": 80}
 
@@ -175,3 +177,29 @@ def test_ids_too_long_for_the_registry_have_a_short_form() -> None:
     assert registry_check_name(long) != registry_check_name(long + "y")
     one = registered(Check={"CheckID": long, "TTL": "5s"})
     assert after_check_update(one, long, "passing", "", 61_000).status is Status.UP
+
+
+def test_check_fails_and_recovers_although_the_outputs_exceed_the_size_limit() -> None:
+    """JSON needs six bytes for each control character."""
+    output = "\x01" * 4096
+    one = registered(Checks=[{"CheckID": id_, "TTL": "9s", "Status": "passing"} for id_ in "abc"])
+    one = after_result(one, Status.UP, {"name": ISSUERS, "output": "issuer"}, "", 1)
+    for id_ in "ab":
+        one = stored(after_check_update(one, id_, "passing", output, 1, store_output=True))
+    with pytest.raises(ValidationError, match="too large"):  # the status would stay the same
+        stored(after_check_update(one, "c", "passing", output, 2, store_output=True))
+    failed = stored(after_check_update(one, "c", "critical", output, 2))
+    assert (failed.status, failed.reason.code) == (Status.DOWN, "check_failed")
+    assert statuses(failed) == {"a": "passing", "b": "passing", "c": "critical"}
+    assert failed.results[ISSUERS]["output"] == "issuer"
+    recovered = stored(after_check_update(failed, "c", "passing", output, 3))
+    assert (recovered.status, checks_of(recovered)[2].output) == (Status.UP, output)
+
+
+def test_check_of_a_service_at_the_size_limit_fails_and_recovers() -> None:
+    one = registered(Check={"CheckID": "c", "TTL": "9s", "Status": "passing"})
+    one = one._replace(extra={**one.extra, "other": ""})
+    one = one._replace(extra={**one.extra, "other": "y" * (VALUE_BYTES_MAX - len(encode(one)))})
+    failed = stored(after_check_update(stored(one), "c", "critical", "why", 2))
+    assert failed.status is Status.DOWN
+    assert stored(after_check_update(failed, "c", "passing", "fine", 3)).status is Status.UP
