@@ -396,21 +396,21 @@ def _instance(raw: dict[str, Any], name: InstanceName) -> Instance:
         namespace=name.namespace,
         service=name.service,
         id=name.id,
-        address=_scalar(raw, "address", ""),
+        address=_take(raw, "address", _text, ""),
         ports=_ports(raw),
-        zone=_scalar(raw, "zone", ""),
-        region=_scalar(raw, "region", ""),
-        version=_scalar(raw, "version", ""),
-        weight=_scalar(raw, "weight", 1),
+        zone=_take(raw, "zone", _text, ""),
+        region=_take(raw, "region", _text, ""),
+        version=_take(raw, "version", _text, ""),
+        weight=_take(raw, "weight", _number, 1),
         tags=_take(raw, "tags", _strings, ()),
         metadata=_take(raw, "metadata", _text_map, _NOTHING),
         # Handwritten values use `status` instead of `reported`.
         reported=reported or status or Status.UP,
         override=_optional(raw, "override", _status),
-        silent=_scalar(raw, "silent", False),
-        stale=_scalar(raw, "stale", False),
-        ttl_s=_scalar(raw, "ttl_s", 0),
-        grace_s=_scalar(raw, "grace_s", 0),
+        silent=_take(raw, "silent", _boolean, False),
+        stale=_take(raw, "stale", _boolean, False),
+        ttl_s=_take(raw, "ttl_s", _number, 0),
+        grace_s=_take(raw, "grace_s", _number, 0),
         drain_s=_optional(raw, "drain_s", _number),
         lease=_take(raw, "lease", _hexadecimal, 0),
         registered_ms=registered_ms,
@@ -444,16 +444,6 @@ def _ports(raw: dict[str, Any]) -> Mapping[str, int]:
         if number == main:
             return {name: main, **ports}
     raise ValidationError(f"port {main} is not listed in ports")
-
-
-def _scalar(raw: dict[str, Any], name: str, default: Any) -> Any:
-    """Removes and returns a field that must have exactly the type of its default."""
-    found = raw.pop(name, default)
-    if type(found) is not type(default):
-        raise ValidationError(
-            f"{name}: expected {_TYPE_NAMES[type(default)]}, got {_preview(found)}"
-        )
-    return found
 
 
 def _take(raw: dict[str, Any], name: str, read: Callable[[Any], Any], default: Any) -> Any:
@@ -497,6 +487,10 @@ def _text(raw: Any) -> str:
 
 def _number(raw: Any) -> int:
     return _of(int, raw)
+
+
+def _boolean(raw: Any) -> bool:
+    return _of(bool, raw)
 
 
 def _object(raw: Any) -> dict[str, Any]:
