@@ -97,6 +97,8 @@ class Reason(NamedTuple):
 
 
 REGISTERED: Final = Reason("registered")
+_OUTPUT_OMITTED: Final = "check output omitted: instance is too large"
+"""The reason's message if `Instance.changed` omitted the output; see also `encode`."""
 
 
 _NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
@@ -190,13 +192,14 @@ class Instance(NamedTuple):
     def changed(self, reason: Reason, now_ms: int, **fields: Any) -> Instance:
         """Returns a copy with the given fields, reason and change time.
 
-        A new reported status matters more than its explanation. If the copy is too large to store,
-        it therefore lacks the checks' output and the reason's message.
+        A new status matters more than its explanation, so a copy that would be too large to store
+        lacks the checks' output. A change of the output alone keeps it, and `encode` rejects that
+        copy: a client that compares the output would otherwise write it again and again.
         """
         after = self._replace(reason=reason, changed_ms=now_ms, **fields)
         if (
-            after.reported is self.reported
-            or not after.results
+            after.check is None
+            or _statuses(after) == _statuses(self)
             or len(_json(after).encode(errors="replace")) <= limits.VALUE_BYTES_MAX
         ):
             return after
@@ -204,7 +207,17 @@ class Instance(NamedTuple):
             name: each if name == ISSUERS else {**as_object(each), "output": ""}
             for name, each in after.results.items()
         }
-        return after._replace(reason=Reason(reason.code), check={"results": results})
+        return after._replace(
+            reason=Reason(reason.code, _OUTPUT_OMITTED), check={"results": results}
+        )
+
+
+def _statuses(instance: Instance) -> tuple[object, ...]:
+    return (
+        instance.reported,
+        instance.override,
+        {(each.name, each.status) for each in results_of(instance.check)},
+    )
 
 
 def to_json(instance: Instance) -> dict[str, Any]:
@@ -271,7 +284,7 @@ def ports_in_order(ports: Mapping[str, int]) -> dict[str, int]:
 
 def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
     """Serializes an instance for storage. Raises `ValidationError` if it exceeds `limit` bytes or
-    the nesting limit. A failed check may use a part of the space for a missed heartbeat."""
+    the nesting limit. A status change without output may use half of `HEARTBEAT_STATE_BYTES`."""
     try:
         value = _json(instance).encode()
     except UnicodeEncodeError as error:
@@ -279,8 +292,8 @@ def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
     except RecursionError:
         raise ValidationError(_TOO_DEEP) from None
     if len(value) > limit and not (
-        instance.reason.code == "check_failed"
-        and len(value) <= limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES // 4
+        instance.reason.text == _OUTPUT_OMITTED
+        and len(value) <= limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES // 2
     ):
         raise ValidationError(f"instance is too large: {len(value)} bytes (limit {limit})")
     _check_nesting(value, instance.extra.values())

@@ -51,7 +51,7 @@ NESTING_LEVELS_MAX: Final = 900
 Each level counts toward Python's recursion limit of 1,000 whenever the instance is parsed, compared
 or serialized. The remainder is for the caller's stack."""
 HEARTBEAT_STATE_BYTES: Final = 1024
-"""Additional space allowed when the cluster records a missed heartbeat or a failed check."""
+"""Additional space allowed when the cluster records a missed heartbeat or a check's new status."""
 WEIGHT_MAX: Final = 65_535
 """The maximum weight of an SRV record."""
 DURATION_MAX_S: Final = 86_400 * 30

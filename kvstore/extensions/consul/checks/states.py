@@ -381,14 +381,21 @@ def after_node_check(instance: Instance, status: str, text: str, now_ms: int) ->
 
 
 def _with_new_status(instance: Instance, changed: Instance, text: str, now_ms: int) -> Instance:
-    """Recomputes the instance's status from its current checks."""
+    """Applies the results and heartbeat state of `changed`, and recomputes the status."""
     reported = _worst(changed, definitions_of(changed))
     if instance.reported in _MAINTENANCE_STATUSES:
         reported = instance.reported  # draining and out-of-service take precedence over checks
     code = "updated"
     if reported is not instance.reported or changed.silent is not instance.silent:
         code = "recovered" if reported is Status.UP else "check_failed"
-    return changed.changed(Reason(code, text[:REASON_CHARS_MAX]), now_ms, reported=reported)
+    return instance.changed(
+        Reason(code, text[:REASON_CHARS_MAX]),
+        now_ms,
+        reported=reported,
+        check=changed.check,
+        silent=changed.silent,
+        stale=changed.stale,
+    )
 
 
 def with_maintenance(

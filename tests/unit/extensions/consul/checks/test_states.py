@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Any
 
 import pytest
@@ -23,9 +24,17 @@ from kvstore.extensions.consul.checks.states import (
 from kvstore.extensions.consul.http.body_fields import AGENT_CHECK, AGENT_SERVICE, read
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.model.instances import ISSUERS, Instance, Status, ValidationError, decode, encode
+from kvstore.model.instances import (
+    ISSUERS,
+    Instance,
+    Reason,
+    Status,
+    ValidationError,
+    decode,
+    encode,
+)
 from kvstore.model.limits import VALUE_BYTES_MAX
-from kvstore.registry.lifecycle import after_result
+from kvstore.registry.lifecycle import after_override, after_result
 
 SERVICE = {"Service": "web", "ID": "web-1", "Port": 80}
 
@@ -189,17 +198,30 @@ def test_check_fails_and_recovers_although_the_outputs_exceed_the_size_limit() -
     with pytest.raises(ValidationError, match="too large"):  # the status would stay the same
         stored(after_check_update(one, "c", "passing", output, 2, store_output=True))
     failed = stored(after_check_update(one, "c", "critical", output, 2))
-    assert (failed.status, failed.reason.code) == (Status.DOWN, "check_failed")
+    assert failed.status is Status.DOWN
+    assert failed.reason == ("check_failed", "check output omitted: instance is too large")
     assert statuses(failed) == {"a": "passing", "b": "passing", "c": "critical"}
     assert failed.results[ISSUERS]["output"] == "issuer"
     recovered = stored(after_check_update(failed, "c", "passing", output, 3))
     assert (recovered.status, checks_of(recovered)[2].output) == (Status.UP, output)
 
 
-def test_check_of_a_service_at_the_size_limit_fails_and_recovers() -> None:
-    one = registered(Check={"CheckID": "c", "TTL": "9s", "Status": "passing"})
+@pytest.mark.parametrize("room_bytes", [0, 5, 60, 500, 5000, 50_000])
+@pytest.mark.parametrize("output", ["", "why", "\x01" * 4096], ids=["none", "short", "binary"])
+def test_every_status_change_is_stored_at_any_size(room_bytes: int, output: str) -> None:
+    one = registered(Checks=[{"CheckID": id_, "TTL": "9s", "Status": "passing"} for id_ in "abcd"])
     one = one._replace(extra={**one.extra, "other": ""})
-    one = one._replace(extra={**one.extra, "other": "y" * (VALUE_BYTES_MAX - len(encode(one)))})
-    failed = stored(after_check_update(stored(one), "c", "critical", "why", 2))
-    assert failed.status is Status.DOWN
-    assert stored(after_check_update(failed, "c", "passing", "fine", 3)).status is Status.UP
+    padding = "y" * (VALUE_BYTES_MAX - room_bytes - len(encode(one)))
+    one = stored(one._replace(extra={**one.extra, "other": padding}))
+    for status, id_ in product(("critical", "warning", "critical", "passing"), "abcd"):
+        one = stored(after_check_update(one, id_, status, output, 2))
+        assert statuses(one)[id_] == status
+        assert (one.status is Status.UP) is ({*statuses(one).values()} == {"passing"})
+    for status in (Status.DOWN, Status.UP):  # the first result of a check needs new space
+        one = stored(after_result(one, status, {"name": "new", "output": output}, "", 3))
+        assert one.status is status
+    for override in (Status.OUT_OF_SERVICE, None):
+        one = stored(after_override(one, override, "", 4))
+        assert one.status is (override or Status.UP)
+    with pytest.raises(ValidationError, match="too large"):
+        encode(one.changed(Reason("updated"), 5, extra={"other": "y" * VALUE_BYTES_MAX}))
