@@ -158,11 +158,13 @@ def listeners(server: Server) -> list[int]:
         with contextlib.suppress(OSError):  # already closed
             opened.add(os.readlink(each))
     rows = [line.split() for line in (process / "net/tcp").read_text().splitlines()[1:]]
-    return sorted(
-        int(row[1].rpartition(":")[2], 16)
+    # The kernel repeats rows if another process opens a socket while it prints the table.
+    port_by_inode = {
+        row[9]: int(row[1].rpartition(":")[2], 16)
         for row in rows
         if row[3] == "0A" and f"socket:[{row[9]}]" in opened
-    )
+    }
+    return sorted(port_by_inode.values())
 
 
 @pytest.fixture(scope="module")
