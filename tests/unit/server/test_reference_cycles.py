@@ -23,8 +23,10 @@ from kvstore.client.registry import Instance
 from kvstore.errors import TIMEOUT, EtcdError
 from kvstore.extensions.consul.http.filtering import CHECKS, read_filter
 from kvstore.model.names import InstanceName
+from kvstore.store.node import applier
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.threads import ThreadWorker
+from kvstore.store.statemachine.apply import ApplyBatch
 from kvstore.store.storage.errors import CopyCanceledError
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import within_s
@@ -160,3 +162,37 @@ async def test_consul_transactions_leave_no_cycles(tmp_path: Path) -> None:
             assert young_garbage() == {}
         finally:
             gc.enable()
+
+
+def test_long_batches_leave_no_cycles(
+    log: Log,  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A batch that is committed in the background holds its entries and every value they read."""
+    commits: list[None] = []
+    commit = ApplyBatch.commit_in_background
+    monkeypatch.setattr(applier, "LONG_BATCH_SLICES", 1)
+    monkeypatch.setattr(
+        ApplyBatch, "commit_in_background", lambda *arguments: commits.append(commit(*arguments))
+    )
+
+    def write_and_delete(endpoint: str) -> None:
+        with Client(endpoint) as client:
+            for number in range(8):
+                client.put(f"key/{number}", bytes(1_000_000))
+            client.delete_prefix("key/")
+
+    async def visit(log: Log) -> None:
+        await asyncio.to_thread(write_and_delete, address(log))
+        gc.disable()
+        gc.collect(0)
+        commits.clear()
+        await asyncio.to_thread(write_and_delete, address(log))
+
+    try:
+        assert run(log, tmp_path, visit=visit, uvloop=True) == 0
+        assert commits
+        assert young_garbage() == {}
+    finally:
+        gc.enable()

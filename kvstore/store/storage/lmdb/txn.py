@@ -7,7 +7,7 @@ comparison and are handled by `LongKeys`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor
 from contextlib import AbstractContextManager
 from itertools import islice, starmap
 from operator import add, gt
@@ -448,7 +448,7 @@ class LmdbLongTxn(LmdbWriteTxn):
     begin the transaction. In between, it is used like any other.
     """
 
-    __slots__ = ("_commit", "_committer")
+    __slots__ = ("_committer",)
 
     def __init__(
         self,
@@ -461,7 +461,6 @@ class LmdbLongTxn(LmdbWriteTxn):
     ) -> None:
         super().__init__(raw, tables, fail, on_end, time_commit)
         self._committer = thread
-        self._commit: Future[None] | None = None
 
     def commit(self) -> None:
         try:
@@ -471,8 +470,8 @@ class LmdbLongTxn(LmdbWriteTxn):
         self._end()
 
     def commit_in_background(self, report: Callable[[BaseException | None], None]) -> None:
-        self._commit = self._committer.submit(self._commit_raw)
-        self._commit.add_done_callback(
+        # A future keeps its callbacks, so storing it would put the batch in a reference cycle.
+        self._committer.submit(self._commit_raw).add_done_callback(
             lambda future: report(self._translate_error(future.exception()))
         )
 
