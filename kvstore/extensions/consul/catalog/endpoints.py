@@ -55,6 +55,7 @@ from kvstore.model.interface import (
 )
 from kvstore.registry.interface import may_read
 
+_OUTPUT_TOO_LARGE: Final = "too large for the catalog"
 _TRUE: Final = ConsulResult(True)
 
 
@@ -196,11 +197,21 @@ class CatalogEndpoints:
         service_id = service["ID"] if service is not None else None
         checks = await self._checks(body, service_id)
         own = [check for owner, check in checks if owner == service_id]
-        store = partial(self._store, body, service, requested, checks)
+        store = partial(self._store, body, service, requested)
         owners = {service_id or "", *(each for each, _ in checks)}
         before, is_agent = self._view.node(name), "AgentTTL" in body
         with self._registrar.keeping_alive(name, owners, (ALIVE,) if is_agent else ()):
-            await self._registrar.on_current_state(store, requested, own)
+            try:
+                await self._registrar.on_current_state(partial(store, checks), requested, own)
+            except ValidationError as error:
+                if " is too large: " not in str(error):
+                    raise
+                # The statuses matter more than the output, so retry without long output.
+                checks = [
+                    (owner, each._replace(output=min(each.output, _OUTPUT_TOO_LARGE, key=len)))
+                    for owner, each in checks
+                ]
+                await self._registrar.on_current_state(partial(store, checks), requested, own)
         if is_agent and service is None and len(checks) == 1:
             node = self._view.node_or_default(name)
             if body.get("ID", "") not in ("", node.id):

@@ -95,7 +95,6 @@ class CatalogSync:
         self._outputs_due = 0.0
         self._next_pass = asyncio.Event()
         self._problems: set[str] = set()
-        self._last_error = ""
         self._logged: set[str] = set()
 
     async def flush(self) -> None:
@@ -349,12 +348,7 @@ class CatalogSync:
         # Members store the results one by one, so failures go first.
         rows = sorted(map(_catalog_check, checks), key=lambda row: row["Status"] != "critical")
         body = {**body, "Address": self.node.address, "SkipNodeUpdate": True, "Checks": rows}
-        written = await self._write("register", what, body, tokens)
-        if not written and " is too large: " in self._last_error:  # the status matters most
-            for row in rows:
-                row["Output"] = "too large for the catalog; see /v1/agent/checks"
-            written = await self._write("register", what, body, tokens)
-        if written:
+        if written := await self._write("register", what, body, tokens):
             self._checks.update((row["CheckID"], row) for row in rows)
         return written
 
@@ -408,6 +402,7 @@ class CatalogSync:
         kinds = "ServiceID", "CheckID"
         keys = [(kind, row[kind]) for row in rows for kind in kinds if row.get(kind)]
         replayed = [each.token for each in map(self._state.replaying.get, keys) if each]
+        last_error = ""
         for token in dict.fromkeys(replayed or tokens):
             try:
                 await self._members.call(
@@ -419,9 +414,9 @@ class CatalogSync:
             except ApiError as error:
                 if error.text.startswith("Unknown check ID"):  # it is already removed
                     return True
-                self._last_error = error.text
+                last_error = error.text
         self._failed_keys.update(keys)
-        self._problems.add(f"cannot {verb} {what}: {self._last_error}")
+        self._problems.add(f"cannot {verb} {what}: {last_error}")
         return False
 
     def _node_row(self) -> Row:
