@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from kvstore.base.audit_events import (
@@ -17,7 +18,7 @@ from kvstore.base.audit_events import (
     Fields,
 )
 from kvstore.extensions.zookeeper.audit_rules import acl_entries, without_secrets
-from kvstore.extensions.zookeeper.messages import Multi, Request, Write
+from kvstore.extensions.zookeeper.messages import Multi, OpCode, Request, Write
 from kvstore.store.statemachine.znodes import Check, Code, Create, CreateMode, Operation, SetAcl
 
 API: Final = "zookeeper"
@@ -47,15 +48,21 @@ def record(
     fields: Fields = {"key": prefix, "prefix": True}
     subject: Request | Operation = request
     if isinstance(request, Multi):
-        writes = [at for at, each in enumerate(request.operations) if type(each) is not Check]
-        listed = [(at, request.operations[at]) for at in writes[:ITEMS_MAX]]
+        # A multi can have 50,000 operations and this does not yield, so stop at the last listed.
+        writes = len(request.opcodes) - request.opcodes.count(OpCode.CHECK)
+        listed = list(
+            islice(
+                (each for each in enumerate(request.operations) if type(each[1]) is not Check),
+                min(writes, ITEMS_MAX),
+            )
+        )
         fields["nodes"] = [
             {"operation": _name(each), "path": _path(each, paths, at)}
             | _details(each, code, min(ITEMS_MAX, _ACL_ENTRIES_MAX // len(listed)))
             for at, each in listed
         ]
-        if len(writes) > ITEMS_MAX:
-            fields["nodes_omitted"] = len(writes) - ITEMS_MAX
+        if writes > ITEMS_MAX:
+            fields["nodes_omitted"] = writes - ITEMS_MAX
     elif isinstance(request, Write):
         subject = request.operation
         fields["path"] = _path(subject, paths, 0)
