@@ -197,21 +197,23 @@ class CatalogEndpoints:
         service_id = service["ID"] if service is not None else None
         checks = await self._checks(body, service_id)
         own = [check for owner, check in checks if owner == service_id]
-        store = partial(self._store, body, service, requested)
         owners = {service_id or "", *(each for each, _ in checks)}
         before, is_agent = self._view.node(name), "AgentTTL" in body
         with self._registrar.keeping_alive(name, owners, (ALIVE,) if is_agent else ()):
-            try:
-                await self._registrar.on_current_state(partial(store, checks), requested, own)
-            except ValidationError as error:
-                if " is too large: " not in str(error):
-                    raise
+            for is_retry in (False, True):
+                try:
+                    await self._registrar.on_current_state(
+                        partial(self._store, body, service, requested, checks), requested, own
+                    )
+                    break
+                except ValidationError as error:
+                    if is_retry or " is too large: " not in str(error):
+                        raise
                 # The statuses matter more than the output, so retry without long output.
                 checks = [
                     (owner, each._replace(output=min(each.output, _OUTPUT_TOO_LARGE, key=len)))
                     for owner, each in checks
                 ]
-                await self._registrar.on_current_state(partial(store, checks), requested, own)
         if is_agent and service is None and len(checks) == 1:
             node = self._view.node_or_default(name)
             if body.get("ID", "") not in ("", node.id):
