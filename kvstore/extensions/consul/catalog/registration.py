@@ -409,8 +409,7 @@ class Registrar:
         return await self._set_maintenance(entry.valid_instance, reason)
 
     async def _set_maintenance(self, service: Instance, reason: str | None) -> bool:
-        stored_node = self._keys.nodes.get(node_of(service))
-        node_reason = stored_node.maintenance if stored_node is not None else None
+        node_reason = self._view.node_or_default(node_of(service)).maintenance
 
         def change(instance: Instance, now_ms: int) -> Instance:
             if reason is not None and in_service_maintenance(instance):
@@ -504,8 +503,7 @@ class Registrar:
         await self._remove_node(node)
 
     async def _remove_node(self, node: str) -> None:
-        stored_node = self._keys.nodes.get(node)
-        for each in stored_node.checks if stored_node is not None else ():
+        for each in self._view.node_or_default(node).checks:
             await self._keys.revoke_check(node, each.definition.id)
         await self._keys.change(node, lambda _before: None, self._registry)
 
@@ -693,8 +691,7 @@ class Registrar:
             await self.catch_up()
             if await self._writes.run((_id_key("check", node, check_id),), attempt):
                 return True
-        stored_node = self._keys.nodes.get(node)
-        if check_id == MAINTENANCE and stored_node and stored_node.maintenance is not None:
+        if check_id == MAINTENANCE and self._view.node_or_default(node).maintenance is not None:
             await self.set_node_maintenance(node, None)
             return True
         entry = self._view.find(node, check_id.removeprefix(SERVICE_MAINTENANCE))

@@ -403,8 +403,6 @@ def with_maintenance(
 ) -> Instance:
     """Enables maintenance mode with `reason`, or disables it if `reason` is None. `of_node`
     indicates maintenance of the whole node."""
-    if reason is None and instance.override is None and "of_node" not in consul_data(instance):
-        return instance
     stored = {
         name: value
         for name, value in consul_data(instance).items()
