@@ -32,7 +32,7 @@ from kvstore.model.checks.stored import (
 )
 from kvstore.model.fields import ROUTABLE, Status
 from kvstore.model.limits import CHECKS_MAX
-from kvstore.model.names import InstanceName, ValidationError, check_label
+from kvstore.model.names import InstanceName, TooLargeError, ValidationError, check_label
 from kvstore.model.times import milliseconds, rfc3339
 
 __all__ = (
@@ -295,7 +295,7 @@ def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
         instance.reason.text == _OUTPUT_OMITTED
         and len(value) <= limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES // 2
     ):
-        raise ValidationError(f"instance is too large: {len(value)} bytes (limit {limit})")
+        raise TooLargeError(f"instance is too large: {len(value)} bytes (limit {limit})")
     _check_nesting(value, instance.extra.values())
     return value
 

@@ -81,6 +81,10 @@ class ValidationError(ValueError):
     """A value is not valid for the registry. The message is returned to the client."""
 
 
+class TooLargeError(ValidationError):
+    """A record exceeds the size limit of a stored value."""
+
+
 def check_label(name: str, what: str) -> str:
     """Returns `name` if it is a DNS label, and otherwise raises `ValidationError`. `what` names its
     kind in the message."""

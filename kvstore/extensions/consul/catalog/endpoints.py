@@ -25,12 +25,12 @@ from kvstore.extensions.consul.catalog.nodes import (
     agent_id,
 )
 from kvstore.extensions.consul.catalog.operations import catalog_service
-from kvstore.extensions.consul.catalog.registration import Registrar
+from kvstore.extensions.consul.catalog.registration import Registrar, write_or_shorten
 from kvstore.extensions.consul.catalog.rows import node_row, node_service, service_row
 from kvstore.extensions.consul.catalog.service_rows import json_item
 from kvstore.extensions.consul.catalog.view import NODES, SERVICES, topic_of
 from kvstore.extensions.consul.checks.definitions import CheckRequest, parse_catalog_check
-from kvstore.extensions.consul.checks.states import has_result
+from kvstore.extensions.consul.checks.states import OUTPUT_TOO_LARGE, has_result
 from kvstore.extensions.consul.http import filtering
 from kvstore.extensions.consul.http.body_fields import (
     CATALOG_DEREGISTRATION,
@@ -55,7 +55,6 @@ from kvstore.model.interface import (
 )
 from kvstore.registry.interface import may_read
 
-_OUTPUT_TOO_LARGE: Final = "too large for the catalog"
 _TRUE: Final = ConsulResult(True)
 
 
@@ -200,20 +199,13 @@ class CatalogEndpoints:
         owners = {service_id or "", *(each for each, _ in checks)}
         before, is_agent = self._view.node(name), "AgentTTL" in body
         with self._registrar.keeping_alive(name, owners, (ALIVE,) if is_agent else ()):
-            for is_retry in (False, True):
-                try:
-                    await self._registrar.on_current_state(
-                        partial(self._store, body, service, requested, checks), requested, own
-                    )
-                    break
-                except ValidationError as error:
-                    if is_retry or " is too large: " not in str(error):
-                        raise
-                # The statuses matter more than the output, so retry without long output.
-                checks = [
-                    (owner, each._replace(output=min(each.output, _OUTPUT_TOO_LARGE, key=len)))
-                    for owner, each in checks
-                ]
+            await write_or_shorten(
+                lambda results: self._registrar.on_current_state(
+                    partial(self._store, body, service, requested, results), requested, own
+                ),
+                checks,
+                _shortened,
+            )
         if is_agent and service is None and len(checks) == 1:
             node = self._view.node_or_default(name)
             if body.get("ID", "") not in ("", node.id):
@@ -365,6 +357,15 @@ class CatalogEndpoints:
             kind = "Service" if body.get("ServiceID") else "Check"
             raise server_error(f"Unknown {kind.lower()} ID '{body[kind + 'ID']}'")
         return _TRUE
+
+
+def _shortened(checks: list[tuple[str, CheckRequest]]) -> list[tuple[str, CheckRequest]]:
+    """Replaces long output. Failures go first, because a result that still does not fit ends the
+    registration."""
+    return [
+        (owner, check._replace(output=min(check.output, OUTPUT_TOO_LARGE, key=len)))
+        for owner, check in sorted(checks, key=lambda each: each[1].status != "critical")
+    ]
 
 
 def _unknown_service(service_id: str, check_id: str) -> ApiError:

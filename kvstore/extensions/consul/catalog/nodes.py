@@ -21,6 +21,7 @@ from kvstore.model.interface import (
     CONSUL_CATALOG_PREFIX,
     DURATION_MAX_S,
     VALUE_BYTES_MAX,
+    TooLargeError,
     ValidationError,
 )
 
@@ -168,7 +169,7 @@ class ConsulNode(NamedTuple):
     # ---- serialization -------------------------------------------------------------------
 
     def encode(self) -> bytes:
-        """Serializes the node for storage. Raises `ValidationError` if it is too large."""
+        """Serializes the node for storage. Raises `TooLargeError`."""
         raw: dict[str, Any] = {"address": self.address}
         for field in ("id", "meta", "tagged", "external", "maintenance"):
             value = getattr(self, field)
@@ -187,9 +188,7 @@ class ConsulNode(NamedTuple):
         text = json.dumps(raw, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
         value = text.encode("utf-8", "replace")
         if len(value) > VALUE_BYTES_MAX:
-            raise ValidationError(
-                f"node is too large: {len(value)} bytes (limit {VALUE_BYTES_MAX})"
-            )
+            raise TooLargeError(f"node is too large: {len(value)} bytes (limit {VALUE_BYTES_MAX})")
         return value
 
     @staticmethod

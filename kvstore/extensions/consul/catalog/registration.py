@@ -12,7 +12,7 @@ can move to another owner and a service to another name.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial, reduce
 from typing import TypeAlias, TypeVar
@@ -37,6 +37,7 @@ from kvstore.extensions.consul.checks.states import (
     with_check,
     with_checks,
     with_maintenance,
+    with_short_output,
     without_check,
 )
 from kvstore.extensions.consul.model.instance_data import consul_data, node_of
@@ -51,6 +52,7 @@ from kvstore.model.instances import Instance, check
 from kvstore.model.interface import (
     CHECK_OUTPUT_BYTES_MAX,
     InstanceName,
+    TooLargeError,
     ValidationError,
     instance_key,
     node_key,
@@ -67,8 +69,19 @@ from kvstore.registry.interface import (
 from kvstore.store.statemachine import MEMBER
 
 T = TypeVar("T")
+V = TypeVar("V")
 _Owner: TypeAlias = ConsulNode | Instance
 """The node or service that a check belongs to."""
+
+
+async def write_or_shorten(
+    write: Callable[[V], Awaitable[T]], value: V, shorten: Callable[[V], V]
+) -> T:
+    """Writes `value`, or `shorten(value)` if a record would be too large. Check output must not
+    block a change of a service or its status."""
+    with suppress(TooLargeError):
+        return await write(value)
+    return await write(shorten(value))
 
 
 class Registrar:
@@ -324,8 +337,16 @@ class Registrar:
         try:
             for each in own.values():
                 await self._keys.report_once(node, each.id, each.ttl_s, renewed)
-            result = await self._registry.register(
-                new, persistent=not new.ttl_s, portless=True, caught_up=caught_up, only_at=revision
+            result = await write_or_shorten(
+                partial(
+                    self._registry.register,
+                    persistent=not new.ttl_s,
+                    portless=True,
+                    caught_up=caught_up,
+                    only_at=revision,
+                ),
+                new,
+                with_short_output,
             )
         except (EtcdError, ValidationError):
             old = definitions_of(before) if before is not None else []

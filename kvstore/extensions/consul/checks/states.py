@@ -51,6 +51,7 @@ _NODE: Final = "_node"
 """Name of the result that holds the node's worst check."""
 _STATES: Final = {str(each): consul_status(each) for each in Status}
 NO_REASON: Final = "no reason was given"
+OUTPUT_TOO_LARGE: Final = "too large for the catalog"
 SERVICE_MAINTENANCE: Final = "_service_maintenance:"
 """Followed by a service ID, the ID of the check that reports the service's maintenance mode."""
 
@@ -258,6 +259,16 @@ def with_checks(
         ),
         list(definitions.values()),
     )
+
+
+def with_short_output(instance: Instance) -> Instance:
+    """Returns the instance with the long output of its checks replaced."""
+    results = {
+        title: {**each, "output": min(str(each.get("output", "")), OUTPUT_TOO_LARGE, key=len)}
+        for title, each in instance.results.items()
+        if isinstance(each, dict)
+    }
+    return instance._replace(check={"results": results}) if results else instance
 
 
 def _with_ttl_and_status(instance: Instance, definitions: Sequence[CheckDefinition]) -> Instance:

@@ -1,4 +1,4 @@
-"""A catalog registration stores every check's status, even if their output does not fit."""
+"""Check output that does not fit blocks neither a registration nor its statuses."""
 
 from __future__ import annotations
 
@@ -59,3 +59,72 @@ async def test_service_that_is_too_large_without_output_is_rejected(tmp_path: Pa
         response = await api.request("PUT", "catalog/register", body)
         assert (response.status, "too large" in response.text) == (400, True)
         assert await api.get("catalog/service/web") == []
+
+
+def padded(size: int, port: int = 80) -> dict[str, Any]:
+    addresses = {"wan": {"Address": "h" * size, "Port": 1}}
+    return {"Service": SERVICE["Service"] | {"Port": port, "TaggedAddresses": addresses}}
+
+
+def full(last_status: str = "passing") -> list[dict[str, Any]]:
+    """Returns results that leave about 2 KB of the record free."""
+    return [
+        {"Name": f"c{at:02}", "ServiceID": "web", "Status": status, "Output": "o" * 4096}
+        for at, status in enumerate([*["passing"] * 14, last_status])
+    ]
+
+
+@pytest.mark.parametrize("results", [[], full(), full("critical")], ids=["none", "same", "failure"])
+@on_loop
+async def test_service_grows_over_stored_output(tmp_path: Path, results: list[Any]) -> None:
+    async with serving(tmp_path) as api:
+        await api.put("catalog/register", NODE | padded(1) | {"Checks": full()})
+        await api.put("catalog/register", NODE | padded(1, 81))
+        assert {each["Output"] for each in await api.get("health/checks/web")} == {"o" * 4096}
+
+        await api.put("catalog/register", NODE | padded(8000, 82) | {"Checks": results})
+        (entry,) = await api.get("health/service/web")
+        assert entry["Service"]["Port"] == 82
+        assert [(each["Status"], each["Output"]) for each in entry["Checks"]] == [
+            (each["Status"], "too large for the catalog") for each in results or full()
+        ]
+
+
+@on_loop
+async def test_failing_check_is_added_over_stored_output(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        await api.put("catalog/register", NODE | padded(1) | {"Checks": full()})
+        new = {"Name": "new", "ServiceID": "web", "Status": "critical", "Notes": "n" * 4000}
+        await api.put("catalog/register", NODE | {"Check": new})
+        assert len(await api.get("health/checks/web")) == 16
+        assert await api.get("health/service/web?passing") == []
+
+
+@on_loop
+async def test_agent_api_service_grows_over_stored_output(tmp_path: Path) -> None:
+    ttls = [{"CheckID": f"c{at}", "TTL": "10m"} for at in range(2)]
+    async with serving(tmp_path) as api:
+        await api.put("agent/service/register", {"Name": "web", "Port": 80, "Checks": ttls})
+        for each in ttls:
+            result = {"Status": "passing", "Output": LONG}
+            await api.put(f"agent/check/update/{each['CheckID']}", result)
+        grown = padded(20_000, 81)["Service"]
+        body = {"Name": "web", "Port": 81, "TaggedAddresses": grown["TaggedAddresses"]}
+        await api.put("agent/service/register", body | {"Checks": ttls})
+        (entry,) = await api.get("health/service/web?passing")
+        assert entry["Service"]["Port"] == 81
+
+
+@on_loop
+async def test_failure_is_stored_if_the_placeholder_does_not_fit(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        healthy = {"Checks": checks("web", "", "passing")}
+        for size in range(65_000, 60_000, -20):
+            response = await api.request("PUT", "catalog/register", NODE | padded(size) | healthy)
+            if response.status == 200:
+                break
+        assert await api.get("health/service/web?passing")
+        await api.request(
+            "PUT", "catalog/register", NODE | {"Checks": checks("web", LONG, "critical")}
+        )
+        assert await api.get("health/service/web?passing") == []
