@@ -26,14 +26,14 @@ def unwrap(
     """Extracts the snapshot from a backup into `directory` under its canonical name.
 
     If `check_hash` is false, the input may also be a snapshot file from a data directory, without
-    padding or SHA-256. The snapshot's own checksums are always verified. Raises
-    SnapshotCorruptError.
+    padding or SHA-256. Such a file can have any length, so the length does not reveal a hash. The
+    snapshot's own checksums cover all of it, and are always verified. Raises SnapshotCorruptError.
     """
-    size = verify_hash(disk, backup, check_hash=check_hash)[0]
+    if check_hash:
+        verify_hash(disk, backup)
     temp_path = directory / (backup.name + ".part")
-    length = content_bytes(disk, backup)
     try:
-        _copy(disk, backup, temp_path, min(length, size))
+        _copy(disk, backup, temp_path, content_bytes(disk, backup))
         header = verify(disk, temp_path)
     except SnapshotCorruptError as error:
         disk.unlink(temp_path)
@@ -78,6 +78,6 @@ def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[i
 def _copy(disk: Disk, source: Path, target: Path, length: int) -> None:
     disk.unlink(target)
     with closing(disk.open(source)) as reader, closing(disk.create(target)) as writer:
-        for offset in range(0, length, _CHUNK_BYTES):
+        for offset in range(0, min(length, reader.size()), _CHUNK_BYTES):
             writer.write_at(offset, reader.read_at(offset, min(_CHUNK_BYTES, length - offset)))
         writer.datasync()
