@@ -172,7 +172,8 @@ def status(session: Session, /, file: str, **options: Any) -> None:
 @click.option(
     "--skip-hash-check",
     is_flag=True,
-    help="Skip the SHA-256 check, for a file copied from a data directory (etcd's member/snap/db).",
+    help="Skip the SHA-256 check, for a file copied from a data directory: a member's snapshot "
+    "file (*.kvs), or etcd's member/snap/db.",
 )
 @click.option(
     "--bump-revision",

@@ -29,11 +29,20 @@ def unwrap(
     padding or SHA-256. Such a file can have any length, so the length does not reveal a hash. The
     snapshot's own checksums cover all of it, and are always verified. Raises SnapshotCorruptError.
     """
+    length, size = content_bytes(disk, backup), _size(disk, backup)
+    if check_hash and length == size:
+        raise SnapshotCorruptError(
+            backup,
+            0,
+            "it has no SHA-256 at its end. If it is a member's snapshot file, which lacks the "
+            "later writes in the log, add --skip-hash-check to `snapshot restore`. If it is a "
+            "backup, it is incomplete",
+        )
     if check_hash:
         verify_hash(disk, backup)
     temp_path = directory / (backup.name + ".part")
     try:
-        _copy(disk, backup, temp_path, content_bytes(disk, backup))
+        _copy(disk, backup, temp_path, min(length, size))
         header = verify(disk, temp_path)
     except SnapshotCorruptError as error:
         disk.unlink(temp_path)
@@ -46,12 +55,13 @@ def unwrap(
 
 def is_wrapped(disk: Disk, backup: Path) -> bool:
     """Returns whether the file's length indicates a trailing SHA-256."""
-    with closing(disk.open(backup)) as file:
-        return _ends_with_hash(file.size())
-
-
-def _ends_with_hash(size: int) -> bool:
+    size = _size(disk, backup)
     return size % _SECTOR_BYTES == _HASH_BYTES and size > _HASH_BYTES
+
+
+def _size(disk: Disk, path: Path) -> int:
+    with closing(disk.open(path)) as file:
+        return file.size()
 
 
 def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[int, bytes]:
@@ -61,8 +71,7 @@ def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[i
     """
     with closing(disk.open(backup)) as file:
         end = file.size()
-        wrapped = _ends_with_hash(end)
-        if wrapped:
+        if wrapped := is_wrapped(disk, backup):
             end -= _HASH_BYTES
         elif check_hash:
             reason = "the trailing SHA-256 is missing, so the backup is incomplete"
@@ -78,6 +87,6 @@ def verify_hash(disk: Disk, backup: Path, *, check_hash: bool = True) -> tuple[i
 def _copy(disk: Disk, source: Path, target: Path, length: int) -> None:
     disk.unlink(target)
     with closing(disk.open(source)) as reader, closing(disk.create(target)) as writer:
-        for offset in range(0, min(length, reader.size()), _CHUNK_BYTES):
+        for offset in range(0, length, _CHUNK_BYTES):
             writer.write_at(offset, reader.read_at(offset, min(_CHUNK_BYTES, length - offset)))
         writer.datasync()

@@ -192,10 +192,9 @@ def _unpacked(backup: Path | IO[bytes], scratch: Path) -> Iterator[Path]:
 
 
 def _snapshot_status(backup: Path, scratch: Path) -> SnapshotStatus:
-    disk = OsDisk()
-    path, header = unwrap(disk, backup, scratch)
+    path, header = unwrap(OsDisk(), backup, scratch)
     image = scratch / "store.mdb"
-    extract_to(disk, path, image)
+    extract_to(OsDisk(), path, image)
     path.unlink()
     with closing(LmdbStore(image, StateMachine.TABLES)) as store:
         machine = StateMachine(store, StateMachineConfig())
@@ -230,9 +229,8 @@ def _etcd_status(backup: Path, scratch: Path) -> SnapshotStatus:
 
 def _log_warnings(backup: Path) -> tuple[str, ...]:
     """Returns a warning if the file is a copy of etcd's database without its WAL."""
-    disk = OsDisk()
-    is_copy = is_bolt(disk, backup) and not is_wrapped(disk, backup) and not log_segments(backup)
-    return (_NO_LOG,) if is_copy else ()
+    is_copy = is_bolt(OsDisk(), backup) and not is_wrapped(OsDisk(), backup)
+    return (_NO_LOG,) if is_copy and not log_segments(backup) else ()
 
 
 def _owner_warnings(directories: Sequence[Path]) -> tuple[str, ...]:
@@ -402,8 +400,7 @@ def _fill(
     # the directory as initialized.
     files.write_snapshot(cluster_id)
     hard_state = HardState(term=term, vote=NO_NODE, commit=index)
-    wal = files.create_log(WalIdentity(cluster_id, own_id), (index, term), hard_state)
-    wal.close()
+    files.create_log(WalIdentity(cluster_id, own_id), (index, term), hard_state).close()
     return RestoreResult(config.data_dir, own_id, cluster_id, revision, rewound_to=rewound_to)
 
 

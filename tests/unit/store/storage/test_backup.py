@@ -10,7 +10,7 @@ from kvstore.store.storage.errors import SnapshotCorruptError
 from kvstore.store.storage.snapshot import SnapshotHeader, SnapshotWriter
 from kvstore.store.storage.store import EngineInfo
 from raft.types import ConfState
-from tests.unit.store.storage.fake_disk import FakeDisk
+from tests.unit.store.storage.fake_disk import FakeDisk, FakeFile
 
 HEADER = SnapshotHeader(9, 3, ConfState((1,), ()), 0xC1, EngineInfo("memory", "1", 0))
 DIRECTORY, BACKUP = Path("/snap"), Path("/snap/backup")
@@ -45,7 +45,7 @@ def test_snapshots_of_any_length_are_extracted():
         assert extract(content, check_hash=False) == content
         assert extract(wrapped(content), check_hash=False) == content
         assert extract(wrapped(content), check_hash=True) == content
-        with pytest.raises(SnapshotCorruptError, match="SHA-256"):
+        with pytest.raises(SnapshotCorruptError, match="--skip-hash-check"):
             extract(content, check_hash=True)
 
 
@@ -58,6 +58,23 @@ def test_corrupt_and_truncated_snapshots_are_rejected(check_hash):
         for damaged in (bytes(flipped), content[:position]):
             with pytest.raises(SnapshotCorruptError):
                 extract(damaged, check_hash=check_hash)
+
+
+def test_a_corrupt_length_causes_no_reads_far_past_the_end(monkeypatch):
+    content, offsets, read_at = snapshot(20), [], FakeFile.read_at
+
+    def recorded(file, offset, size_bytes):
+        offsets.append(offset)
+        return read_at(file, offset, size_bytes)
+
+    monkeypatch.setattr(FakeFile, "read_at", recorded)
+    for position in range(len(content)):
+        offsets.clear()
+        damaged = bytearray(content)
+        damaged[position] ^= 0x80
+        with pytest.raises(SnapshotCorruptError):
+            extract(bytes(damaged), check_hash=False)
+        assert sum(each > len(content) for each in offsets) <= 1
 
 
 def test_a_wrong_hash_is_rejected():
