@@ -350,7 +350,7 @@ def content_bytes(disk: Disk, path: Path) -> int:
     """Returns the length of the snapshot in a file, ignoring any trailing data.
 
     Reads only the frame headers. Raises SnapshotCorruptError if they point past the end of the
-    file.
+    file or at something else, such as a zeroed region.
     """
     with closing(disk.open(path)) as file:
         if file.read_at(0, len(_MAGIC)) != _MAGIC:
@@ -358,8 +358,10 @@ def content_bytes(disk: Disk, path: Path) -> int:
         position, kind = len(_MAGIC), _HEADER
         while kind != _TRAILER:
             start = file.read_at(position, _FRAME.size)
-            if len(start) < _FRAME.size:
-                raise SnapshotCorruptError(path, position, "the file ends before its trailer")
+            if len(start) < _FRAME.size or start[0] not in (_HEADER, _CHUNK, _TRAILER):
+                raise SnapshotCorruptError(
+                    path, min(position, file.size()), "a frame is missing or corrupt"
+                )
             kind, length, _ = _FRAME.unpack(start)
             position += _FRAME.size + length
         return position

@@ -77,6 +77,13 @@ def test_a_corrupt_length_causes_no_reads_far_past_the_end(monkeypatch):
         assert sum(each > len(content) for each in offsets) <= 1
 
 
+@pytest.mark.parametrize("check_hash", [False, True])
+def test_a_zeroed_region_is_rejected_at_its_start(check_hash):
+    with pytest.raises(SnapshotCorruptError, match="a frame is missing or corrupt") as caught:
+        extract(wrapped(snapshot(20)[:8] + bytes(100_000)), check_hash=check_hash)
+    assert caught.value.offset == 8
+
+
 def test_a_wrong_hash_is_rejected():
     with pytest.raises(SnapshotCorruptError, match="the SHA-256 does not match"):
         extract(wrapped(snapshot(20))[:-32] + bytes(32), check_hash=True)
