@@ -84,9 +84,11 @@ class Authorizer:
         """The current rules of the client's ACL token, or None if it has none. Raises EtcdError if
         the token has been deleted."""
         principal = PRINCIPAL.get()
-        if principal is None or principal.method is not AuthMethod.ACL:
-            return None
-        if not (auth := self._node.machine.auth).enabled:
+        if (
+            principal is None
+            or principal.method is not AuthMethod.ACL
+            or not (auth := self._node.machine.auth).enabled
+        ):
             return None
         if (permissions := auth.token_permissions(principal)) is None:
             raise INVALID_AUTH_TOKEN

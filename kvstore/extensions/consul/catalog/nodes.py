@@ -15,7 +15,12 @@ from urllib.parse import quote
 
 from kvstore.base.parsing.go_values import as_object, json_object
 from kvstore.extensions.consul.checks.definitions import STATUSES, CheckDefinition, CheckRequest
-from kvstore.extensions.consul.checks.states import CheckState, after_node_check, with_maintenance
+from kvstore.extensions.consul.checks.states import (
+    OUTPUT_TOO_LARGE,
+    CheckState,
+    after_node_check,
+    with_maintenance,
+)
 from kvstore.model.instances import Instance
 from kvstore.model.interface import (
     CONSUL_CATALOG_PREFIX,
@@ -165,6 +170,15 @@ class ConsulNode(NamedTuple):
         new = existing._replace(status=status, output=output, since_ms=since_ms)
         checks = tuple(new if each is existing else each for each in self.checks)
         return self._replace(checks=checks)
+
+    def with_short_output(self) -> ConsulNode:
+        """Returns the node with the long output of its checks replaced."""
+        return self._replace(
+            checks=tuple(
+                each._replace(output=min(each.output, OUTPUT_TOO_LARGE, key=len))
+                for each in self.checks
+            )
+        )
 
     # ---- serialization -------------------------------------------------------------------
 

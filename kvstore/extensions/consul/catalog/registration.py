@@ -48,7 +48,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.snapshot.state import is_consul_copy, is_consul_registration
 from kvstore.frontends.http.interface import ServerContext
-from kvstore.model.instances import Instance, check
+from kvstore.model.instances import Instance, check, encode
 from kvstore.model.interface import (
     CHECK_OUTPUT_BYTES_MAX,
     InstanceName,
@@ -448,44 +448,45 @@ class Registrar:
         """Registers a node or updates its attributes, retaining its checks. As in Consul, it
         replaces a node that has the same ID and another name. `term` is as in `register`.
 
-        Raises `ValidationError` if the address is not valid for the node's services.
+        Raises `ValidationError` if the address is invalid or too long for the node's services.
         """
         note(node=node.name)
 
         before = self._keys.nodes.get(node.name)
-        is_moving = before is not None and before.address != node.address
-        # Services without their own address inherit the node's.
+        # Services without their own address inherit the node's. Compare with their addresses, so
+        # that a retry completes a request that failed after it had written the node.
+        is_moving = any(each != node.address for each in self._view.addresses_of(node.name))
         moved = [
             entry
             for entry in (self._view.on_node(node.name) if is_moving else ())
             if consul_data(entry.valid_instance).get("own") is False
+            and entry.valid_instance.address != node.address
         ]
-        for entry in moved:
-            check(entry.valid_instance._replace(address=node.address))
-        replaced: Sequence[str] = ()
-        if node.id and (before is None or before.id != node.id):
-            replaced = self._keys.with_id(node.id)
+        for each in (entry.valid_instance._replace(address=node.address) for entry in moved):
+            check(each)
+            encode(with_short_output(each))
+        has_new_id = node.id and (before is None or before.id != node.id)
+        replaced = self._keys.with_id(node.id) if has_new_id else ()
         for name in replaced:
             self._permit_deregistering(name)
         previous = IF_TERM.set(term)
         try:
-            await self._keys.change(
-                node.name,
-                lambda before: node if before is None else before.with_attributes(node),
-                self._registry,
+            await self._change_record(
+                node.name, lambda before: node if before is None else before.with_attributes(node)
             )
         finally:
             IF_TERM.reset(previous)
         for name in replaced:
             await self.deregister_node(name)
         for entry in moved:
-            await self._amend(
-                entry.name,
+            await write_or_shorten(
+                partial(self._amend, entry.name),
                 lambda instance, now_ms: (
                     instance._replace(address=node.address, changed_ms=now_ms)
                     if instance.address != node.address
                     else instance
                 ),
+                lambda move: lambda instance, now_ms: move(with_short_output(instance), now_ms),
             )
 
     async def heartbeat(self, name: str, id_: str, address: str, *, revives: bool) -> bool | None:
@@ -554,11 +555,18 @@ class Registrar:
     async def change_node(self, name: str, change: NodeUpdate) -> ConsulNode | None:
         """Updates a node's record and then propagates the change to its services. Returns the
         record that it replaced."""
-        before = await self._keys.change(name, change, self._registry)
+        before = await self._change_record(name, change)
         await self._view.settle()
         for entry in self._view.on_node(name):
             await self.apply_node_state(entry.valid_instance, name)
         return before
+
+    async def _change_record(self, name: str, change: NodeUpdate) -> ConsulNode | None:
+        return await write_or_shorten(
+            partial(self._keys.change, name, registry=self._registry),
+            change,
+            lambda _: lambda before: (after := change(before)) and after.with_short_output(),
+        )
 
     async def apply_node_state(self, instance: Instance, name: str) -> None:
         """Applies a node's checks and maintenance mode to a service. Starts over if the node

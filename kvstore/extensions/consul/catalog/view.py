@@ -284,7 +284,11 @@ class ConsulView:
 
     def _derived_address(self, name: str) -> str | None:
         """Returns the lowest address that a node has according to its instances, if it has any."""
-        return min(self._nodes.get(name, _NONE).addresses, default=None)
+        return min(self.addresses_of(name), default=None)
+
+    def addresses_of(self, name: str) -> Iterable[str]:
+        """Returns the addresses that a node has according to its instances."""
+        return self._nodes.get(name, _NONE).addresses
 
     def on_node(self, name: str, *, only_failing: bool = False) -> list[CatalogEntry]:
         """Returns the services of a node."""

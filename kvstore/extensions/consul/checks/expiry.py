@@ -170,9 +170,13 @@ class CheckReaper:
     def _expire_node_check(self, check_id: str, node: ConsulNode | None) -> ConsulNode | None:
         """Returns the node with the check marked as critical, if it has expired."""
         check = node.check(check_id) if node is not None else None
-        if node is None or check is None or check.status == "critical":
-            return node
-        if not check.definition.ttl_s or self._keys.lease_of(node.name, check_id):
+        if (
+            node is None
+            or check is None
+            or check.status == "critical"
+            or not check.definition.ttl_s
+            or self._keys.lease_of(node.name, check_id)
+        ):
             return node
         output = AGENT_FAILED if check_id == ALIVE else EXPIRED
         return node.after_check_update(check_id, "critical", output, self._member.wall_ms())

@@ -147,9 +147,9 @@ class QueryExecution:
 
     def is_near(self, instance: Instance) -> bool:
         """Returns whether the instance is on the node that comes first."""
-        if node_of(instance).lower() == self.near.lower():
-            return True
-        return self.is_for_client and json_object(self._node(instance)).get("address") == self.near
+        return node_of(instance).lower() == self.near.lower() or (
+            self.is_for_client and json_object(self._node(instance)).get("address") == self.near
+        )
 
     def failover_targets(self, datacenters: Datacenters) -> list[RemoteDatacenter]:
         """Returns the datacenters to fail over to, in order, when no local instance matches."""

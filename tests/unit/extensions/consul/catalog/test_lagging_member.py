@@ -8,11 +8,13 @@ from typing import Any
 
 import pytest
 
+from kvstore.errors import NO_SPACE
 from kvstore.model.instances import Status
 from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
     ServiceName,
 )
+from kvstore.registry.interface import RegistryService
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 from tests.unit.registry.cluster import lagging, payment
@@ -175,6 +177,31 @@ async def test_a_deposed_leader_moves_all_services_of_a_node(
         await deposed.catalog.catch_up()
         (db,) = deposed.catalog.entries(ServiceName("default", "db"))
         assert db.valid_instance.address == "10.0.0.2"
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("address", ["10.0.0.2", "10.0.0.1"], ids=["retry", "undo"])
+@on_loop
+async def test_the_next_request_completes_an_interrupted_move(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str
+) -> None:
+    async with serving(tmp_path) as api:
+        registry = await api.opened.world.leader()
+        for each in (WEB, DB):
+            await api.put(REGISTER, each)
+        update = RegistryService.update
+
+        async def fail_for_db(self: Any, name: Any, *args: Any, **options: Any) -> Any:
+            if name.service == "db":
+                raise NO_SPACE
+            return await update(self, name, *args, **options)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(RegistryService, "update", fail_for_db)
+            await api.rejected(REGISTER, {**NODE, "Address": "10.0.0.2"})
+        await api.put(REGISTER, {**NODE, "Address": address})
+        services = registry.catalog.services.values()
+        assert [each.address for it in services for each in it.instances()] == [address] * 2
 
 
 @on_loop

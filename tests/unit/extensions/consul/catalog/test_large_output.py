@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from kvstore.model.instances import encode
+from kvstore.model.limits import VALUE_BYTES_MAX
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import serving
 
@@ -128,3 +130,68 @@ async def test_failure_is_stored_if_the_placeholder_does_not_fit(tmp_path: Path)
             "PUT", "catalog/register", NODE | {"Checks": checks("web", LONG, "critical")}
         )
         assert await api.get("health/service/web?passing") == []
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("agent/check/update/last", {"Status": "critical", "Output": LONG}),
+        ("agent/check/register", {"Name": "new", "TTL": "10m", "Notes": LONG}),
+        ("agent/maintenance?enable=true&reason=" + "%01" * 2720, None),
+    ],
+    ids=["failure", "new check", "maintenance"],
+)
+@on_loop
+async def test_node_fails_over_stored_output(tmp_path: Path, path: str, body: Any) -> None:
+    async with serving(tmp_path) as api:
+        await api.put("agent/service/register", {"Name": "web", "Port": 80})
+        for name, output in (("c0", LONG), ("c1", LONG), ("last", "")):
+            await api.put("agent/check/register", {"Name": name, "TTL": "10m"})
+            await api.put(f"agent/check/update/{name}", {"Status": "passing", "Output": output})
+        assert await api.get("health/service/web?passing")
+        assert (await api.get("agent/checks"))["c0"]["Output"] == LONG
+
+        await api.put(path, body)
+        assert await api.get("health/service/web?passing") == []
+        assert (await api.get("agent/checks"))["c0"]["Output"] == "too large for the catalog"
+
+
+FAR = {"Node": "node", "Address": ".".join(["h" * 60] * 4)}
+"""The node with an address that takes 235 bytes more."""
+
+
+async def fill(api: Any, results: list[dict[str, Any]]) -> None:
+    """Registers `web` with less than 100 bytes free, and a small service."""
+    await api.put("catalog/register", NODE | padded(1) | {"Checks": results})
+    await api.put("catalog/register", NODE | {"Service": {"Service": "small"}})
+    (web,) = (each for each in instances(api) if each.service == "web")
+    free = VALUE_BYTES_MAX - len(encode(web))
+    await api.put("catalog/register", NODE | padded(free - 50))
+
+
+def instances(api: Any) -> list[Any]:
+    (registry,) = api.opened.world.registries.values()
+    return [each for service in registry.catalog.services.values() for each in service.instances()]
+
+
+def addresses(api: Any) -> set[str]:
+    return {each.address for each in instances(api)}
+
+
+@on_loop
+async def test_node_moves_over_stored_output(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        await fill(api, full())
+        assert {each["Output"] for each in await api.get("health/checks/web")} == {"o" * 4096}
+        await api.put("catalog/register", FAR)
+        assert addresses(api) == {FAR["Address"]}
+
+
+@on_loop
+async def test_node_stays_if_a_service_cannot_follow(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        await fill(api, [])
+        status, text = await api.rejected("catalog/register", FAR)
+        assert (status, "too large" in text) == (400, True)
+        assert (await api.get("catalog/node/node"))["Node"]["Address"] == NODE["Address"]
+        assert addresses(api) == {NODE["Address"]}
