@@ -1,7 +1,7 @@
 """The definitions of health checks, for extensions. It performs no I/O."""
 
 from kvstore.model.checks import limits
-from kvstore.model.checks.addresses import BadAddressError, is_ip, split_address
+from kvstore.model.checks.addresses import BadAddressError, is_host, is_ip, split_address
 from kvstore.model.checks.limits import NAME_CHARS_MAX, OUTPUT_BYTES_MAX
 from kvstore.model.checks.spec import (
     RESERVED_HEADERS,
@@ -39,6 +39,7 @@ __all__ = (
     "RESERVED_HEADERS",
     "TcpProbe",
     "ThresholdState",
+    "is_host",
     "is_ip",
     "limits",
     "split_address",

@@ -48,6 +48,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.extensions.consul.snapshot.state import is_consul_copy, is_consul_registration
 from kvstore.frontends.http.interface import ServerContext
+from kvstore.model.checks.interface import is_host
 from kvstore.model.instances import Instance, check, encode
 from kvstore.model.interface import (
     CHECK_OUTPUT_BYTES_MAX,
@@ -281,8 +282,9 @@ class Registrar:
                 IF_TERM.reset(previous)
             return before, stored, checks, stored_node is not None
 
-        keys = (instance_key(requested.name),)
-        before, stored, checks, had_node = await self._writes.run(keys, attempt)
+        before, stored, checks, had_node = await self._writes.run(
+            (instance_key(requested.name),), attempt
+        )
         if before is not None and before.name != stored.name:
             # The service was renamed, or was originally registered through another API.
             if in_service_maintenance(before):
@@ -453,15 +455,7 @@ class Registrar:
         note(node=node.name)
 
         before = self._keys.nodes.get(node.name)
-        # Services without their own address inherit the node's. Compare with their addresses, so
-        # that a retry completes a request that failed after it had written the node.
-        is_moving = any(each != node.address for each in self._view.addresses_of(node.name))
-        moved = [
-            entry
-            for entry in (self._view.on_node(node.name) if is_moving else ())
-            if consul_data(entry.valid_instance).get("own") is False
-            and entry.valid_instance.address != node.address
-        ]
+        moved = self._services_to_move(before, node) if before is not None else []
         for each in (entry.valid_instance._replace(address=node.address) for entry in moved):
             check(each)
             encode(with_short_output(each))
@@ -488,6 +482,25 @@ class Registrar:
                 ),
                 lambda move: lambda instance, now_ms: move(with_short_output(instance), now_ms),
             )
+
+    def _services_to_move(self, before: ConsulNode, node: ConsulNode) -> list[CatalogEntry]:
+        """Returns the services that inherit the node's address, and need to be given it.
+
+        If the node's address is unchanged, these are left over from a request that failed after it
+        had written the node. That excludes services whose address comes from elsewhere: the agent
+        API uses the node's name, and the registry strips an address of its port or brackets.
+        """
+        is_moving = before.address != node.address
+        may_be_incomplete = is_host(node.address) and any(
+            each not in (node.address, node.name) for each in self._view.addresses_of(node.name)
+        )
+        return [
+            entry
+            for entry in (self._view.on_node(node.name) if is_moving or may_be_incomplete else ())
+            if consul_data(each := entry.valid_instance).get("own") is False
+            and each.address != node.address
+            and (is_moving or (each.address != node.name and is_consul_registration(each)))
+        ]
 
     async def heartbeat(self, name: str, id_: str, address: str, *, revives: bool) -> bool | None:
         """Restarts a node's `serfHealth` without the client's permissions, because the client has
@@ -618,8 +631,9 @@ class Registrar:
         service does not exist."""
         keys = [_id_key("check", node, check_request.definition.id)]
         keys += [_id_key("service", node, service_id)] if service_id else []
-        attempt = partial(self._add_check, node, service_id, check_request)
-        return await self._writes.run(keys, attempt)
+        return await self._writes.run(
+            keys, partial(self._add_check, node, service_id, check_request)
+        )
 
     async def _add_check(self, node: str, service_id: str, check_request: CheckRequest) -> bool:
         await self._view.settle()
@@ -767,8 +781,9 @@ class Registrar:
         with self.keeping_alive(node, (), (check_id,), status == "passing"):
             if not store_output:
                 await self.catch_up()
-            keys = (_id_key("check", node, check_id),)
-            return await self._writes.run(keys, attempt, concurrent=True)
+            return await self._writes.run(
+                (_id_key("check", node, check_id),), attempt, concurrent=True
+            )
 
     async def _update_check(
         self, node: str, check_id: str, status: str, output: str, store_output: bool
@@ -807,8 +822,9 @@ class Registrar:
                 each, check_id, status, output, now_ms, store_output=store_output
             )
 
-        revives = status == "passing"
-        stored = await self._amend(found.name, change, is_heartbeat=is_heartbeat, revives=revives)
+        stored = await self._amend(
+            found.name, change, is_heartbeat=is_heartbeat, revives=status == "passing"
+        )
         if not has_check(stored):
             raise ConflictError
         return True

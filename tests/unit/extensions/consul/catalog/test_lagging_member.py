@@ -204,6 +204,23 @@ async def test_the_next_request_completes_an_interrupted_move(
         assert [each.address for it in services for each in it.instances()] == [address] * 2
 
 
+@pytest.mark.parametrize("address", ["[2001:db8::1]", "db.example.com:80", "10.0.0.9"])
+@on_loop
+async def test_an_unchanged_node_moves_no_service(tmp_path: Path, address: str) -> None:
+    async with serving(tmp_path) as api:
+        registry = await api.opened.world.leader()
+        await api.register("own", Port=80)
+        service = {"ID": "web", "Service": "web", "Port": 80}
+        body = {"Node": "127.0.0.1", "Address": address, "Service": service}
+        await api.put(REGISTER, body)
+        revision = registry.catalog.revision
+        await api.put(REGISTER, body)
+        assert registry.catalog.revision == revision
+        assert len((await api.get("catalog/node/127.0.0.1"))["Services"]) == 2
+        (own,) = registry.catalog.entries(ServiceName("default", "own"))
+        assert own.valid_instance.address == "127.0.0.1"
+
+
 @on_loop
 async def test_a_new_session_is_based_on_the_current_checks_and_node(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b") as api:
