@@ -152,14 +152,15 @@ class PeerRpcClient:
             raise TIMEOUT from error
         return decode_response(response)
 
-    async def call_leader(self, method: str, request: Any) -> Any:
-        """Calls the leader, with retries. Raises NO_LEADER or TIMEOUT at the deadline.
+    async def call_leader(self, method: str, request: Any, *, retry_s: float = 0.0) -> Any:
+        """Calls the leader, with retries for `retry_s`, or by default for the request timeout.
+        Then raises NO_LEADER or TIMEOUT.
 
         If an attempt got no response, it may have taken effect, so a later error is raised with an
         unknown outcome.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._timeout_s
+        deadline = loop.time() + (retry_s or self._timeout_s)
         failure: EtcdError = NO_LEADER
         timed_out = False
         while loop.time() < deadline:

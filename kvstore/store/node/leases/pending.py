@@ -233,15 +233,17 @@ class PendingRenewals:
                 return
 
     async def _send(self, request: list[Any], revives: bool) -> None:
+        """Retries only briefly. What is still pending is sent again anyway, and a late renewal
+        would revive an instance whose client has stopped since."""
         if not revives:
             try:
-                await self._peer_rpc.call_leader(_EXTEND, request)
+                await self._peer_rpc.call_leader(_EXTEND, request, retry_s=_RESEND_S)
             except EtcdError as error:
                 if error.code is not Code.UNIMPLEMENTED:
                     raise
             else:
                 return
-        await self._peer_rpc.call_leader(_METHOD, request)
+        await self._peer_rpc.call_leader(_METHOD, request, retry_s=_RESEND_S)
 
     async def _serve(self, request: Any, *, revives: bool) -> None:
         """Renews those of another member's pending leases that its client may renew."""

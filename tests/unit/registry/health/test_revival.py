@@ -181,3 +181,42 @@ async def test_a_report_that_overtakes_the_expiry(tmp_path, monkeypatch, failure
         assert statuses(changes) == [Status.DEGRADED]
         await asyncio.sleep(1.1)
         assert statuses(changes) == [Status.DEGRADED, Status.DOWN]
+
+
+def lose_first_forwarded_renewal(leader):
+    handlers, lost = runtime_of(leader.node)._rpc_handlers, asyncio.Event()
+
+    async def serve(payload, handler=handlers["lease_renew_as"]):
+        if not lost.is_set():
+            lost.set()
+            await asyncio.Event().wait()
+        return await handler(payload)
+
+    handlers["lease_renew_as"] = serve
+    return lost
+
+
+@on_loop
+async def test_a_lost_renewal_is_not_repeated_after_its_request_has_ended(tmp_path):
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
+        leader, follower = await cluster.leader(), await cluster.follower()
+        lease = (await follower.service.register(payment(1, ttl_s=2, grace_s=60))).entry.lease
+        await leader.catalog.catch_up()
+        changes, lost = Observer(leader), lose_first_forwarded_renewal(leader)
+        with follower.node.renewals.keeping_alive((lease,), None):
+            await lost.wait()
+        await asyncio.sleep(10)
+        assert statuses(changes) == [Status.DOWN]
+
+
+@on_loop
+async def test_a_lost_renewal_is_repeated_while_its_request_waits(tmp_path):
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
+        leader, follower = await cluster.leader(), await cluster.follower()
+        lease = (await follower.service.register(payment(1, ttl_s=6, grace_s=60))).entry.lease
+        await leader.catalog.catch_up()
+        changes, lost = Observer(leader), lose_first_forwarded_renewal(leader)
+        with follower.node.renewals.keeping_alive((lease,), None):
+            await asyncio.sleep(15)
+        assert lost.is_set()
+        assert statuses(changes) == []
