@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -368,6 +369,29 @@ def test_i10_vote_request_requires_a_reply(world: StubWorld) -> None:
     invariant.stepped(four)
     with expect_violation("I10"):
         receive_without_reply()
+
+
+@pytest.mark.parametrize(
+    ("term_in_between", "answered", "is_valid"),
+    [(1, (3,), True), (1, (), False), (1, (1,), False), (2, (3,), False), (2, (1, 3), True)],
+)
+def test_i10_with_two_candidates(
+    world: StubWorld, term_in_between: int, answered: tuple[int, ...], is_valid: bool
+) -> None:
+    """A member that still had a leader ignores the first request, and stays in its term."""
+    four = StubProcess(world, 4)
+    invariant = make(QuorumsIntersect, world)
+    four.raft.term = 1
+    invariant.received(four, RequestVote(1, 4, 2, 1, 1, False))
+    four.raft.term = term_in_between
+    invariant.received(four, RequestVote(3, 4, 2, 1, 1, False))
+    four.raft.term = 2
+    for candidate in answered:
+        invariant.sent(four, VoteReply(4, candidate, 2, True))
+    with nullcontext() if is_valid else expect_violation("I10"):
+        for _ in range(3):
+            invariant.stepped(four)
+            world.now_ns += 6_000_000
 
 
 def test_i11_commit_needs_a_quorum(world: StubWorld) -> None:

@@ -112,14 +112,19 @@ class QuorumsIntersect(Invariant):
             )
 
     def received(self, p: Process, message: Message) -> None:
-        if isinstance(message, RequestVote) and message.to == p.member_id:
+        # The member may learn the term from this message after legitimately ignoring a request.
+        # Another candidate's request excuses only those whose term it has not entered yet.
+        is_request = isinstance(message, RequestVote) and message.to == p.member_id
+        for key, (request, _) in list(self._open.items()):
+            if (
+                key[0] == p.name
+                and message.term >= request.term
+                and (not is_request or p.raft.term < request.term)
+            ):
+                del self._open[key]
+        if is_request:
+            assert isinstance(message, RequestVote)
             self._open[p.name, message.sender] = (message, 0)
-        elif self._open:
-            # The member may learn the term from this message after legitimately ignoring the
-            # request.
-            for key, (request, _) in list(self._open.items()):
-                if key[0] == p.name and message.term >= request.term:
-                    del self._open[key]
 
     def stopped(self, p: Process, why: str) -> None:
         self._open = {key: item for key, item in self._open.items() if key[0] != p.name}
