@@ -389,7 +389,7 @@ def test_i10_with_two_candidates(
     for candidate in answered:
         invariant.sent(four, VoteReply(4, candidate, 2, True))
     with nullcontext() if is_valid else expect_violation("I10"):
-        for _ in range(3):
+        for _ in range(4):
             invariant.stepped(four)
             world.now_ns += 6_000_000
 
