@@ -133,6 +133,10 @@ class Faults:
         if undo is not None:
             undo()
 
+    def has_corrupted(self, process: Process) -> bool:
+        """Returns whether a fault has made the host's disk lose data."""
+        return process.name in self._decay.corrupted
+
     def reset(self) -> None:
         """Resets per-host state when a new cluster replaces the current one."""
         self._up_at.clear()

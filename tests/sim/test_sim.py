@@ -259,6 +259,20 @@ def test_seeds_that_failed_a_campaign(seed: int, profile: str) -> None:
     assert not Campaign(profile, [outcome]).void, str(outcome)
 
 
+@pytest.mark.slow
+@pytest.mark.sim
+@pytest.mark.parametrize("is_corrupted", [True, False])
+def test_only_injected_corruption_excuses_a_waiting_repair(
+    monkeypatch: pytest.MonkeyPatch, is_corrupted: bool
+) -> None:
+    """In this seed, one of two voters repairs its log, so no leader can be elected."""
+    if not is_corrupted:
+        monkeypatch.setattr("tests.sim.faults.Faults.has_corrupted", lambda *_: False)
+    outcome = run_seed(29984019220, "long")
+    assert outcome.ok is is_corrupted, str(outcome)
+    assert outcome.faults["liveness not demanded"] if is_corrupted else "I12" in str(outcome)
+
+
 def test_an_exception_during_a_start_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.sim.process.build_api", lambda *_: 1 / 0)
     outcome = run_seed(6, "short", until_tick=400)

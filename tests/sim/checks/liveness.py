@@ -100,6 +100,10 @@ class LivenessPhase:
         if not self._wait(self._core_is_connected, _START_NS):
             return self._failed("the core members did not connect to each other")
         if not self._wait(self._core_has_leader, (_LEADER_ELECTIONS + 2) * election_ns):
+            if self._majority_was_corrupted():
+                world.fire("liveness not demanded")
+                self._quiesce()
+                return False
             return self._failed(
                 f"no leader within {_LEADER_ELECTIONS} election timeouts: {self._state()}"
             )
@@ -181,6 +185,18 @@ class LivenessPhase:
                 after = [e for e in unapplied_entries(process) if e.index > index]
                 configurations += _voters_after_changes(voters, after)
         return self._has_all(healthy, configurations)
+
+    def _majority_was_corrupted(self) -> bool:
+        """Returns whether a seed that may corrupt any member has left too few that can vote. Their
+        repair then waits for a leader, as docs/internals/repair.md describes."""
+        repairing = [
+            p for p in self.core if self._faults.has_corrupted(p) and p.serving and p.raft.repairing
+        ]
+        return (
+            not self.cluster.params.within_atlas
+            and bool(repairing)
+            and not self._is_quorum([p for p in self.core if p not in repairing])
+        )
 
     def _configurations(self) -> list[list[int]]:
         """Returns the voters of every active or pending configuration on any member."""
