@@ -110,7 +110,7 @@ class SimWorker:
             disk.wait(lambda: self._resume(self._work))
             return
         job, report = self._jobs.popleft()
-        before_ns = disk.spent_ns
+        before_ns, operations = disk.spent_ns, disk.operations
         value: Any = None
         error: BaseException | None = None
         process.world.acting = process
@@ -127,6 +127,8 @@ class SimWorker:
         took_ns = self._rng.between(*_HANDOVER_NS)
         if error is None:
             took_ns += process.disk_ns(disk.spent_ns - before_ns, self._rng)
+            if disk.extra_ns and disk.spent_ns != before_ns and disk.operations == operations:
+                disk.slow_reads_ns.append(process.world.now_ns + took_ns)
         if disk.hung is Hang.AFTER and disk.spent_ns != before_ns:
             disk.wait(lambda: self._resume(self._report, report, value, error))
         else:

@@ -249,6 +249,7 @@ def test_a_lagging_member_is_forced() -> None:
         pytest.param(29983805011, "disasters", id="a snapshot as long as a backup with a SHA-256"),
         pytest.param(29983957492, "users", id="a lost renewal after its request has ended"),
         pytest.param(29983995353, "long", id="an ignored vote request before another candidate"),
+        pytest.param(29984039409, "throttled", id="a slow leader that reads its log to apply it"),
         pytest.param(1116, "long", id="self-preservation restarts before its first writes"),
         pytest.param(1002, "zookeeper", id="a lost sector after the position of the witness"),
     ],

@@ -119,7 +119,9 @@ class StubProcess:
         self.paused = False
         self.outdated = False
         self.repair_term = 0
-        self.disk: Any = SimpleNamespace(fired=Counter(), damaged_snapshot_index=-1)
+        self.disk: Any = SimpleNamespace(
+            fired=Counter(), damaged_snapshot_index=-1, slow_reads_ns=[]
+        )
         self.raft = StubRaft(member_id)
         self.machine = StateMachine(MemoryStore(StateMachine.TABLES))
         members = [Member(number, (f"http://n{number}",)) for number in (1, 2, 3)]

@@ -649,7 +649,8 @@ def test_i54_revoked_leases_are_not_renewed(world: StubWorld, many: bool) -> Non
         respond(60)
 
 
-def test_i59_slow_disks_delay_expiry_by_a_few_syncs(world: StubWorld) -> None:
+@pytest.mark.parametrize("reads", [0, 2])
+def test_i59_slow_disks_delay_expiry_by_a_few_syncs(world: StubWorld, reads: int) -> None:
     world.params.slow_sync_ns = S // 2
     one = StubProcess(world)
     one.core.try_renew = one.core.renew = lambda *_: 10
@@ -662,8 +663,9 @@ def test_i59_slow_disks_delay_expiry_by_a_few_syncs(world: StubWorld) -> None:
     world.now_ns = 16 * S  # The limit is the TTL, an election timeout, six syncs and a second.
     invariant.stepped(one)
     one.core.try_renew(7)
-    world.now_ns = 31 * S
+    one.disk.slow_reads_ns += [15 * S] * 9 + [20 * S] * reads  # Only later reads count.
+    world.now_ns = 31 * S + reads * S // 2
     invariant.stepped(one)
-    world.now_ns = 32 * S
+    world.now_ns += S // 2
     with expect_violation("I59"):
         invariant.stepped(one)

@@ -2,7 +2,8 @@
 
 I38, I42 and I57 reject early expiry. This one rejects late expiry while disks are slow. It applies
 to seeds whose only other faults are leadership transfers, because the injected sync time is then an
-independent limit for every delay.
+independent limit for every delay. The fault also delays reads, so each time that the leader had to
+read its disk, such as for entries that have left its log cache, counts as another sync.
 """
 
 from __future__ import annotations
@@ -104,13 +105,14 @@ class BoundedExpiry(Invariant):
         for lease_id, ttl_s in self._canon.model.leases.items():
             instance = owned.get(lease_id)
             if instance is None:
-                self._check(lease_id, ttl_s, _LEASE_SYNCS, "still exists")
+                self._check(p, lease_id, ttl_s, _LEASE_SYNCS, "still exists")
             elif not (instance.silent or instance.stale):
-                self._check(lease_id, instance.ttl_s, _INSTANCE_SYNCS, "keeps its instance up")
+                self._check(p, lease_id, instance.ttl_s, _INSTANCE_SYNCS, "keeps its instance up")
 
-    def _check(self, lease_id: int, ttl_s: int, syncs: int, fault: str) -> None:
+    def _check(self, leader: Process, lease_id: int, ttl_s: int, syncs: int, fault: str) -> None:
         now_ns = self.world.now_ns
         age_ns = now_ns - max(self._renewed_ns.get(lease_id, now_ns), self._elected_ns)
+        syncs += sum(each > now_ns - age_ns for each in leader.disk.slow_reads_ns)
         limit_ns = ttl_s * _NS + self.world.election_ns + syncs * self._sync_ns + _SLACK_NS
         if age_ns > limit_ns:
             raise self.violated(

@@ -94,6 +94,8 @@ class VirtualDisk:
         self.slowness_percent = 100
         self.extra_ns = 0
         """The time that is added to each job that uses this disk."""
+        self.slow_reads_ns: list[int] = []
+        """The end times of the jobs that `extra_ns` has delayed although they only read."""
         self.damaged_snapshot_index = -1
         """The index of the newest snapshot at the last time that any snapshot was damaged."""
         self.durable_changes = 0
