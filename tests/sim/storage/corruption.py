@@ -15,7 +15,7 @@ from tests.sim.cluster import Cluster
 from tests.sim.params import MIN_SUCCESSFUL_OPERATIONS
 from tests.sim.prng import Prng
 from tests.sim.process import Process
-from tests.sim.storage.damage import witnessed_bytes
+from tests.sim.storage.damage import record_snapshot_damage, witnessed_bytes
 from tests.sim.workloads.clients import Recorder
 
 __all__ = ("Corruptor",)
@@ -112,7 +112,11 @@ class Corruptor:
             return ""
         if file_kind == "snap" or path == segments[-1] or rng.chance(1, 2):
             # The last file is the witness.
-            return f"{path} flipped" if disk.flip_bit(path, rng.below(8 * len(content))) else ""
+            if not disk.flip_bit(path, rng.below(8 * len(content))):
+                return ""
+            if file_kind == "snap":
+                record_snapshot_damage(disk, segments)
+            return f"{path} flipped"
         sector = rng.below(len(content) // SECTOR_BYTES + 1)
         other = rng.below(len(content) // SECTOR_BYTES + 1)
         kind = rng.pick(("zero", "stale", "misdirect"))

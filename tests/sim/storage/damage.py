@@ -106,11 +106,16 @@ class Damage:
             return False
         victim.disk.fired[f"damaged {kind}"] += 1
         if kind == "snapshot":
-            newest = max(int(each.stem.split("-")[1], 16) for each in files[kind])
-            victim.disk.damaged_snapshot_index = max(newest, victim.disk.damaged_snapshot_index)
+            record_snapshot_damage(victim.disk, files[kind])
         self._cluster.world.fire(f"damage: {kind} {how}")
         self._cluster.world.log(f"{victim.name} damage: {path} {how}")
         return True
+
+
+def record_snapshot_damage(disk: VirtualDisk, snapshots: list[Path]) -> None:
+    """Records that one of these snapshots is damaged, which I13 allows for until the next one."""
+    newest = max(int(each.stem.split("-")[1], 16) for each in snapshots)
+    disk.damaged_snapshot_index = max(newest, disk.damaged_snapshot_index)
 
 
 def _damage_bytes(disk: VirtualDisk, path: Path, how: str, rng: Prng) -> bool:
