@@ -337,9 +337,6 @@ class Peers:
             return f"member {sender:x} is unknown"
         if unknown and not self.local.admits(sender, hello.peer_urls):
             return f"member {sender:x} is unknown, and its history is not verified"
-        busy = self._reception
-        if hello.purpose == Purpose.SNAPSHOT and busy is not None and busy.sender != sender:
-            return f"a snapshot from {busy.sender:x} is being received"
         return ""
 
     def _has_majority(self) -> bool:
@@ -390,11 +387,15 @@ class Peers:
             self._tasks.spawn(link.close())
 
     def receive_snapshot(self, inbound: InboundConnection, hello: Hello) -> SnapshotReception:
-        """Starts receiving a snapshot, and aborts any unfinished transfer from the same sender."""
+        """Starts receiving a snapshot, and aborts any unfinished transfer.
+
+        Only a leader sends snapshots, so Raft would ignore that of an earlier sender. Waiting for
+        it could leave the new leader without a quorum.
+        """
         assert self._sink is not None, "the transport has not been started"
         before = self._reception
         if before is not None:
-            before.abort("replaced by a newer transfer from the same sender")
+            before.abort(f"replaced by a newer transfer from {hello.sender:x}")
         reception = SnapshotReception(inbound, hello, self._sink, before)
         self._reception = reception
         reception.task.add_done_callback(lambda _task: self._received(reception))

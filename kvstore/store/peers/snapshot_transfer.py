@@ -195,7 +195,7 @@ class SnapshotReception:
         sink: SnapshotSink,
         before: SnapshotReception | None,
     ) -> None:
-        """`before` is an earlier transfer from the same sender, which must clean up first."""
+        """`before` is the transfer that this one replaces, which must clean up first."""
         self.sender = hello.sender
         self._connection = connection
         self._sink = sink

@@ -175,14 +175,11 @@ class _Receiver:
         )
 
     def accept(self, sender: SimTransport, dialer: _Dialer, outgoing: OutboundConnection) -> None:
-        """Accepts or rejects a sender's connection. Runs on the receiver's loop."""
+        """Accepts a sender's connection. Runs on the receiver's loop."""
         network = dialer.network
         before = self.reception
-        if before is not None and before.sender != sender.member_id:
-            dialer.respond(self.transport, outgoing, None)
-            return
         if before is not None:
-            before.abort("a newer transfer of the same sender took its place")
+            before.abort("replaced by a newer transfer")
         incoming = _Incoming()
         near = _StreamEnd(network, self.transport.process, incoming)
         far = _StreamEnd(network, sender.process, outgoing)

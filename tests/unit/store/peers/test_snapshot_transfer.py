@@ -117,16 +117,43 @@ async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Pat
 
 
 @on_loop
-async def test_a_second_sender_waits_until_the_first_is_done(tmp_path: Path) -> None:
+async def test_a_new_leader_replaces_the_transfer_of_the_former_one(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2, 3, snapshot_bytes_per_s=8 * 1024**2) as (one, two, three):
-        path = snapshot_file(tmp_path / "out", 2 * 1024**2)
+        path = snapshot_file(tmp_path / "out", 4 * 1024**2)
         first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
         await until_async(lambda: files(two))
-        with pytest.raises(ConnectionError, match="a snapshot from 1 is being received"):
-            await three.peers.send_snapshot(2, announcement(3), path)
-        assert await first is True
-        await until_async(lambda: two.peers._reception is None)
-        assert await three.peers.send_snapshot(2, announcement(3), path)
+        assert await three.peers.send_snapshot(2, announcement(3), path) is True
+        assert await first is False
+        ((message, received),) = two.snapshots
+        assert message == announcement(3)
+        assert received.read_bytes() == path.read_bytes()
+        assert files(two) == [path.name]
+
+
+@on_loop
+async def test_a_sender_that_lost_power_does_not_delay_the_next_one(tmp_path: Path) -> None:
+    async with PeerGroup(tmp_path, 1, 2, 3) as (_one, two, three):
+        announce = wire.frame(FrameKind.SNAPSHOT, to_wire(announcement()), 1000)
+        silent = asyncio.create_task(raw(two, hello(1, 2, purpose=2) + announce))
+        await until_async(lambda: files(two))
+        path = snapshot_file(tmp_path / "out", 1024**2)
+        assert await three.peers.send_snapshot(2, announcement(3), path) is True
+        response, writer = await silent
+        writer.close()
+        assert b"replaced by a newer transfer from 3" in response
+        assert files(two) == [path.name]
+
+
+@on_loop
+async def test_a_rejected_sender_does_not_interrupt_a_transfer(tmp_path: Path) -> None:
+    async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, two):
+        path = snapshot_file(tmp_path / "out", 2 * 1024**2)
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        await until_async(lambda: files(two))
+        response, writer = await raw(two, hello(3, 9, purpose=2))
+        writer.close()
+        assert b"not member 9" in response
+        assert await sending is True
 
 
 @pytest.mark.patches
