@@ -212,7 +212,7 @@ class Peers:
         await cancel_and_wait(*self._sends)
         await self._server.stop()
         if self._reception is not None:
-            self._reception.lost()
+            self._reception.task.cancel()
             await asyncio.wait((self._reception.task,))
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._sink is not None:
@@ -337,6 +337,8 @@ class Peers:
             return f"member {sender:x} is unknown"
         if unknown and not self.local.admits(sender, hello.peer_urls):
             return f"member {sender:x} is unknown, and its history is not verified"
+        if hello.purpose == Purpose.SNAPSHOT and (it := self._reception) and not it.missing_bytes:
+            return f"a snapshot from {it.sender:x} is being verified"
         return ""
 
     def _has_majority(self) -> bool:
@@ -387,10 +389,10 @@ class Peers:
             self._tasks.spawn(link.close())
 
     def receive_snapshot(self, inbound: InboundConnection, hello: Hello) -> SnapshotReception:
-        """Starts receiving a snapshot, and aborts any unfinished transfer.
+        """Starts receiving a snapshot, and aborts any transfer that still lacks data.
 
-        Only a leader sends snapshots, so Raft would ignore that of an earlier sender. Waiting for
-        it could leave the new leader without a quorum.
+        Waiting for a former leader's transfer could leave the new leader without a quorum. A former
+        leader that connects late costs the new one a single retry.
         """
         assert self._sink is not None, "the transport has not been started"
         before = self._reception

@@ -200,15 +200,19 @@ class SnapshotReception:
         self._connection = connection
         self._sink = sink
         self._message: InstallSnapshot | None = None
-        self._size_bytes = self._missing_bytes = 0
+        self._size_bytes = self.missing_bytes = -1  # Unknown until the sender announces the size.
         self._chunks: deque[bytes] = deque()
         self._unwritten_bytes = 0
         self._arrived = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self._receive(before))
 
     def lost(self) -> None:
-        """Cancels the transfer because its connection has closed."""
-        self.task.cancel()
+        """Cancels the transfer because its connection has closed, unless all data has arrived.
+
+        The threads that verify and extract a file would continue, and leave their output behind.
+        """
+        if self.missing_bytes:
+            self.task.cancel()
 
     def on_data(self) -> None:
         """Resets the idle timeout because data was received, even if not a whole chunk."""
@@ -237,21 +241,21 @@ class SnapshotReception:
         if fields[1] <= 0:
             raise FrameError(f"invalid snapshot size of {fields[1]} bytes")
         self._message, self._size_bytes = message, fields[1]
-        self._missing_bytes = self._size_bytes
+        self.missing_bytes = self._size_bytes
         _LOG.info(
             "receiving snapshot at index %d from %x, %d bytes",
             message.meta.index,
             self.sender,
-            self._missing_bytes,
+            self.missing_bytes,
         )
 
     def _take(self, checksum: int, chunk: bytes) -> None:
         if google_crc32c.value(chunk) != checksum:
             self.abort("a chunk has a wrong checksum")
             return
-        if not 0 < len(chunk) <= self._missing_bytes:
+        if not 0 < len(chunk) <= self.missing_bytes:
             raise FrameError("the snapshot is longer than announced")
-        self._missing_bytes -= len(chunk)
+        self.missing_bytes -= len(chunk)
         self._chunks.append(chunk)
         self._unwritten_bytes += len(chunk)
         if self._unwritten_bytes > CHUNKS_UNWRITTEN_BYTES_MAX:
@@ -324,7 +328,7 @@ class SnapshotReception:
             return await work
 
     async def _write_chunks(self, receiver: SnapshotReceiver) -> None:
-        while self._chunks or self._missing_bytes:
+        while self._chunks or self.missing_bytes:
             if not self._chunks:
                 await self._next()
                 continue

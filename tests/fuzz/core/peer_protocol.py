@@ -231,7 +231,7 @@ class _PeerPort(_Port):
     async def wait_idle(self) -> None:
         reception = self._peers._reception
         if reception is not None:
-            if reception._message is None or reception._missing_bytes:
+            if reception._message is None or reception.missing_bytes:
                 reception.lost()
             with contextlib.suppress(asyncio.CancelledError):
                 await reception.task

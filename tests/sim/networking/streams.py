@@ -175,9 +175,12 @@ class _Receiver:
         )
 
     def accept(self, sender: SimTransport, dialer: _Dialer, outgoing: OutboundConnection) -> None:
-        """Accepts a sender's connection. Runs on the receiver's loop."""
+        """Accepts or rejects a sender's connection. Runs on the receiver's loop."""
         network = dialer.network
         before = self.reception
+        if before is not None and not before.missing_bytes:
+            dialer.respond(self.transport, outgoing, None)
+            return
         if before is not None:
             before.abort("replaced by a newer transfer")
         incoming = _Incoming()
@@ -207,7 +210,7 @@ class _Receiver:
     async def close(self) -> None:
         """Aborts the transfer in progress."""
         if self.reception is not None:
-            self.reception.lost()
+            self.reception.task.cancel()
             await asyncio.wait((self.reception.task,))
 
 

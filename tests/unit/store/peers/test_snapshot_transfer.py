@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import os
 from collections.abc import Sequence
@@ -142,6 +143,51 @@ async def test_a_sender_that_lost_power_does_not_delay_the_next_one(tmp_path: Pa
         writer.close()
         assert b"replaced by a newer transfer from 3" in response
         assert files(two) == [path.name]
+
+
+def pause_preparation(receiver: PeerHarness) -> asyncio.Event:
+    """Makes preparation wait for `receiver.gate`. Returns an event that is set when it begins."""
+    began = asyncio.Event()
+
+    async def prepare(*_: object) -> None:
+        began.set()
+        await receiver.gate.wait()
+
+    receiver.peers._sink = dataclasses.replace(receiver.peers._sink, prepare=prepare)
+    return began
+
+
+@pytest.mark.parametrize("next_sender", [1, 3])
+@pytest.mark.parametrize("disconnects", [False, True])
+@on_loop
+async def test_a_complete_file_reaches_the_member_which_installs_or_removes_it(
+    tmp_path: Path, next_sender: int, disconnects: bool
+) -> None:
+    async with PeerGroup(tmp_path, 1, 2, 3) as (one, two, three):
+        preparing, path = pause_preparation(two), snapshot_file(tmp_path / "out", 1024**2)
+        first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        await preparing.wait()
+        if disconnects:
+            two.peers._reception._connection.abort("cut")
+            await first
+        peers, message = {1: one, 3: three}[next_sender].peers, announcement(next_sender)
+        with pytest.raises(ConnectionError, match="a snapshot from 1 is being verified"):
+            await asyncio.wait_for(peers.send_snapshot(2, message, path), 5)
+        two.gate.set()
+        assert await first is not disconnects
+        await until_async(lambda: two.peers._reception is None)
+        assert await peers.send_snapshot(2, message, path)
+        assert [each for each, _ in two.snapshots] == [announcement(), message]
+
+
+@on_loop
+async def test_stop_does_not_wait_for_the_preparation_of_a_complete_file(tmp_path: Path) -> None:
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        preparing, path = pause_preparation(two), snapshot_file(tmp_path / "out", 1024**2)
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        await preparing.wait()
+        await asyncio.wait_for(two.peers.stop(), 5)
+        assert (await sending, two.snapshots) == (False, [])
 
 
 @on_loop
