@@ -224,13 +224,15 @@ def run_seed(
             with simulation.points:
                 simulation.run(until_tick)
             logged_errors.world = None
+            # Closing a dead process's tasks runs their cleanup, which the invariants must not see.
+            outcome = _outcome(simulation, time.perf_counter() - began)
             simulation.cluster.dispose()
             gc.collect(1)
     finally:
         sys.set_asyncgen_hooks(*hooks)
         if collecting:
             gc.enable()
-    return _outcome(simulation, time.perf_counter() - began)
+    return outcome
 
 
 def _outcome(simulation: Seed, wall_s: float) -> SeedOutcome:
@@ -254,7 +256,7 @@ def _outcome(simulation: Seed, wall_s: float) -> SeedOutcome:
         simulation.live,
         simulation.params.nodes,
         len(simulation.decisions),
-        world.lines or [],
+        list(world.lines or ()),
     )
 
 
