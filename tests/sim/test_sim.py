@@ -252,6 +252,8 @@ def test_a_lagging_member_is_forced() -> None:
         pytest.param(29984039409, "throttled", id="a slow leader that reads its log to apply it"),
         pytest.param(29984208617, "long", id="a flipped bit in the header of the newest snapshot"),
         pytest.param(29984269006, "short", id="a leader dies as it starts to send a snapshot"),
+        pytest.param(29984304140, "users", id="a dead process's cleanup runs after the seed"),
+        pytest.param(29984304470, "users", id="a member is removed while a feature is enabled"),
         pytest.param(1116, "long", id="self-preservation restarts before its first writes"),
         pytest.param(1002, "zookeeper", id="a lost sector after the position of the witness"),
     ],

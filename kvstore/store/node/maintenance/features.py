@@ -106,7 +106,10 @@ class FeatureNegotiator:
         while name not in machine.features:
             members = sorted(machine.members)
             for member_id in members:
-                if name not in await self._fetch_supported(member_id, timeout_s):
+                if (
+                    name not in await self._fetch_supported(member_id, timeout_s)
+                    and member_id in machine.members  # It may have been removed meanwhile.
+                ):
                     raise EtcdError(
                         Code.FAILED_PRECONDITION,
                         f"kvstore: the feature {name!r} requires support from every member, but "

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +12,7 @@ import pytest
 from kvstore.errors import Code, EtcdError
 from kvstore.store.node.errors import StopKind
 from kvstore.store.node.maintenance import maintenance
-from kvstore.store.statemachine.features import KNOWN
+from kvstore.store.statemachine.features import KNOWN, ZOOKEEPER
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import running
@@ -44,6 +46,32 @@ async def test_feature_is_enabled_only_when_all_members_support_it(
             lambda: all("new" in node.machine.features for node in nodes.by_name.values())
         )
         assert len(requests) == 6
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+@on_loop
+async def test_member_that_is_removed_during_the_query_does_not_block_a_feature(
+    tmp_path: Path, is_removed: bool
+) -> None:
+    async with running(tmp_path, "a", "b", "c", strict_reconfig_check=False) as nodes:
+        leader = await nodes.leader_of_all()
+        old = next(node for node in nodes.by_name.values() if node is not leader)
+        asked, answer = asyncio.Event(), asyncio.Event()
+
+        async def old_version_handler(_request: Any) -> Any:
+            asked.set()
+            await answer.wait()
+            return []
+
+        old.cluster.register_rpc("features", old_version_handler)
+        demand = asyncio.create_task(leader.maintenance.features.demand(ZOOKEEPER))
+        await asked.wait()
+        if is_removed:
+            await leader.cluster.remove(old.member_id)
+        answer.set()
+        with nullcontext() if is_removed else pytest.raises(EtcdError, match="does not report it"):
+            await demand
+        assert (ZOOKEEPER in leader.machine.features) is is_removed
 
 
 @on_loop
