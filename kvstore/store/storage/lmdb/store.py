@@ -420,7 +420,7 @@ class LmdbImage:
             try:
                 env.copyfd(write_fd, compact=True, txn=txn)
             except Exception as error:  # reported by the reading thread
-                self._failure = error
+                self._failure = error.with_traceback(None)  # It would form a reference cycle.
             finally:
                 os.close(write_fd)
 

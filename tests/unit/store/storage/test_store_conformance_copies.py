@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue
@@ -16,7 +17,7 @@ from kvstore.store.storage.errors import (
     StoreFailedError,
     StoreFullError,
 )
-from kvstore.store.storage.lmdb.store import LmdbStore
+from kvstore.store.storage.lmdb.store import LmdbImage, LmdbStore
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.storage.store_kit import LONG_KEYS, TABLES, fill, keys_of, open_image
@@ -145,6 +146,20 @@ def test_copy_does_not_see_concurrent_writes(store: Store, tmp_path: Path) -> No
     image.close()
     copy.close()
     assert keys_of(store, "plain", b"later ", b"later!") != []
+
+
+def test_canceled_copy_leaves_no_reference_cycle(store: Store) -> None:
+    fill_large(store)
+    view = store.read()
+    gc.collect(0)
+    gc.disable()
+    try:
+        with pytest.raises(CopyCanceledError):
+            store.copy_into(view, len, stop=lambda: True)
+        assert not [each for each in gc.get_objects(0) if type(each) is LmdbImage]
+    finally:
+        gc.enable()
+        view.close()
 
 
 def test_canceled_copy_leaves_view_usable(store: Store, tmp_path: Path) -> None:
