@@ -161,9 +161,7 @@ class _TempSnapshot:
         self._file: File | None = disk.create(self._temp_path)
         # The buffer is page-aligned, as direct I/O requires.
         self._buffer = memoryview(mmap.mmap(-1, THROTTLED_WRITE_BYTES))
-        self._filled = 0
-        self._position = 0
-        self._synced = 0
+        self._filled = self._position = self._synced = 0
         self._published = False
         disk_point("snapshot.begun", self._temp_path)
 
@@ -282,8 +280,7 @@ class SnapshotReceiver(_TempSnapshot):
 
     def finish(self) -> tuple[Path, SnapshotHeader]:
         """Like `SnapshotWriter.finish`, but also verifies that this is the announced snapshot."""
-        header = self._publish()
-        return self._path, header
+        return self._path, self._publish()
 
 
 def raw_chunks(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:

@@ -393,6 +393,18 @@ class Snapshots:
 
     # ---- receiving -------------------------------------------------------------------------
 
+    def offered(self, size_bytes: int) -> None:
+        """Frees space for a snapshot that the leader is about to send.
+
+        A file beyond the commit index is from an earlier transfer that a stop or crash interrupted.
+        It is kept until now because it could be the newest state left to salvage.
+        """
+        commit_index = self._runtime.core.raft.commit_index
+        for file in [each for each in self._retained if each.index > commit_index]:
+            self._files.disk.unlink(file.path)
+            self.rescan()
+        self.request_space(size_bytes)
+
     async def prepare(self, meta: SnapshotMeta, path: Path) -> None:
         """Prepares a received and verified snapshot before it is passed to Raft.
 
@@ -409,10 +421,9 @@ class Snapshots:
     def received(self, message: InstallSnapshot, path: Path) -> None:
         """Passes a received and verified snapshot to Raft, and discards it if Raft does not need
         it."""
-        runtime = self._runtime
+        runtime, meta = self._runtime, message.meta
         runtime.core.receive([message])
         runtime.loop.turn_now()
-        meta = message.meta
         if runtime.core.raft.pending_snapshot == meta:
             self._retained = [*self._retained, SnapshotFile(meta.index, meta.term, path)]
             return
@@ -428,7 +439,7 @@ class Snapshots:
         when the snapshot has since been received again and accepted.
         """
         if all(path != file.path for file in self._retained):
-            self._files.discard(path)
+            self._files.disk.unlink(path)
 
     def rescan(self) -> None:
         """Lists the snapshot files, at startup and after one has been installed."""
