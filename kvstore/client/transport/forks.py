@@ -19,6 +19,7 @@ from __future__ import annotations
 import _thread
 import gc
 import os
+import signal
 import sys
 import threading
 import time
@@ -512,6 +513,11 @@ def _around_fork(
     def clean_up() -> None:
         if pid != os.getpid():
             _Hook.resume(_hook)
+            if caller and caller.f_code.co_name == "_execute_child":
+                # `subprocess` is about to close the descriptor of gRPC's poller, whose thread may
+                # then abort. This handler delays that thread for seconds, until `exec` has ended
+                # it and has restored the default action.
+                _libc().signal(signal.SIGABRT, _libc().sleep)
         elif fork:
             fork.end()
         vars(_hook)["resume"] = outer
@@ -589,9 +595,7 @@ def _in_child() -> None:
                 lock._at_fork_reinit()
     elif _channels:
         _skip_destructors_at_exit()
-    for threads in (_busy, _held_back, _waiting, _overdue):
-        threads.clear()
-    for inherited in (_started, _channels, _aio_channels):
+    for inherited in (_busy, _held_back, _waiting, _overdue, _started, _channels, _aio_channels):
         inherited.clear()
     if fork:
         fork.release()
@@ -608,11 +612,14 @@ def _in_child() -> None:
 
 def _skip_destructors_at_exit() -> None:
     """Keeps a child from waiting at its exit for the thread in which grpcio starts greenlets."""
+    if hasattr(libc := _libc(), "on_exit"):  # other C libraries than glibc do not wait
+        libc.on_exit(libc._exit, None)
+
+
+def _libc() -> Any:
     import ctypes
 
-    libc = ctypes.CDLL(None)
-    if hasattr(libc, "on_exit"):  # other C libraries than glibc do not wait
-        libc.on_exit(libc._exit, None)
+    return ctypes.CDLL(None)
 
 
 def _retain_aio() -> None:
