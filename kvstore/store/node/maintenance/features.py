@@ -108,7 +108,8 @@ class FeatureNegotiator:
             for member_id in members:
                 if (
                     name not in await self._fetch_supported(member_id, timeout_s)
-                    and member_id in machine.members  # It may have been removed meanwhile.
+                    # The member may have been removed meanwhile, and the store replaced.
+                    and member_id in (machine := self._node.machine).members
                 ):
                     raise EtcdError(
                         Code.FAILED_PRECONDITION,

@@ -14,6 +14,7 @@ from kvstore.store.node.errors import StopKind
 from kvstore.store.node.maintenance import maintenance
 from kvstore.store.statemachine.features import KNOWN, ZOOKEEPER
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import running
 
@@ -66,6 +67,7 @@ async def test_member_that_is_removed_during_the_query_does_not_block_a_feature(
         old.cluster.register_rpc("features", old_version_handler)
         demand = asyncio.create_task(leader.maintenance.features.demand(ZOOKEEPER))
         await asked.wait()
+        await runtime_of(leader).swaps.defragment()  # replaces the state machine
         if is_removed:
             await leader.cluster.remove(old.member_id)
         answer.set()
