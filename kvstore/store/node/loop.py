@@ -455,10 +455,8 @@ class MemberLoop:
             kind = StopKind.LOG
         elif isinstance(error, StorageError | OSError):
             kind = StopKind.DISK
-        elif isinstance(error, UnknownCommandError):
-            kind = StopKind.OUTDATED
         else:
-            kind = StopKind.BUG
+            kind = StopKind.OUTDATED if isinstance(error, UnknownCommandError) else StopKind.BUG
         trace = None if kind is StopKind.OUTDATED else error
         _LOG.critical("stopping after a fatal error: %s", error, exc_info=trace)
         self._fail(StopReason(kind, str(error) or repr(error)))

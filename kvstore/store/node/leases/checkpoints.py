@@ -58,9 +58,11 @@ class LeaseCheckpointer:
     def tick(self, machine: StateMachine, now: float) -> None:
         """Proposes an entry that clears the checkpoints of renewed leases and writes due ones."""
         lessor, term = self._lessor, self._term()
-        if LEASE_CHECKPOINTS not in machine.features or lessor.awaits_checkpoints:
-            return
-        if self._in_flight_term == term:
+        if (
+            LEASE_CHECKPOINTS not in machine.features
+            or lessor.awaits_checkpoints
+            or self._in_flight_term == term
+        ):
             return
         cleared = lessor.renewed_checkpoints()
         remaining = dict.fromkeys(cleared, 0)
