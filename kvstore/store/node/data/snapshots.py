@@ -58,7 +58,7 @@ _LOG = logging.getLogger(__name__)
 class _StoreReplacer(Protocol):
     async def prepare(self, meta: SnapshotMeta, /) -> None: ...
 
-    def discard_prepared(self, meta: SnapshotMeta, /) -> None: ...
+    def discard_prepared(self, index: int, /) -> None: ...
 
 
 class _Runtime(StorageContext, Protocol):
@@ -99,6 +99,7 @@ class Snapshots:
         self._requested_bytes = 0
         """The free space that a pending replacement of the store needs, or 0."""
         self._request_expires_at = 0.0
+        self._may_be_receiving = False
 
     def start(self) -> None:
         """Starts taking periodic snapshots."""
@@ -187,6 +188,8 @@ class Snapshots:
         missing = self._enough_free_bytes() - self._runtime.disk_monitor.free_bytes
         if missing <= 0:
             return
+        if self._runtime.disk_monitor.fenced and not self._may_be_receiving:
+            self._remove_uninstalled()  # The leader offers no snapshot to a fenced member.
         async with self._create_lock:
             latest = self.latest
             gain = await self._gain(latest) if latest is not None else 0
@@ -394,16 +397,23 @@ class Snapshots:
     # ---- receiving -------------------------------------------------------------------------
 
     def offered(self, size_bytes: int) -> None:
-        """Frees space for a snapshot that the leader is about to send.
-
-        A file beyond the commit index is from an earlier transfer that a stop or crash interrupted.
-        It is kept until now because it could be the newest state left to salvage.
-        """
-        commit_index = self._runtime.core.raft.commit_index
-        for file in [each for each in self._retained if each.index > commit_index]:
-            self._files.disk.unlink(file.path)
-            self.rescan()
+        """Frees space for a snapshot that the leader is about to send."""
+        self._remove_uninstalled()
+        self._may_be_receiving = True
         self.request_space(size_bytes)
+
+    def _remove_uninstalled(self) -> None:
+        """Removes snapshots that a stop, a crash or a new term kept from being installed.
+
+        Such a file could be the newest state left to salvage, so call this only while the other
+        members have a quorum. No transfer may be in progress.
+        """
+        raft = self._runtime.core.raft
+        for file in self._retained:
+            if file.index > raft.commit_index and raft.pending_snapshot is None:
+                self._runtime.swaps.discard_prepared(file.index)
+                self._files.disk.unlink(file.path)
+                self.rescan()
 
     async def prepare(self, meta: SnapshotMeta, path: Path) -> None:
         """Prepares a received and verified snapshot before it is passed to Raft.
@@ -422,13 +432,14 @@ class Snapshots:
         """Passes a received and verified snapshot to Raft, and discards it if Raft does not need
         it."""
         runtime, meta = self._runtime, message.meta
+        self._may_be_receiving = False
         runtime.core.receive([message])
         runtime.loop.turn_now()
         if runtime.core.raft.pending_snapshot == meta:
             self._retained = [*self._retained, SnapshotFile(meta.index, meta.term, path)]
             return
         _LOG.info("discarding the snapshot at index %d, which is not needed", meta.index)
-        runtime.swaps.discard_prepared(meta)
+        runtime.swaps.discard_prepared(meta.index)
         runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
 
     def _discard(self, path: Path) -> None:

@@ -90,9 +90,9 @@ class StoreSwaps:
             runtime.snapshots.allow_copies()
         self._prepared = meta
 
-    def discard_prepared(self, meta: SnapshotMeta) -> None:
+    def discard_prepared(self, index: int) -> None:
         """Discards the store that was prepared for a snapshot that is not needed."""
-        if self._prepared == meta:
+        if self._prepared is not None and self._prepared.index == index:
             self._prepared = None
             files = self._runtime.opened.files
             self._runtime.copies.submit(files.drop_next_store, lambda _value, _error: None)

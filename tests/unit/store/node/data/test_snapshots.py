@@ -430,54 +430,6 @@ async def test_a_second_snapshot_waits_until_it_leaves_enough_space(
 
 @pytest.mark.patches
 @on_loop
-@pytest.mark.parametrize("point", ["transfer.received", "install.before"])
-@pytest.mark.parametrize("is_superseded", [False, True])
-async def test_a_snapshot_that_was_never_installed_does_not_block_the_next_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str, is_superseded: bool
-) -> None:
-    """The follower stopped with a complete file, and its disk has no space for a second one."""
-    interrupted = asyncio.Event()
-
-    def interrupt(reached: str) -> None:
-        if reached == point:
-            interrupted.set()
-            raise OSError("the process is killed here")
-
-    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
-        leader = await nodes.leader()
-        behind = next(node for node in nodes.by_name.values() if node is not leader)
-        files = runtime_of(behind).opened.files
-        await behind.stop()
-        own = files.snapshots()
-        await put(leader, b"k")
-        await forget_logs(leader)
-        faults.install(interrupt)
-        try:
-            behind = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-            await interrupted.wait()
-            await behind.stop()
-        finally:
-            faults.install(None)
-        (unused,) = {*files.snapshots()} - {*own}
-        if is_superseded:
-            await put(leader, b"k")
-            await forget_logs(leader)
-        when_checked = []
-
-        def free_bytes(_disk: Disk, path: Path) -> int:
-            if path == unused.path.parent and threading.current_thread().name.startswith("peer-"):
-                when_checked.append(files.snapshots())
-                return SEGMENT_BYTES if unused.path.exists() else 1 << 40
-            return 1 << 40
-
-        monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
-        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
-        await until_async(lambda: back.revision == leader.revision)
-        assert when_checked[0] == own
-
-
-@pytest.mark.patches
-@on_loop
 async def test_a_follower_removes_its_spare_snapshot_to_receive_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

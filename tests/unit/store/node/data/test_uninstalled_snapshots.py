@@ -1,0 +1,162 @@
+"""A received snapshot stays while it can be installed, and does not block the next transfer."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from kvstore.base import faults
+from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
+from kvstore.store.peers.network import TcpNetwork
+from kvstore.store.storage.disk import OsDisk
+from kvstore.store.storage.limits import SEGMENT_BYTES
+from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import forget_logs, put, running
+
+pytestmark = pytest.mark.patches
+PLENTY = 1 << 40
+
+
+async def interrupt_transfer(nodes, point):
+    """Stops a follower at a fault point. Returns it and the snapshot that it did not install."""
+    interrupted = asyncio.Event()
+
+    def interrupt(reached):
+        if reached == point:
+            interrupted.set()
+            raise OSError("the process is killed here")
+
+    leader = await nodes.leader()
+    behind = next(node for node in nodes.by_name.values() if node is not leader)
+    files = runtime_of(behind).opened.files
+    await behind.stop()
+    own = files.snapshots()
+    await put(leader, b"k")
+    await forget_logs(leader)
+    faults.install(interrupt)
+    try:
+        behind = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        await interrupted.wait()
+        await behind.stop()
+    finally:
+        faults.install(None)
+    (unused,) = {*files.snapshots()} - {*own}
+    return behind, unused.path
+
+
+async def defer_snapshot(nodes, monkeypatch):
+    """Returns a follower that has deferred a snapshot, and a function that resumes its applies."""
+    leader = await nodes.leader()
+    follower, other = (node for node in nodes.by_name.values() if node is not leader)
+    runtime, resumed = runtime_of(follower), asyncio.Event()
+    core_type, log = type(runtime.core), runtime.core.raft._state.log
+    apply_slice = core_type.apply_slice
+    monkeypatch.setattr(
+        core_type,
+        "apply_slice",
+        lambda core: (core is not runtime.core or resumed.is_set()) and apply_slice(core),
+    )
+    await put(leader, b"slow")
+    await until_async(lambda: log.applied < log.applying)
+    runtime.loop.receive = lambda _messages: None
+    for _ in range(5):
+        await put(leader, b"k")
+    await forget_logs(leader, other)
+    del runtime.loop.receive
+    await until_async(lambda: runtime.core.raft.pending_snapshot)
+    return follower, lambda: (resumed.set(), runtime.loop.wake())
+
+
+@pytest.mark.parametrize("point", ["transfer.received", "install.before"])
+@pytest.mark.parametrize("is_superseded", [False, True])
+@on_loop
+async def test_an_offer_removes_the_file_of_an_interrupted_transfer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str, is_superseded: bool
+) -> None:
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        behind, unused = await interrupt_transfer(nodes, point)
+        leader = await nodes.leader()
+        if is_superseded:
+            await put(leader, b"k")
+            await forget_logs(leader)
+        own = {*unused.parent.iterdir()} - {unused}
+        when_checked = []
+
+        def check_free_space(_disk, directory, _size_bytes):
+            when_checked.append({*directory.glob("*.kvs")})
+
+        monkeypatch.setattr(
+            "kvstore.store.peers.snapshot_transfer.check_free_space", check_free_space
+        )
+        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        await until_async(lambda: back.revision == leader.revision)
+        assert own <= when_checked[0] and unused not in when_checked[0]
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+@on_loop
+async def test_a_file_that_fills_the_disk_is_removed_only_if_the_others_have_a_quorum(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_quorum: bool
+) -> None:
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        behind, unused = await interrupt_transfer(nodes, "install.before")
+        leader = await nodes.leader()
+        await put(leader, b"k")
+        await forget_logs(leader)
+        for node in () if has_quorum else nodes.by_name.values():
+            await node.stop()
+
+        def free_bytes(_disk, path):
+            is_full = behind.config.data_dir in path.parents and unused.exists()
+            return MIN_FREE_DISK_BYTES - 1 if is_full else PLENTY
+
+        monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
+        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        runtime_of(back).loop.receive = lambda _messages: None  # as if fenced from the start
+        await asyncio.sleep(10)
+        assert unused.exists() != has_quorum
+        del runtime_of(back).loop.receive
+        await until_async(lambda: not has_quorum or back.revision == leader.revision)
+
+
+@on_loop
+async def test_a_deferred_snapshot_survives_another_offer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader offers it again if the acknowledgment was lost."""
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        follower, resume = await defer_snapshot(nodes, monkeypatch)
+        runtime, leader = runtime_of(follower), await nodes.leader()
+        files = runtime.opened.files.snapshots()
+        assert files[0].index == runtime.core.raft.pending_snapshot.index
+        runtime.snapshots.offered(ENOUGH_FREE_DISK_BYTES)
+        assert runtime.opened.files.snapshots() == files
+        resume()
+        await until_async(lambda: follower.revision == leader.revision)
+
+
+@on_loop
+async def test_the_store_of_a_snapshot_that_a_new_term_dropped_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        follower, resume = await defer_snapshot(nodes, monkeypatch)
+        runtime, leader = runtime_of(follower), await nodes.leader()
+        (successor,) = {*nodes.by_name.values()} - {leader, follower}
+        files = runtime.opened.files
+
+        def free_bytes(_disk, path):
+            is_full = path == files.snapshot_dir and files._next_store.exists()
+            return SEGMENT_BYTES if is_full else PLENTY
+
+        term = runtime.core.raft.term
+        await nodes.have_lead(successor)
+        await until_async(lambda: runtime.core.raft.term > term)
+        assert files._next_store.exists()
+        monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
+        resume()
+        await until_async(lambda: follower.revision == successor.revision, timeout_s=30)
