@@ -292,7 +292,10 @@ class DiskMonitor:
         return {problem: partial(self._on_peer_report, problem) for problem in _PROBLEMS}
 
     async def _on_peer_report(self, problem: str, request: Any) -> bool:
-        """Records a peer's disk status. Returns whether this member reaches a healthy majority."""
+        """Records a peer's disk status. Returns whether this member reaches a healthy majority.
+
+        A member under repair does not count itself, because its own report may not have arrived.
+        """
         match request:
             case [int(member_id), bool(has_it)]:
                 pass
@@ -303,4 +306,6 @@ class DiskMonitor:
             expires_at = asyncio.get_running_loop().time() + DISK_REPORT_TTL_S
             self._peer_problems[problem, member_id] = expires_at
         self.reevaluate()
-        return self._is_majority([*self.leader_candidates, self._runtime.member_id])
+        return self._is_majority(
+            self.leader_candidates + ([] if self._runtime.repairing else [self._runtime.member_id])
+        )

@@ -58,7 +58,7 @@ _LOG = logging.getLogger(__name__)
 class _StoreReplacer(Protocol):
     async def prepare(self, meta: SnapshotMeta, /) -> None: ...
 
-    def discard_prepared(self, index: int, /) -> None: ...
+    def discard_prepared(self) -> None: ...
 
 
 class _Runtime(StorageContext, Protocol):
@@ -408,10 +408,10 @@ class Snapshots:
         Such a file could be the newest state left to salvage, so call this only while the other
         members have a quorum. No transfer may be in progress.
         """
+        self._runtime.swaps.discard_prepared()
         raft = self._runtime.core.raft
         for file in self._retained:
             if file.index > raft.commit_index and raft.pending_snapshot is None:
-                self._runtime.swaps.discard_prepared(file.index)
                 self._files.disk.unlink(file.path)
                 self.rescan()
 
@@ -439,7 +439,7 @@ class Snapshots:
             self._retained = [*self._retained, SnapshotFile(meta.index, meta.term, path)]
             return
         _LOG.info("discarding the snapshot at index %d, which is not needed", meta.index)
-        runtime.swaps.discard_prepared(meta.index)
+        runtime.swaps.discard_prepared()
         runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
 
     def _discard(self, path: Path) -> None:

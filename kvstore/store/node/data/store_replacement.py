@@ -90,9 +90,9 @@ class StoreSwaps:
             runtime.snapshots.allow_copies()
         self._prepared = meta
 
-    def discard_prepared(self, index: int) -> None:
-        """Discards the store that was prepared for a snapshot that is not needed."""
-        if self._prepared is not None and self._prepared.index == index:
+    def discard_prepared(self) -> None:
+        """Discards the prepared store, unless Raft is waiting to install its snapshot."""
+        if self._prepared not in (None, self._runtime.core.raft.pending_snapshot):
             self._prepared = None
             files = self._runtime.opened.files
             self._runtime.copies.submit(files.drop_next_store, lambda _value, _error: None)

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.base import faults
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
+from kvstore.store.node.peer_rpc import DISK_SHORT
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.limits import SEGMENT_BYTES
@@ -160,3 +161,37 @@ async def test_the_store_of_a_snapshot_that_a_new_term_dropped_is_removed(
         monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
         resume()
         await until_async(lambda: follower.revision == successor.revision, timeout_s=30)
+
+
+@on_loop
+async def test_a_prepared_store_is_removed_after_the_log_has_passed_its_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader()
+        runtime = runtime_of(next(node for node in nodes.by_name.values() if node is not leader))
+        files = runtime.opened.files
+        await runtime.swaps.prepare(files.snapshot_meta(files.snapshots()[0]))
+        assert files._next_store.exists()
+
+        def free_bytes(_disk, path):
+            return SEGMENT_BYTES if path == files.snapshot_dir else PLENTY
+
+        monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
+        await until_async(lambda: not files._next_store.exists())
+
+
+@pytest.mark.parametrize("is_repairing", [False, True])
+@on_loop
+async def test_a_member_under_repair_does_not_let_a_full_one_fence_itself(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_repairing: bool
+) -> None:
+    """The full member would remove a snapshot that may be the last copy of its data."""
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        await nodes.leader_of_all()
+        full, peer, _ = map(runtime_of, nodes.by_name.values())
+        monkeypatch.setattr(
+            type(peer), "repairing", property(lambda it: is_repairing and it is peer)
+        )
+        can_spare = await full.peer_rpc.call(peer.member_id, DISK_SHORT, [full.member_id, True], 5)
+        assert can_spare is not is_repairing
