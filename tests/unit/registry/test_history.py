@@ -58,6 +58,7 @@ async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
         await beat(node, [lease])
         await until_async(lambda: seen.when("recovered", "payment-1"))
         marks["recovered"] = node.revision
+        await asyncio.sleep(0.01)  # A query by time cannot tell events of one millisecond apart.
         await deregister(node, InstanceName(*PAYMENT, "payment-1"), "SIGTERM")
         marks["gone"] = node.revision
         await put(node, b"unrelated")
