@@ -198,9 +198,12 @@ def deregistered(text: str = "") -> Reason:
     return Reason("deregistered", text)
 
 
-def expired(instance: Instance) -> Reason:
-    """Returns the reason for removing an instance that expired or was confirmed as gone."""
-    if instance.silent and instance.reason.code == "confirmed":
+def expired(instance: Instance, *, confirmed: bool = False) -> Reason:
+    """Returns the reason for removing an instance that expired or was confirmed as gone.
+
+    `confirmed` is needed if a later change has replaced that reason, or it was never stored.
+    """
+    if confirmed or (instance.silent and instance.reason.code == "confirmed"):
         return Reason("expired", _CONFIRMED)
     return Reason(
         "expired", f"no heartbeat for {instance.ttl_s} s and a grace period of {instance.grace_s} s"

@@ -606,7 +606,7 @@ class ExpiryManager:
         ):
             return None
         self._node.leases.mark_expiring((lease,))
-        reason = expired(entry.instance).line
+        reason = expired(entry.instance, confirmed=lease in self._confirmed).line
         return BatchItem(
             instance_key(entry.name), entry.revision, BatchAction.DELETE, reason=reason
         )

@@ -356,6 +356,23 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
 
 
 @on_loop
+async def test_removal_names_the_confirmation_after_a_later_change(tmp_path: Path) -> None:
+    """An override replaces the instance's reason, but no grace period has passed."""
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        seen, name = Observer(registry), InstanceName(*PAYMENT, "payment-0")
+        await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
+        await until_async(lambda: _all_stale(registry.catalog, 3))
+        await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
+        await registry.service.end_self_preservation(PAYMENT, confirm=True)
+        await until_async(lambda: seen.when("unhealthy", name.id))
+        await registry.service.override(name, Status.OUT_OF_SERVICE)
+        await until_async(lambda: not statuses(registry.catalog))
+        removal = (await registry.history.since(name))[-1]
+        assert removal.reason.text == "no heartbeat, and an operator confirmed that it is gone"
+
+
+@on_loop
 async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
