@@ -278,20 +278,21 @@ def test_self_preservation_is_reported_and_can_be_released(shell: Shell) -> None
                     address="127.0.0.1",
                     ports=ports,
                     ttl_s=2,
-                    grace_s=1,
+                    grace_s=3600,  # so that only the confirmation removes them
                 )
             )
-        until(lambda: any(each.guard for each in client.registry.list_services()))
+        # Three instances engage it, and the fourth can miss its heartbeat later.
+        services = client.registry.list_services
+        until(lambda: any(each.guard and each.guard.held == 4 for each in services()))
     assert shell.json("guard", "show", "many")
     assert "self-preservation holds their status" in shell.run("get", "many").stderr
     assert any(each["stale"] and each["status"] == "UP" for each in shell.json("get", "many"))
     text = shell.run("top", "--count=1").stdout
     assert "many" in text
-    held = shell.json("guard", "confirm", "many")["held"]
-    assert held >= 3
+    assert shell.json("guard", "confirm", "many")["held"] == 4
     with Client(shell.endpoints) as client:
         everything = Selection(Health.ALL)
-        until(lambda: len(client.registry.get_instances("many", selection=everything)) == 4 - held)
+        until(lambda: not client.registry.get_instances("many", selection=everything))
     assert shell.json("guard", "show", "many") == []
 
 
