@@ -242,7 +242,7 @@ class MemberRuntime:
             on_unreachable=lambda peer_id: self.core.raft.report_unreachable(peer_id),
             on_snapshot=lambda message, path: self.snapshots.received(message, path),
             prepare_snapshot=lambda meta, path: self.snapshots.prepare(meta, path),
-            on_snapshot_offered=lambda size_bytes: self.snapshots.offered(size_bytes),
+            on_snapshot_offered=lambda size, is_done: self.snapshots.offered(size, is_done),
             rpc_handlers=self._rpc_handlers,
             cluster=self._cluster,
             removed=lambda member_id: member_id in self.core.machine.removed_members,

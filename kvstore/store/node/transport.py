@@ -120,8 +120,9 @@ class LocalMember:
     """Called when a peer reports that this member was removed."""
     prepare_snapshot: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Called before `on_snapshot`. Raises StorageError if the snapshot cannot be accepted now."""
-    on_snapshot_offered: Callable[[int], object] = lambda _size_bytes: None
-    """Called with the size of a snapshot before the free space is checked."""
+    on_snapshot_offered: Callable[[int, Callable[[], bool]], object] = lambda _size, _is_done: None
+    """Called before the free space is checked, with a snapshot's size in bytes and a function that
+    returns whether its transfer has ended."""
     admits: Callable[[int, Sequence[str]], bool] = lambda _member_id, _urls: True
     """Returns whether an unknown peer may connect, given its ID and peer URLs."""
     repairing: Callable[[], bool] = lambda: False

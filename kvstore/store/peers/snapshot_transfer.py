@@ -57,8 +57,8 @@ class SnapshotSink:
     on_snapshot: Callable[[InstallSnapshot, Path], None]
     prepare: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Prepares a file before it is passed to `on_snapshot`. See `LocalMember`."""
-    on_offered: Callable[[int], object] = lambda _size_bytes: None
-    """Called with the size of a snapshot before the free space is checked."""
+    on_offered: Callable[[int, Callable[[], bool]], object] = lambda _size, _is_done: None
+    """Announces a transfer before the free space is checked. See `LocalMember`."""
 
 
 # ---- sending ----------------------------------------------------------------------------------
@@ -296,7 +296,7 @@ class SnapshotReception:
     async def _write(self, message: InstallSnapshot) -> Path:
         """Writes and verifies the file, and returns its path."""
         sink, meta = self._sink, message.meta
-        sink.on_offered(self._size_bytes)
+        sink.on_offered(self._size_bytes, self.task.done)
         worker = sink.worker
         opened: list[SnapshotReceiver] = []
         failure: BaseException | None = None

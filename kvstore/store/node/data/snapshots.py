@@ -99,7 +99,8 @@ class Snapshots:
         self._requested_bytes = 0
         """The free space that a pending replacement of the store needs, or 0."""
         self._request_expires_at = 0.0
-        self._may_be_receiving = False
+        self._is_transfer_done: Callable[[], bool] = lambda: True
+        """Returns whether the latest incoming transfer has ended, so that it needs no files."""
 
     def start(self) -> None:
         """Starts taking periodic snapshots."""
@@ -188,7 +189,8 @@ class Snapshots:
         missing = self._enough_free_bytes() - self._runtime.disk_monitor.free_bytes
         if missing <= 0:
             return
-        if self._runtime.disk_monitor.fenced and not self._may_be_receiving:
+        silence_s = self._runtime.core.clock() - self._runtime.disk_monitor.leader_ignored_at
+        if silence_s <= SNAPSHOT_CHECK_S and self._is_transfer_done():
             self._remove_uninstalled()  # The leader offers no snapshot to a fenced member.
         async with self._create_lock:
             latest = self.latest
@@ -396,17 +398,17 @@ class Snapshots:
 
     # ---- receiving -------------------------------------------------------------------------
 
-    def offered(self, size_bytes: int) -> None:
+    def offered(self, size_bytes: int, is_done: Callable[[], bool]) -> None:
         """Frees space for a snapshot that the leader is about to send."""
         self._remove_uninstalled()
-        self._may_be_receiving = True
+        self._is_transfer_done = is_done
         self.request_space(size_bytes)
 
     def _remove_uninstalled(self) -> None:
         """Removes snapshots that a stop, a crash or a new term kept from being installed.
 
-        Such a file could be the newest state left to salvage, so call this only while the other
-        members have a quorum. No transfer may be in progress.
+        Such a file could be the newest state left to salvage, so call this only after a message
+        from a leader, which has every committed entry. No transfer may be in progress.
         """
         self._runtime.swaps.discard_prepared()
         raft = self._runtime.core.raft
@@ -432,7 +434,6 @@ class Snapshots:
         """Passes a received and verified snapshot to Raft, and discards it if Raft does not need
         it."""
         runtime, meta = self._runtime, message.meta
-        self._may_be_receiving = False
         runtime.core.receive([message])
         runtime.loop.turn_now()
         if runtime.core.raft.pending_snapshot == meta:

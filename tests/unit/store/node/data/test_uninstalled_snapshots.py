@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.base import faults
+from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
 from kvstore.store.node.peer_rpc import DISK_SHORT
 from kvstore.store.peers.network import TcpNetwork
@@ -20,6 +21,16 @@ from tests.unit.store.node.nodes import forget_logs, put, running
 
 pytestmark = pytest.mark.patches
 PLENTY = 1 << 40
+
+
+def fill_disk(monkeypatch, node, is_full):
+    """Leaves a member too little space while `is_full()` is true."""
+
+    def free_bytes(_disk, path):
+        is_short = node.config.data_dir in path.parents and is_full()
+        return MIN_FREE_DISK_BYTES - 1 if is_short else PLENTY
+
+    monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
 
 
 async def interrupt_transfer(nodes, point):
@@ -110,18 +121,61 @@ async def test_a_file_that_fills_the_disk_is_removed_only_if_the_others_have_a_q
         await forget_logs(leader)
         for node in () if has_quorum else nodes.by_name.values():
             await node.stop()
-
-        def free_bytes(_disk, path):
-            is_full = behind.config.data_dir in path.parents and unused.exists()
-            return MIN_FREE_DISK_BYTES - 1 if is_full else PLENTY
-
-        monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
+        fill_disk(monkeypatch, behind, unused.exists)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         runtime_of(back).loop.receive = lambda _messages: None  # as if fenced from the start
         await asyncio.sleep(10)
         assert unused.exists() != has_quorum
         del runtime_of(back).loop.receive
         await until_async(lambda: not has_quorum or back.revision == leader.revision)
+
+
+@on_loop
+async def test_a_fenced_member_keeps_the_file_while_there_is_no_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its peers can count members whose reports of a repair have not arrived yet."""
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        behind, unused = await interrupt_transfer(nodes, "install.before")
+        await nodes.stop_all()
+        fill_disk(monkeypatch, behind, unused.exists)
+        monkeypatch.setattr(DiskMonitor, "_is_majority", lambda *_: True)
+        monkeypatch.setattr(DiskMonitor, "_is_spared_by", lambda *_: True)
+        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        await asyncio.sleep(10)
+        assert runtime_of(back).disk_monitor.fenced and unused.exists()
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@on_loop
+async def test_a_member_that_a_transfer_fences_keeps_its_files_until_it_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        leader = await nodes.leader()
+        follower, other = (node for node in nodes.by_name.values() if node is not leader)
+        runtime, resumed = runtime_of(follower), asyncio.Event()
+        prepare, store = runtime.snapshots.prepare, runtime.opened.files._next_store
+
+        async def prepare_slowly(meta, path):
+            await prepare(meta, path)
+            await resumed.wait()
+            if fails:
+                del runtime.snapshots.prepare
+                raise OSError("the transfer fails here")
+
+        runtime.snapshots.prepare = prepare_slowly
+        runtime.loop.receive = lambda _messages: None
+        for _ in range(5):
+            await put(leader, b"k")
+        await forget_logs(leader, other)
+        del runtime.loop.receive
+        fill_disk(monkeypatch, follower, lambda: runtime.swaps._prepared and store.exists())
+        await until_async(lambda: runtime.disk_monitor.fenced)
+        await asyncio.sleep(5)
+        assert store.exists()
+        resumed.set()
+        await until_async(lambda: follower.revision == leader.revision, timeout_s=30)
 
 
 @on_loop
@@ -134,7 +188,7 @@ async def test_a_deferred_snapshot_survives_another_offer(
         runtime, leader = runtime_of(follower), await nodes.leader()
         files = runtime.opened.files.snapshots()
         assert files[0].index == runtime.core.raft.pending_snapshot.index
-        runtime.snapshots.offered(ENOUGH_FREE_DISK_BYTES)
+        runtime.snapshots.offered(ENOUGH_FREE_DISK_BYTES, lambda: True)
         assert runtime.opened.files.snapshots() == files
         resume()
         await until_async(lambda: follower.revision == leader.revision)
