@@ -122,7 +122,6 @@ class Subscriber:
 
     async def next(self) -> Batch | Progress:
         """Waits for the next message. Raises STOPPED when the member shuts down."""
-        feed = self.feed
         while not self.closed:
             self._woken.clear()
             message = self._take()
@@ -130,7 +129,7 @@ class Subscriber:
                 await self._woken.wait()
                 continue
             if isinstance(message, Batch) and message.is_snapshot:
-                message = await feed.filter_snapshot(message)
+                message = await self.feed.filter_snapshot(message)
             self.sent_at = asyncio.get_running_loop().time()
             return message
         raise STOPPED

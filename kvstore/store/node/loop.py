@@ -373,14 +373,12 @@ class MemberLoop:
             self._delegate.fetch(fetch)
 
     def _write(self, persist: Persist, batch: WalBatch) -> None:
-        wal = self.wal
-        sync = self._fsync
         recorder = self.core.recorder
         traced = None if recorder is None else recorder.writing(persist.entries)
 
         def write() -> tuple[float, float]:
             began = time.perf_counter()
-            wal.write(batch, sync)
+            self.wal.write(batch, self._fsync)
             return began, time.perf_counter()
 
         def report(times: Any, error: BaseException | None) -> None:
