@@ -416,7 +416,7 @@ class MemberFiles:
 
     def extract_store(self, index: int, term: int, stop: Callable[[], bool] | None = None) -> None:
         """Extracts, syncs and verifies a snapshot's image for `take_next_store`. Raises
-        SnapshotCorruptError."""
+        SnapshotCorruptError or another StorageError, and then leaves no file."""
         path = self.snapshot_dir / snapshot.snapshot_name(index, term)
         snapshot.extract_to(self.disk, path, self._next_store)
         try:
@@ -428,6 +428,9 @@ class MemberFiles:
             except StoreCorruptError:
                 raise SnapshotCorruptError(path, 0, f"{error.location}: {error.reason}") from None
             raise DiskError("verifying the copy", self._next_store, error.reason) from None
+        except StorageError:
+            self.drop_next_store()
+            raise
 
     def drop_next_store(self) -> None:
         """Removes the file that was prepared for `take_next_store`."""

@@ -84,7 +84,7 @@ class DiskMonitor:
         """The directory with the least free space at the last measurement."""
         self.fenced = False
         self.leader_ignored_at = float("-inf")
-        """The time at which fencing last dropped a leader's message."""
+        """The time at which fencing last dropped a message from the current leader."""
         self.low_on_space = False
         """Whether this member rejects writes that add data."""
         self.write_error: EtcdError | None = None
@@ -270,8 +270,9 @@ class DiskMonitor:
         """Filters out the leader's messages while this member is fenced."""
         if not self.fenced:
             return messages
-        if any(isinstance(message, _FROM_LEADERS) for message in messages):
-            self.leader_ignored_at = self._runtime.core.clock()
+        core = self._runtime.core
+        if any(isinstance(each, _FROM_LEADERS) and each.term >= core.term for each in messages):
+            self.leader_ignored_at = core.clock()
         return [message for message in messages if not isinstance(message, _FROM_LEADERS)]
 
     # ---- notifying peers -------------------------------------------------------------------

@@ -190,7 +190,7 @@ class Snapshots:
         if missing <= 0:
             return
         silence_s = self._runtime.core.clock() - self._runtime.disk_monitor.leader_ignored_at
-        if silence_s <= SNAPSHOT_CHECK_S and self._is_transfer_done():
+        if silence_s <= self._runtime.timing.election_s and self._is_transfer_done():
             self._remove_uninstalled()  # The leader offers no snapshot to a fenced member.
         async with self._create_lock:
             latest = self.latest

@@ -13,7 +13,9 @@ from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTE
 from kvstore.store.node.peer_rpc import DISK_SHORT
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.disk import OsDisk
+from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.limits import SEGMENT_BYTES
+from raft.messages import Heartbeat
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
@@ -31,6 +33,18 @@ def fill_disk(monkeypatch, node, is_full):
         return MIN_FREE_DISK_BYTES - 1 if is_short else PLENTY
 
     monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
+
+
+async def fall_behind(nodes):
+    """Returns the leader and a follower that is about to be sent a snapshot."""
+    leader = await nodes.leader()
+    follower, other = (node for node in nodes.by_name.values() if node is not leader)
+    runtime_of(follower).loop.receive = lambda _messages: None
+    for _ in range(5):
+        await put(leader, b"k")
+    await forget_logs(leader, other)
+    del runtime_of(follower).loop.receive
+    return leader, follower
 
 
 async def interrupt_transfer(nodes, point):
@@ -142,8 +156,33 @@ async def test_a_fenced_member_keeps_the_file_while_there_is_no_leader(
         monkeypatch.setattr(DiskMonitor, "_is_majority", lambda *_: True)
         monkeypatch.setattr(DiskMonitor, "_is_spared_by", lambda *_: True)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        runtime = runtime_of(back)
+        await until_async(lambda: runtime.disk_monitor.fenced)
+        deposed = Heartbeat(1, back.member_id, runtime.core.term - 1, 0, 0)
+        assert not runtime.disk_monitor.admitted([deposed])
         await asyncio.sleep(10)
-        assert runtime_of(back).disk_monitor.fenced and unused.exists()
+        assert runtime.disk_monitor.fenced and unused.exists()
+
+
+@on_loop
+async def test_a_store_that_cannot_be_verified_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        leader, follower = await fall_behind(nodes)
+        files, failed = runtime_of(follower).opened.files, []
+        verify = files._host.verify_content
+
+        def fail_once(path, *arguments):
+            if path == files._next_store and not failed:
+                failed.append(path)
+                raise DiskError("reading", path, "input/output error")
+            verify(path, *arguments)
+
+        monkeypatch.setattr(files._host, "verify_content", fail_once)
+        await until_async(lambda: failed)
+        await until_async(lambda: not files._next_store.exists(), timeout_s=0.1)
+        await until_async(lambda: follower.revision == leader.revision, timeout_s=30)
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -152,8 +191,7 @@ async def test_a_member_that_a_transfer_fences_keeps_its_files_until_it_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
-        leader = await nodes.leader()
-        follower, other = (node for node in nodes.by_name.values() if node is not leader)
+        leader, follower = await fall_behind(nodes)
         runtime, resumed = runtime_of(follower), asyncio.Event()
         prepare, store = runtime.snapshots.prepare, runtime.opened.files._next_store
 
@@ -165,11 +203,6 @@ async def test_a_member_that_a_transfer_fences_keeps_its_files_until_it_ends(
                 raise OSError("the transfer fails here")
 
         runtime.snapshots.prepare = prepare_slowly
-        runtime.loop.receive = lambda _messages: None
-        for _ in range(5):
-            await put(leader, b"k")
-        await forget_logs(leader, other)
-        del runtime.loop.receive
         fill_disk(monkeypatch, follower, lambda: runtime.swaps._prepared and store.exists())
         await until_async(lambda: runtime.disk_monitor.fenced)
         await asyncio.sleep(5)
