@@ -109,37 +109,49 @@ def median_s(request: Callable[[], object]) -> float:
     return statistics.median(timed() for _ in range(500))
 
 
-def idle_cpu(cluster: Cluster, seconds: float) -> float:
-    before = sum(map(cpu_s, cluster.servers))
+def idle_cpu(cluster: Cluster, control: Cluster, seconds: float) -> float:
+    """Returns the cluster's CPU time as a multiple of the control's in the same interval.
+
+    On a virtual machine, the CPU time of the same idle process drifts by half within minutes.
+    """
+    before = [sum(map(cpu_s, each.servers)) for each in (cluster, control)]
     time.sleep(seconds)
-    return (sum(map(cpu_s, cluster.servers)) - before) / seconds
+    after = [sum(map(cpu_s, each.servers)) for each in (cluster, control)]
+    return (after[0] - before[0]) / (after[1] - before[1])
 
 
-def measure(cluster: Cluster, client: Client, ports: Ports) -> dict[str, float]:
+def measure(cluster: Cluster, client: Client, ports: Ports, directory: Path) -> dict[str, float]:
     """Measures the cluster without load, and with the same leader each time.
 
     A comparison of hashes adds to the idle CPU time, and a leader change aborts it. After one
     interval it is always running on a large store, and takes little of the next on a small one.
+    The control in `directory` is new each time, so that growth with uptime does not cancel out.
     """
 
     def after_a_leader_change() -> float:
         for server in cluster.servers[1::-1]:
             make_leader(server, client)
             time.sleep(2)
-        return idle_cpu(cluster, 3)
+        return idle_cpu(cluster, control, 3)
 
     catch_up(cluster)
-    finish_copies(cluster)
-    without_hashes = statistics.median(after_a_leader_change() for _ in range(7))
-    time.sleep(HASH_CHECK_S)
-    with_hashes = idle_cpu(cluster, HASH_CHECK_S)
+    directory.mkdir()
+    with make_cluster(directory, size=3) as control:
+        finish_copies(cluster)
+        without_hashes = statistics.median(after_a_leader_change() for _ in range(7))
+        time.sleep(HASH_CHECK_S)
+        with_hashes = idle_cpu(cluster, control, HASH_CHECK_S)
     with RawZooKeeper(ports.zookeeper) as session, Client(cluster.servers[0].endpoint) as client:
         return {
             "idle CPU": without_hashes,
             "idle CPU with comparisons of hashes": with_hashes,
-            "put": median_s(lambda: client.put("probe", "x")),
-            "list of locks": median_s(lambda: client.range("locks/", prefix=True, keys_only=True)),
-            "ZooKeeper delete": median_s(lambda: session.call(frames.delete("/locks", 7))),
+            "put in seconds": median_s(lambda: client.put("probe", "x")),
+            "list of locks in seconds": median_s(
+                lambda: client.range("locks/", prefix=True, keys_only=True)
+            ),
+            "ZooKeeper delete in seconds": median_s(
+                lambda: session.call(frames.delete("/locks", 7))
+            ),
         }
 
 
@@ -187,7 +199,7 @@ def test_never_full_and_never_slower(tmp_path: Path, quota: int, total: int, abs
             client,
             lambda: "auto-compaction" in "".join(map(Server.log, cluster.servers)),
         )
-        first = measure(cluster, client, members[0])
+        first = measure(cluster, client, members[0], tmp_path / "first")
         for number, absent in enumerate(itertools.cycle((cluster.servers[2], learner))):
             if writers.written.total() >= total:
                 break
@@ -200,13 +212,13 @@ def test_never_full_and_never_slower(tmp_path: Path, quota: int, total: int, abs
             absent.start(wait=False)
             write_to(writers.written.total() + absence // 4)
             catch_up(cluster)
-        last = measure(cluster, client, members[0])
+        last = measure(cluster, client, members[0], tmp_path / "last")
         sizes = [
             (each.db_size_bytes // MIB, each.db_in_use_bytes // MIB) for each in statuses(cluster)
         ]
         print(f"requests: {dict(writers.requests)}; MiB in the file and in use: {sizes}")
         for name, value in first.items():
-            print(f"{name}: {value * 1000:.2f} ms, then {last[name] * 1000:.2f} ms")
+            print(f"{name}: {value:.3g}, then {last[name]:.3g}")
         assert_healthy(cluster, client)
     counts.record("space", mebibytes=writers.written.total() // MIB)
     assert not [name for name, value in first.items() if last[name] > SLOWDOWN_MAX * value]
