@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Iterator
-from contextlib import contextmanager
+import time
+from contextlib import AbstractContextManager
 from typing import Final
+
+from kvstore.base.tasks import running
 
 GC_THRESHOLDS: Final = (5_000, 2, 5_000)
 """Keeps garbage collections rare, and each to a few times 10,000 objects. Reference counting frees
@@ -14,28 +16,26 @@ nearly all objects, and long-lived ones are frozen after startup. The oldest gen
 never collected, so connections and streams must break their reference cycles when they close."""
 _YOUNG_OBJECTS_MAX: Final = 2 * GC_THRESHOLDS[0]
 _CHECK_INTERVAL_S: Final = 0.1
+_CHECK_CPU_S: Final = 0.02
+"""The CPU time between checks. A check visits every young object, and an idle process adds few."""
 
 
-@contextmanager
-def short_collections() -> Iterator[None]:
-    """Sets the thresholds, and limits the youngest generation while the event loop runs.
+def short_collections() -> AbstractContextManager[object]:
+    """Sets the thresholds, and returns a context that limits the youngest generation.
 
     Python compares the threshold with allocations minus deallocations. While new objects replace
     old ones, as in a cache, it never collects, and the next collection must scan all of them.
     """
-    loop = asyncio.get_running_loop()
-    timer: asyncio.TimerHandle
-
-    def check() -> None:
-        nonlocal timer
-        # No bytecode runs while the list exists. Another thread would fail to resize a tuple in it.
-        if sum(map(len, map(gc.get_objects, [0]))) > _YOUNG_OBJECTS_MAX:
-            gc.collect(1)
-        timer = loop.call_later(_CHECK_INTERVAL_S, check)
-
     gc.set_threshold(*GC_THRESHOLDS)
-    timer = loop.call_later(_CHECK_INTERVAL_S, check)
-    try:
-        yield
-    finally:
-        timer.cancel()
+    return running(_limit_young_objects())
+
+
+async def _limit_young_objects() -> None:
+    checked_at = 0.0
+    while True:
+        await asyncio.sleep(_CHECK_INTERVAL_S)
+        if time.process_time() - checked_at >= _CHECK_CPU_S:
+            checked_at = time.process_time()
+            # No bytecode runs while the list exists. Another thread could not resize a tuple in it.
+            if sum(map(len, map(gc.get_objects, [0]))) > _YOUNG_OBJECTS_MAX:
+                gc.collect(1)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import time
 
 import pytest
 
 from kvstore.server.garbage import short_collections
+from tests.support.event_loops import on_loop
 
 
 @pytest.mark.parametrize(("replaced", "is_collected"), [(2_000, False), (30_000, True)])
@@ -30,3 +32,24 @@ def test_objects_that_replace_older_ones_do_not_pile_up(replaced: int, is_collec
         assert asyncio.run(replace()) == is_collected
     finally:
         gc.set_threshold(*thresholds)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(("cpu_share", "checks"), [(0, 1), (0.07, 10), (1, 30)])
+def test_checks_follow_the_cpu_time(monkeypatch, cpu_share: float, checks: int) -> None:
+    """An idle server would otherwise spend a third of its CPU time on them."""
+    visits = []
+
+    @on_loop
+    async def wait() -> None:
+        loop = asyncio.get_running_loop()
+        start = loop.time()
+        monkeypatch.setattr(time, "process_time", lambda: 1 + cpu_share * (loop.time() - start))
+        monkeypatch.setattr(gc, "set_threshold", lambda *_: None)
+        monkeypatch.setattr(gc, "get_objects", lambda generation: visits.append(generation) or [])
+        with short_collections():
+            await asyncio.sleep(3.05)
+        monkeypatch.undo()
+
+    wait()
+    assert visits == [0] * checks
