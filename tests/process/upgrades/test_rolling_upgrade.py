@@ -45,6 +45,7 @@ def test_rolling_upgrade_and_downgrade_of_one_member(
         server.variables = old
     with cluster, Writers(cluster, threads) as writers:
         first, second, third = cluster.servers
+        until(lambda: writers.times, "the first write to the old version")
         old_log = first.log()
 
         def restart(server: Server, variables: dict[str, str]) -> None:
