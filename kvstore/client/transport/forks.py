@@ -595,6 +595,12 @@ def _in_child() -> None:
                 lock._at_fork_reinit()
     elif _channels:
         _skip_destructors_at_exit()
+    # With fork support on, grpcio's hook can deadlock with a stream's write. It then times out, and
+    # does not reset this state, so the child's streams would wait forever for the fork to end.
+    if state := getattr(sys.modules.get("grpc._cython.cygrpc"), "_fork_state", None):
+        vars(state).update(
+            fork_in_progress=False, active_thread_count=type(state.active_thread_count)()
+        )
     for inherited in (_busy, _held_back, _waiting, _overdue, _started, _channels, _aio_channels):
         inherited.clear()
     if fork:

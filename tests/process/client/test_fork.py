@@ -712,6 +712,38 @@ with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as p
     run(OPEN_EVERYTHING + script, GRPC_ENABLE_FORK_SUPPORT="1")
 
 
+def test_child_works_after_grpcio_failed_to_pause_its_threads(run: Run) -> None:
+    """grpcio's hook can deadlock with a stream's first write. A blocked callback acts the same."""
+    script = """
+import grpc
+if not forks._has_io_threads():
+    sys.exit()
+
+def work():
+    grpc._cython.cygrpc._AWAIT_THREADS_TIMEOUT_SECONDS = 60  # longer than this child may live
+    succeeds(fork(lambda: None))
+    use_both_clients()
+
+def block(_call):
+    blocked.set()
+    forked.wait()
+
+client, blocked, forked = Client(ENDPOINT), threading.Event(), threading.Event()
+client.put(NAME, "v")
+with grpc.insecure_channel(ENDPOINT) as own:
+    call = own.stream_stream("/etcdserverpb.Watch/Watch")(iter(forked.wait, True))
+    call.add_done_callback(block)
+    call._call.cancel(1, "")  # unlike `call.cancel`, leaves the callback to gRPC's thread
+    assert blocked.wait(30)
+    grpc._cython.cygrpc._AWAIT_THREADS_TIMEOUT_SECONDS = 0.1
+    child = fork(work)
+    forked.set()
+    succeeds(child)
+assert client.get(NAME)
+"""
+    run(script, GRPC_ENABLE_FORK_SUPPORT="1")
+
+
 def test_multiprocessing_subprocess_and_grandchildren(run: Run) -> None:
     script = """
 import multiprocessing, subprocess
