@@ -176,11 +176,12 @@ class DiskMonitor:
                 _LOG.warning("the disk has recovered")
 
     def _is_stalled(self) -> bool:
-        core, timeout_s = self._runtime.core, self._runtime.timing.disk_stall_s
-        timed_out = (
-            self._query_started_at is not None and core.clock() - self._query_started_at > timeout_s
+        core, started = self._runtime.core, self._query_started_at
+        return (
+            (started is not None and core.clock() - started > self._runtime.timing.disk_stall_s)
+            or core.raft.disk_stalled
+            or core.applier.commit_stalled
         )
-        return timed_out or core.raft.disk_stalled or core.applier.commit_stalled
 
     # ---- reacting --------------------------------------------------------------------------
 
@@ -267,19 +268,23 @@ class DiskMonitor:
             _LOG.warning("accepting writes again")
 
     def admitted(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Filters out the leader's messages while this member is fenced."""
+        """Filters out the leader's messages while this member is fenced.
+
+        Those of an earlier term pass, because Raft only replies to them with the current term.
+        """
         if not self.fenced:
             return messages
         core = self._runtime.core
         if any(isinstance(each, _FROM_LEADERS) and each.term >= core.term for each in messages):
             self.leader_ignored_at = core.clock()
-        return [message for message in messages if not isinstance(message, _FROM_LEADERS)]
+        return [it for it in messages if not isinstance(it, _FROM_LEADERS) or it.term < core.term]
 
     # ---- notifying peers -------------------------------------------------------------------
 
     async def _notify_peers(self, problem: str) -> None:
-        others = self._runtime.connected_members
-        await asyncio.gather(*(self._notify_peer(member, problem) for member in others))
+        await asyncio.gather(
+            *(self._notify_peer(member, problem) for member in self._runtime.connected_members)
+        )
 
     async def _notify_peer(self, member_id: int, problem: str) -> None:
         request = [self._runtime.member_id, problem in self._reported]

@@ -189,8 +189,8 @@ class Snapshots:
         missing = self._enough_free_bytes() - self._runtime.disk_monitor.free_bytes
         if missing <= 0:
             return
-        silence_s = self._runtime.core.clock() - self._runtime.disk_monitor.leader_ignored_at
-        if silence_s <= self._runtime.timing.election_s and self._is_transfer_done():
+        ignored_ago_s = self._runtime.core.clock() - self._runtime.disk_monitor.leader_ignored_at
+        if ignored_ago_s <= self._runtime.timing.election_s and self._is_transfer_done():
             self._remove_uninstalled()  # The leader offers no snapshot to a fenced member.
         async with self._create_lock:
             latest = self.latest
@@ -408,7 +408,8 @@ class Snapshots:
         """Removes snapshots that a stop, a crash or a new term kept from being installed.
 
         Such a file could be the newest state left to salvage, so call this only after a message
-        from a leader, which has every committed entry. No transfer may be in progress.
+        from a leader: unless it has just been deposed, it has every committed entry. No transfer
+        may be in progress.
         """
         self._runtime.swaps.discard_prepared()
         raft = self._runtime.core.raft

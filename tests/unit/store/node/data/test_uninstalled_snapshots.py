@@ -70,7 +70,7 @@ async def interrupt_transfer(nodes, point):
         await behind.stop()
     finally:
         faults.install(None)
-    (unused,) = {*files.snapshots()} - {*own}
+    unused = max({*files.snapshots()} - {*own}, key=lambda file: file.index)
     return behind, unused.path
 
 
@@ -159,9 +159,30 @@ async def test_a_fenced_member_keeps_the_file_while_there_is_no_leader(
         runtime = runtime_of(back)
         await until_async(lambda: runtime.disk_monitor.fenced)
         deposed = Heartbeat(1, back.member_id, runtime.core.term - 1, 0, 0)
-        assert not runtime.disk_monitor.admitted([deposed])
+        runtime.loop.receive(runtime.disk_monitor.admitted([deposed]))
         await asyncio.sleep(10)
         assert runtime.disk_monitor.fenced and unused.exists()
+
+
+@pytest.mark.parametrize(("terms_ahead", "heartbeat_ms"), [(0, 2000), (5, 100)])
+@on_loop
+async def test_a_fenced_member_removes_the_file_despite_a_higher_term_or_rare_heartbeats(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, terms_ahead: int, heartbeat_ms: int
+) -> None:
+    timing = {"heartbeat_ms": heartbeat_ms, "election_ms": 10 * heartbeat_ms}
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork(), **timing) as nodes:
+        behind, unused = await interrupt_transfer(nodes, "install.before")
+        leader = await nodes.leader()
+        await put(leader, b"k")
+        await forget_logs(leader)
+        fill_disk(monkeypatch, behind, unused.exists)
+        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        runtime = runtime_of(back)
+        runtime.loop.receive = lambda _messages: None  # as if fenced from the start
+        runtime.core.raft._state.become_follower(leader.term + terms_ahead, 0)
+        await until_async(lambda: runtime.disk_monitor.fenced)
+        del runtime.loop.receive
+        await until_async(lambda: back.revision == leader.revision, timeout_s=60)
 
 
 @on_loop
