@@ -11,9 +11,9 @@ from typing import Final
 from kvstore.base.tasks import running
 
 GC_THRESHOLDS: Final = (5_000, 2, 5_000)
-"""Keeps garbage collections rare, and each to a few times 10,000 objects. Reference counting frees
-nearly all objects, and long-lived ones are frozen after startup. The oldest generation is almost
-never collected, so connections and streams must break their reference cycles when they close."""
+"""Keeps garbage collections rare, and each to about 100,000 objects at most. Reference counting
+frees nearly all objects, and long-lived ones are frozen after startup. The oldest generation is
+almost never collected, so connections and streams must break their reference cycles on closing."""
 _YOUNG_OBJECTS_MAX: Final = 2 * GC_THRESHOLDS[0]
 _CHECK_INTERVAL_S: Final = 0.1
 _CHECK_CPU_S: Final = 0.02

@@ -599,7 +599,9 @@ def _in_child() -> None:
     # does not reset this state, so the child's streams would wait forever for the fork to end.
     if state := getattr(sys.modules.get("grpc._cython.cygrpc"), "_fork_state", None):
         vars(state).update(
-            fork_in_progress=False, active_thread_count=type(state.active_thread_count)()
+            fork_in_progress=False,
+            fork_in_progress_condition=threading.Condition(),
+            active_thread_count=type(state.active_thread_count)(),
         )
     for inherited in (_busy, _held_back, _waiting, _overdue, _started, _channels, _aio_channels):
         inherited.clear()

@@ -720,6 +720,7 @@ if not forks._has_io_threads():
     sys.exit()
 
 def work():
+    last_hooks.clear()
     grpc._cython.cygrpc._AWAIT_THREADS_TIMEOUT_SECONDS = 60  # longer than this child may live
     succeeds(fork(lambda: None))
     use_both_clients()
@@ -728,7 +729,14 @@ def block(_call):
     blocked.set()
     forked.wait()
 
-client, blocked, forked = Client(ENDPOINT), threading.Event(), threading.Event()
+def hold():
+    with grpc._cython.cygrpc._fork_state.fork_in_progress_condition:
+        held.set()
+        forked.wait()
+
+blocked, held, forked = (threading.Event() for _ in range(3))
+os.register_at_fork(after_in_parent=forked.set)  # before grpcio's hook, which needs the lock
+client = Client(ENDPOINT)
 client.put(NAME, "v")
 with grpc.insecure_channel(ENDPOINT) as own:
     call = own.stream_stream("/etcdserverpb.Watch/Watch")(iter(forked.wait, True))
@@ -736,9 +744,8 @@ with grpc.insecure_channel(ENDPOINT) as own:
     call._call.cancel(1, "")  # unlike `call.cancel`, leaves the callback to gRPC's thread
     assert blocked.wait(30)
     grpc._cython.cygrpc._AWAIT_THREADS_TIMEOUT_SECONDS = 0.1
-    child = fork(work)
-    forked.set()
-    succeeds(child)
+    last_hooks.append(lambda: (threading.Thread(target=hold).start(), held.wait()))
+    succeeds(fork(work))
 assert client.get(NAME)
 """
     run(script, GRPC_ENABLE_FORK_SUPPORT="1")
