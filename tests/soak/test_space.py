@@ -101,12 +101,15 @@ def cpu_s(server: Server) -> float:
 
 
 def median_s(request: Callable[[], object]) -> float:
-    def timed() -> float:
+    """Spreads the requests over ten seconds, because they can start a snapshot that takes one."""
+
+    def timed(number: int) -> float:
+        time.sleep(0 if number % 50 else 1)
         began = time.perf_counter()
         request()
         return time.perf_counter() - began
 
-    return statistics.median(timed() for _ in range(500))
+    return statistics.median(map(timed, range(500)))
 
 
 def idle_cpu(cluster: Cluster, control: Cluster, seconds: float) -> float:
