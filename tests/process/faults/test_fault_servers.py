@@ -27,6 +27,8 @@ from tests.support.time_limits import until
 pytestmark = [pytest.mark.integration, pytest.mark.process, pytest.mark.timeout(180)]
 
 MIB = 1 << 20
+THREAD_BYTES_PER_S = 7 * MIB
+"""Without a limit, a fast host reaches the quota before it has finished a snapshot."""
 
 
 class Traffic:
@@ -53,7 +55,7 @@ class Traffic:
 
     def _run(self) -> None:
         with Rpc(self._server.endpoint, timeout_s=5) as rpc:
-            while not self._stopping.is_set():
+            while not self._stopping.wait(self._size_bytes / THREAD_BYTES_PER_S):
                 with self._lock:
                     name = str(next(self._numbers))
                     key = f"k{int(name) % 16:02}"
