@@ -164,6 +164,27 @@ async def test_a_fenced_member_keeps_the_file_while_there_is_no_leader(
         assert runtime.disk_monitor.fenced and unused.exists()
 
 
+@pytest.mark.parametrize(("age_s", "is_removed"), [(15, True), (21, False)])
+@on_loop
+async def test_a_heartbeat_shows_a_fenced_member_a_leader_for_one_election_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, age_s: int, is_removed: bool
+) -> None:
+    timing = {"heartbeat_ms": 2000, "election_ms": 20_000}
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork(), **timing) as nodes:
+        behind, unused = await interrupt_transfer(nodes, "install.before")
+        await nodes.stop_all()
+        fill_disk(monkeypatch, behind, unused.exists)
+        monkeypatch.setattr(DiskMonitor, "_is_majority", lambda *_: True)
+        monkeypatch.setattr(DiskMonitor, "_is_spared_by", lambda *_: True)
+        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        runtime = runtime_of(back)
+        await until_async(lambda: runtime.disk_monitor.fenced)
+        runtime.disk_monitor.admitted([Heartbeat(1, back.member_id, runtime.core.term, 0, 0)])
+        runtime.disk_monitor.leader_ignored_at -= age_s
+        await asyncio.sleep(3)
+        assert unused.exists() != is_removed
+
+
 @pytest.mark.parametrize(("terms_ahead", "heartbeat_ms"), [(0, 2000), (5, 100)])
 @on_loop
 async def test_a_fenced_member_removes_the_file_despite_a_higher_term_or_rare_heartbeats(
