@@ -32,6 +32,7 @@ HEAD = (
 SHORT_MINUTES = 20
 """A stage that takes less must pass on the current product code."""
 _DEFINITIONS = "tests/release/stages.py"
+_INSTALLER = "scripts/install-test-tools"
 _PASSES = ("passed", "passed on earlier code")
 _NOT_DOCS = (".", ":!docs", ":!*.md", f":!{RECORD}")
 _NEVER_INPUTS = (f":!{PAGE}", f":!{RECORD}", ":!tests/sim/*.md", ":!*/README.md")
@@ -290,6 +291,9 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := sorted({*options.stages} - {*names}):
         parser.error(f"unknown stage {', '.join(unknown)}; choose from {', '.join(names)}")
+    # A stage that lacks a tool would be recorded as failed, and never be retried on this code.
+    if options.minutes and subprocess.run([ROOT / _INSTALLER]).returncode:
+        sys.exit(f"cannot install the test tools, so no stage ran; fix the error of {_INSTALLER}")
     passed = gate.run(options.stages, time.time() + 60 * options.minutes)
     print(f"\n{gate.table}")
     for error in gate.errors:

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.release.gate import HEAD, PAGE, RECORD, Gate, read_record, write_record
+from tests.release.gate import HEAD, PAGE, RECORD, Gate, main, read_record, write_record
 from tests.release.stages import PREREQUISITES, SIMULATED, STAGES, Stage
 from tests.sim.campaigns.stages import STAGES as NIGHTLY
 from tests.support.builds import ROOT
@@ -219,6 +219,25 @@ def test_a_stage_without_its_prerequisite_is_not_run(root, monkeypatch):
     stages = [Stage("a", "true", needs=("a kubelet",))]
     assert not Gate(root, stages).run(["a"])
     assert outcomes(root, stages) == ["not run: needs a kubelet"]
+
+
+def test_no_stage_runs_before_the_tools_are_installed(root, monkeypatch):
+    stages = [Stage("a", "test -e .git/tool")]
+    monkeypatch.setattr("tests.release.gate.ROOT", root)
+    monkeypatch.setattr("tests.release.gate.STAGES", stages)
+    installer = root / "scripts/install-test-tools"
+    installer.parent.mkdir()
+    installer.touch(0o755)
+    commit(root, "scripts/install-test-tools", "#!/bin/sh\nexit 1")
+    monkeypatch.setattr(sys, "argv", ["gate", "--minutes", "0"])
+    assert main() == 1  # The table needs no tools.
+    monkeypatch.setattr(sys, "argv", ["gate"])
+    with pytest.raises(SystemExit, match="cannot install the test tools"):
+        main()
+    assert outcomes(root, stages) == ["pending"]
+    commit(root, "scripts/install-test-tools", f"#!/bin/sh\ntouch {root}/.git/tool")
+    assert main() == 0
+    assert outcomes(root, stages) == ["passed"]
 
 
 def test_a_failure_is_not_retried_even_if_the_run_was_interrupted(root):
