@@ -21,7 +21,8 @@ from tests.sim.campaigns import counts
 from tests.support.mesh.envoys import envoy
 from tests.support.policies import model
 from tests.support.policies.comparison import compare_seeds
-from tests.support.policies.model import Outcome
+from tests.support.policies.layout import PROVIDERS, host_of, resource
+from tests.support.policies.model import Outcome, Request
 from tests.support.policies.testbed import Testbed
 from tests.support.policies.transitions import run_transitions
 from tests.support.runner import nightly_seeds
@@ -104,6 +105,44 @@ def test_a_few_transitions(bed: Testbed) -> None:
         assert run_transitions(bed, [int(seed)], CHANGES)
     else:
         check_transitions(run_transitions(bed, TRANSITION_SEEDS, CHANGES[:3]))
+
+
+@pytest.mark.parametrize("modes", [("PERMISSIVE", "DISABLE"), ("DISABLE", "PERMISSIVE")])
+@pytest.mark.parametrize(
+    ("listener", "provider", "response"),
+    [
+        ("payment", "a-http", "200 application"),
+        ("payment", "b-grpc", "200 application"),
+        ("payment-tcp", "b-grpc", "echo"),
+    ],
+)
+def test_a_check_in_flight_survives_a_change_of_mode(
+    bed: Testbed, monkeypatch, modes, listener, provider, response
+) -> None:
+    """Seed 2082301 found this by chance. Here, the provider responds only after the change."""
+    monkeypatch.setattr("kvstore.extensions.mesh.xds.mtls_rollout.STAGE_S", 0)
+    server = {"service": host_of(provider), "port": 9000}
+    entry = {"name": provider, f"envoyExtAuthz{PROVIDERS[provider]}": server}
+    settings = {"meshConfig": {"extensionProviders": [entry]}}
+    custom = {"action": "CUSTOM", "provider": {"name": provider}, "rules": [{}]}
+    before, after = (
+        [
+            resource("IstioOperator", "istio-system", "istio", settings),
+            resource("AuthorizationPolicy", "shop", "custom", custom),
+            resource("PeerAuthentication", "edge", "mode", {"mtls": {"mode": mode}}),
+        ]
+        for mode in modes
+    )
+
+    class AllowsAfterTheChange(dict):
+        def __missing__(self, name: str) -> str:
+            bed.change(after)
+            return "allow"
+
+    bed.configure(before)
+    request = Request(host="payment", providers=AllowsAfterTheChange())
+    seen = bed.send(bed.layout.listeners[listener], request)
+    assert (seen.response, seen.consulted) == (response, (provider,))
 
 
 @pytest.mark.slow

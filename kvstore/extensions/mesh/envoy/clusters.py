@@ -38,8 +38,6 @@ from kvstore.extensions.mesh.envoy.traffic_policy import (
     outlier_detection,
     panic_threshold,
 )
-from kvstore.extensions.mesh.policy.precedence import mutual_tls_of
-from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.resources.registry_entries import Resolution
 from kvstore.extensions.mesh.resources.traffic import (
@@ -199,7 +197,9 @@ def _encrypt(
     mutual = upstream_mutual_tls(context.client.identity, accounts, sni)
     if tls:
         cluster.transport_socket.CopyFrom(mutual)
-    elif accounts and context.client.identity and not _is_plaintext(context, backend):
+    elif accounts and context.client.identity and not (backend.entry and backend.entry.is_external):
+        # Only the endpoints' metadata depends on PeerAuthentications. When a cluster changes, Envoy
+        # resets the calls to it that its own filters have in flight, such as authorization checks.
         cluster.transport_socket_matches.add(
             name="mutual-tls", match=_MUTUAL_TLS_MATCH, transport_socket=mutual
         )
@@ -223,20 +223,6 @@ def _lacks_certificate(tls: ClientTls, client: XdsClient, certificate: Credentia
 def _names(backend: Backend, tls: ClientTls) -> tuple[str, ...]:
     """Returns the configured subject alternative names, if any."""
     return tls.subject_alt_names or (backend.entry.subject_alt_names if backend.entry else ())
-
-
-def _is_plaintext(context: TranslationContext, backend: Backend) -> bool:
-    """Returns whether automatic mutual TLS is off for all instances. If it is off only for some,
-    their endpoint metadata selects the transport."""
-    if backend.entry and backend.entry.is_external:
-        return True
-    policies, namespace = context.push.policies, backend.namespace
-    if not context.may_disable_mutual_tls(namespace):
-        return False
-    return mutual_tls_of(policies, namespace) is MutualTls.DISABLE and not any(
-        each.spec.selector and each.name.namespace == namespace
-        for each in policies.peer_authentications
-    )
 
 
 def inbound_cluster(name: str, inbound: Inbound) -> Cluster:

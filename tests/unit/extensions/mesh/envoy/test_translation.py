@@ -343,6 +343,18 @@ def test_clusters_can_be_requested_by_authority() -> None:
         assert built_message(ResourceType.CLUSTER, "printer:631", config).type == Cluster.EDS
 
 
+def test_a_peer_authentication_changes_the_endpoints_but_not_the_cluster() -> None:
+    def encrypted(*documents: AnyResource) -> set[str]:
+        cluster = built_message(ResourceType.CLUSTER, WHOLE, *documents)
+        assert cluster == built_message(ResourceType.CLUSTER, WHOLE)
+        found = endpoints(built_message(ResourceType.ENDPOINTS, WHOLE, *documents))
+        return {name for name, each in found.items() if each.metadata.filter_metadata}
+
+    off = document("pa", "mtls: {mode: DISABLE}")
+    on = document("pa", "selector: {matchLabels: {version: v2}}\nmtls: {mode: STRICT}", "on")
+    assert encrypted() > encrypted(off, on) > encrypted(off) == set()
+
+
 def test_only_callers_with_an_identity_use_mutual_tls() -> None:
     def transports(*documents: AnyResource, identity: str = "/id") -> list[str]:
         found = built_message(
@@ -355,10 +367,6 @@ def test_only_callers_with_an_identity_use_mutual_tls() -> None:
 
     assert transports() == ["mutual-tls", "plain"]
     assert transports(identity="") == []
-    off = document("pa", "mtls: {mode: DISABLE}")
-    assert transports(off) == []
-    on = document("pa", "selector: {matchLabels: {version: v2}}\nmtls: {mode: STRICT}", "on")
-    assert transports(off, on) == ["mutual-tls", "plain"]
     for tls, expected, without in (
         ("mode: DISABLE", [], []),
         ("mode: SIMPLE", ["always"], ["always"]),
