@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -116,6 +117,9 @@ def test_spring_boot(settings, kill, tmp_path: Path) -> None:
             killing.result()
         assert [each.port for each in client.registry.get_instances("orders")] == [orders.port]
 
+        # Apache HttpClient checks a pooled connection only after it has been idle for 2 s. Before
+        # that, it can send the deregistration to the killed member, and does not retry a PUT.
+        time.sleep(2.1)
         payment.process.send_signal(signal.SIGTERM)
         payment.process.wait(30)
         client.get("any")  # the member catches up, which a history request does not wait for
