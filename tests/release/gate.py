@@ -37,8 +37,8 @@ _PASSES = ("passed", "passed on earlier code")
 _NOT_DOCS = (".", ":!docs", ":!*.md", f":!{RECORD}")
 _NEVER_INPUTS = (f":!{PAGE}", f":!{RECORD}", ":!tests/sim/*.md", ":!*/README.md")
 """The files that record results, and the guides to directories."""
-_READ_BY_TESTS = ("tests", "docs/how-to", "docs/tutorials", ":!*.py")
-"""Test data, and the pages whose commands tests run."""
+_READ_BY_TESTS = ("tests", "docs", ":!*.py", ":!docs/reference/performance.md")
+"""Test data and the manual, except for the page that the benchmarks write."""
 _PRODUCT = (*_NOT_DOCS, ":!tests", ":!benchmarks", ":!.github")
 _SETTINGS = ("KVSTORE_", "PYTEST_", "PYTHONS", "RESOLUTION")
 """Prefixes of the environment variables that could shorten a stage."""

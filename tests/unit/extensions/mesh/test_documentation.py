@@ -16,8 +16,11 @@ from kvstore.extensions.mesh.resources.model import Kind
 
 DOCS = Path(__file__).resolve().parents[4] / "docs" / "reference"
 PAGES = {
-    "mesh-resources": (documentation, [kind for kind in Kind if kind not in gateway_api.SCHEMA]),
-    "gateway-api": (gateway_api_page, [*gateway_api.SCHEMA]),
+    DOCS / "mesh-resources.md": (
+        documentation,
+        [it for it in Kind if it not in gateway_api.SCHEMA],
+    ),
+    DOCS / "gateway-api.md": (gateway_api_page, [*gateway_api.SCHEMA]),
 }
 SET_INDIRECTLY = {
     "HttpMatch": {"claims", "without_claims"},  # set through `headers`
@@ -31,28 +34,28 @@ SET_INDIRECTLY = {
 }
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_reference_page_is_current(name: str, tmp_path: Path) -> None:
-    module, _ = PAGES[name]
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.stem)
+def test_reference_page_is_current(path: Path, tmp_path: Path) -> None:
+    module, _ = PAGES[path]
     module.main([str(tmp_path / "page")])
     assert (tmp_path / "page").read_text() == module.markdown()
-    assert (DOCS / f"{name}.md").read_text() == module.markdown(), (
-        f"run: python -m {module.__name__} docs/reference/{name}.md"
+    assert path.read_text() == module.markdown(), (
+        f"run: python -m {module.__name__} docs/reference/{path.name}"
     )
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_every_field_is_documented(name: str) -> None:
-    module, kinds = PAGES[name]
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.stem)
+def test_every_field_is_documented(path: Path) -> None:
+    module, kinds = PAGES[path]
     page = module.markdown()
     names = {field.name for kind in kinds for it in messages(SCHEMA[kind]) for field in it.fields}
     assert [name for name in names if f".{name}`" not in page and f"`{name}`" not in page] == []
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_type_titles_are_unambiguous(name: str) -> None:
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.stem)
+def test_type_titles_are_unambiguous(path: Path) -> None:
     seen: dict[str, list[str]] = {}
-    for kind in PAGES[name][1]:
+    for kind in PAGES[path][1]:
         for message in messages(SCHEMA[kind]):
             fields = [each.name for each in message.fields]
             assert seen.setdefault(message.title, fields) == fields
