@@ -13,6 +13,7 @@ from tests.support import commits
 from tests.support.faults.cluster import FaultCluster
 from tests.support.faults.proxy import Cut, Rules
 from tests.support.time_limits import until, within_s
+from tests.support.traffic import watchers
 
 pytestmark = [pytest.mark.nightly, pytest.mark.process, pytest.mark.timeout(240)]
 
@@ -35,8 +36,11 @@ def test_returning_member_leaves_the_lock_to_the_retry(tmp_path, cut):
         grpc.insecure_channel(old.endpoint) as second,
     ):
         holder, lease_id = client.lock("l").acquire(), client.lease(600).id
+        watches = watchers(victim.http)
         waiting = lock(first, lease_id)
         until(lambda: client.range("l/", prefix=True).count == 2)
+        # The other members can have the key while the call's write or read is still in flight.
+        until(lambda: watchers(victim.http) > watches, "the call watches the holder's key")
         for peer in (new, old):
             cluster.proxy.set(victim.name, peer.name, Rules(cut))
             cluster.proxy.set(peer.name, victim.name, Rules(cut))
