@@ -38,9 +38,13 @@ from tests.unit.extensions.eureka.eureka import record
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
 TABLES = {
-    "limits": "Request (?:limits|sizes)",
-    **dict.fromkeys(("consul-api", "consul-acls", "eureka-api", "zookeeper-api"), "Limits"),
+    REFERENCE / "limits.md": "Request (?:limits|sizes)",
+    REFERENCE / "consul-api.md": "Limits",
+    REFERENCE / "consul-acls.md": "Limits",
+    REFERENCE / "eureka-api.md": "Limits",
+    REFERENCE / "zookeeper-api.md": "Limits",
 }
+"""The heading of each page's table. The release check finds a test's pages by their file names."""
 LIMITS_OF = {"Compressed bodies": "Body of a Consul request"}
 """Rows that refer to another limit."""
 NOT_SIZES = {
@@ -62,8 +66,7 @@ def documented_limits() -> dict[str, list[int]]:
     """Returns the numbers in each row's limit, in bytes if they have a unit."""
     rows = {}
     for page, heading in TABLES.items():
-        text = (REFERENCE / f"{page}.md").read_text()
-        sections = re.findall(rf"(?ms)^## {heading}$(.*?)(?=^## |\Z)", text)
+        sections = re.findall(rf"(?ms)^## {heading}$(.*?)(?=^## |\Z)", page.read_text())
         assert sections, page
         for name, limit in re.findall(r"(?m)^\| (.+?) \| (.+?) \|", "".join(sections)):
             numbers = re.findall(r"(\d[\d,]*(?:\.\d+)?)(?: ([KM])iB)?", limit)
