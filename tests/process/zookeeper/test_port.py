@@ -58,16 +58,21 @@ class Member(NamedTuple):
         wanted = {"api": "zookeeper", **fields}.items()
         return any(wanted <= json.loads(line).items() for line in lines)
 
+    def flushed_audit_log(self) -> list[str]:
+        """Returns the log's lines once every earlier request is among them."""
+        # A sequential node's path is unique. A source address is not, because ports are reused.
+        with self.connect("root:root") as client:
+            marker = client.call(frames.create("/marker-", flags=frames.SEQUENTIAL)).text()
+        until(lambda: self.audited(operation="create", path=marker))
+        return self.audit_log.read_text().split("\n")[:-1]
+
 
 def is_denied(client: RawZooKeeper, credentials: str) -> bool:
     return not client.log_in(credentials) and client.call(frames.get_data("/")).error == NO_AUTH
 
 
 def failed_logins(member: Member, user: str) -> int:
-    with member.connect("root:root") as marker:
-        source = f"127.0.0.1:{marker.socket.getsockname()[1]}"
-    until(lambda: member.audited(kind="login", source=source))
-    events = map(json.loads, member.audit_log.read_text().split("\n")[:-1])
+    events = map(json.loads, member.flushed_audit_log())
     wanted = {"kind": "login", "result": "denied", "user": user}.items()
     return sum(wanted <= event.items() for event in events)
 
@@ -327,10 +332,7 @@ def test_losing_a_permission_takes_effect_immediately(secured: Member) -> None:
 def test_correct_password_is_hashed_once_until_it_changes(secured: Member) -> None:
     def hashed() -> int:
         """Only the Authenticate RPC hashes passwords."""
-        with secured.connect("root:root") as marker:
-            source = f"127.0.0.1:{marker.socket.getsockname()[1]}"
-        until(lambda: secured.audited(kind="login", source=source))
-        lines = secured.audit_log.read_text().splitlines()
+        lines = secured.flushed_audit_log()
         return sum('"user":"many"' in line and "Auth/Authenticate" in line for line in lines)
 
     secured.add_user("many")
