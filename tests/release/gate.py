@@ -44,7 +44,7 @@ _SETTINGS = ("KVSTORE_", "PYTEST_", "PYTHONS", "RESOLUTION")
 """Prefixes of the environment variables that could shorten a stage."""
 _TABLE = re.compile(re.escape(HEAD) + r"((?:\|.*\n)*)")
 _MODULE = re.compile(r"\b((?:tests|benchmarks)(?:\.\w+)*)(?: import (\([^)]*\)|.*))?")
-_FILE = re.compile(r'/ "([\w./-]+\.\w+)"')
+_FILE = re.compile(r'"([\w./-]+\.\w+)"')
 
 
 class Result(NamedTuple):
@@ -230,7 +230,7 @@ class Gate:
 
     def _used_by(self, file: str) -> set[str]:
         """Returns the test modules that a test module imports or names, as in `python -m`, and the
-        files whose names it joins to a path."""
+        files whose names it quotes."""
         if file not in self._uses:
             path = self._root / file
             is_test = file.startswith(("tests/", "benchmarks/")) and file.endswith(".py")

@@ -119,6 +119,7 @@ def test_own_tests_include_what_they_import(root, changed, outcome):
         ("docs/how-to/a.md", "outdated"),
         ("docs/how-to/b.md", "passed"),
         ("docs/reference/c.md", "outdated"),
+        ("docs/reference/d.md", "outdated"),
         ("tests/other/input.yaml", "outdated"),
         ("tests/other/no_input.yaml", "passed"),
         ("tests/a/EXPECTED.md", "outdated"),
@@ -128,7 +129,7 @@ def test_own_tests_include_what_they_import(root, changed, outcome):
 )
 def test_own_tests_include_what_they_read(root, changed, outcome):
     commit(root, "tests/a/x.py", 'ROOT / "docs/how-to/a.md", HERE / "other" / "input.yaml"')
-    commit(root, "tests/a/y.py", 'REFERENCE / "c.md"')
+    commit(root, "tests/a/y.py", 'REFERENCE / "c.md", [DOCS / it for it in ["reference/d.md"]]')
     stages = [Stage("a", "true", inputs=("tests/a",))]
     pass_in(60, root, stages)
     commit(root, changed)
