@@ -23,6 +23,8 @@ from tests.support.builds import ROOT
 
 _BUILD = "compiled"
 _TITLES = {
+    "catalog-services": "List all services",
+    "catalog-nodes": "List all nodes",
     "catalog-node": "Services of a node",
     "health": "Healthy instances of a service",
     "health-filter": "Instances, with a new filter each time",
@@ -36,6 +38,7 @@ _TITLES = {
     "txn-get": "Read-only transaction",
     "session-renew": "Renew a session",
     "etcd-get": "Read a key",
+    "etcd-prefix": "Read ten adjacent keys",
     "etcd-list": "List 5,000 keys",
     "etcd-keys": "List 5,000 keys without values",
     "etcd-put": "Put",
