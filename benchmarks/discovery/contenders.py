@@ -7,8 +7,9 @@ import json
 import os
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import dns.exception
@@ -48,8 +49,8 @@ class Contender:
     name: str
     catalog: Catalog
     pids: Sequence[int]
-    write_port: int
-    """The leader's HTTP port."""
+    write_port: Callable[[], int]
+    """Returns the current leader's HTTP port, because load can cause an election."""
     dns_port: int
     """A follower's DNS port."""
     http_port: int = 0
@@ -88,7 +89,7 @@ class Contender:
 
     def load(self) -> None:
         """Stores the catalog. Raises InvalidRunError."""
-        self.catalog.load(self.write_port)
+        self.catalog.load(self.write_port())
 
     def wait_until_loaded(self) -> None:
         """Waits until DNS returns all instances of the last service. Raises InvalidRunError."""
@@ -111,6 +112,14 @@ def _eventually(condition: Callable[[], object], what: str, timeout_s: float = 6
             reason = f": {error}"
         time.sleep(0.05)
     raise InvalidRunError(f"timed out after {timeout_s:.0f} s waiting for {what}{reason}")
+
+
+def _leader_port(http_by_raft_port: Mapping[int, int]) -> int:
+    """Returns the HTTP port of the leader that all servers report. Raises InvalidRunError."""
+    leaders = {call(port, "GET", "/v1/status/leader")[0] for port in http_by_raft_port.values()}
+    if len(leaders) > 1 or "" in leaders:
+        raise InvalidRunError(f"the servers do not agree on a leader: {sorted(leaders)}")
+    return http_by_raft_port[int(leaders.pop().rpartition(":")[2])]
 
 
 @contextlib.contextmanager
@@ -145,9 +154,9 @@ def kvstore(build: str, cluster: Cluster, services: int) -> Iterator[Sequence[Co
         side = Side(Kind(build, ()), cluster)
         side.settle()
         side.disconnect()
-        leader = ports[side.leader.name][0]
+        leader = partial(_leader_port, {it.peer_port: ports[it.name][0] for it in cluster.servers})
         http, dns_port = ports[side.followers()[0].name]
-        _eventually(lambda: call(leader, "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
+        _eventually(lambda: call(leader(), "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
         every = [each[0] for each in ports.values()]
         yield [Contender(build, Catalog(services), side.pids(), leader, dns_port, http, every)]
 
@@ -199,17 +208,16 @@ def consul(directory: Path, services: int, token: str = "") -> Iterator[Sequence
             lambda: all(len(call(own["http"], "GET", path, token=token)[0]) == 3 for own in ports),
             "three healthy Consul servers",
         )
-        address, _ = call(ports[0]["http"], "GET", "/v1/status/leader")
-        leader = next(own for own in ports if address.endswith(f":{own['server']}"))
-        follower = next(own for own in ports if own is not leader)
+        leader = partial(_leader_port, {own["server"]: own["http"] for own in ports})
+        follower = next(own for own in ports if own["http"] != leader())
         catalog, cached = Catalog(services), ports[-1]
         yield (
             Contender(
-                "consul", catalog, pids, leader["http"], follower["dns"], follower["http"],
+                "consul", catalog, pids, leader, follower["dns"], follower["http"],
                 [own["http"] for own in ports],
             ),
             Contender(
-                "consul-cached", catalog, pids, leader["http"], cached["dns"], cached["http"],
+                "consul-cached", catalog, pids, leader, cached["dns"], cached["http"],
                 parameters="passing&stale&cached",
             ),
         )  # fmt: skip
@@ -228,4 +236,6 @@ def coredns(directory: Path, services: int, etcd: Kind) -> Iterator[Sequence[Con
         (home / "Corefile").write_text(_COREFILE.format(port=port, etcd=leader))
         with _process([COREDNS.path(), "-conf", "Corefile"], home) as pid:
             pids = [pid, *pids_of(cluster)]
-            yield [Contender("coredns", EtcdCatalog(services), pids, leader, port, fresh=False)]
+            # etcd forwards the writes after an election, and no row measures them.
+            catalog = EtcdCatalog(services)
+            yield [Contender("coredns", catalog, pids, lambda: leader, port, fresh=False)]

@@ -9,7 +9,7 @@ import itertools
 import json
 import time
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -96,6 +96,7 @@ class Target:
     port: int
     catalog: Catalog
     all_ports: Sequence[int]
+    leader_port: Callable[[], int]
     session: str = ""
 
     def load(self) -> None:
@@ -115,6 +116,16 @@ class Target:
             query = {"Name": f"query-{each}", "Service": {"Service": f"service-{each}"}}
             call(self.port, "POST", "/v1/query", query, self.catalog.token)
         self.session = put("/v1/session/create", {"TTL": "24h"})[0]["ID"]
+
+    def run(self, row: Row, seconds: int, *, follower: bool) -> Run:
+        """Raises InvalidRunError if an election has changed the server's role. Another server
+        cannot take its place, because the agent's services are local."""
+        run = (self.after_change if row.after_change else self.rate)(row, seconds)
+        if (self.leader_port() == self.port) == follower:
+            raise InvalidRunError(
+                f"an election changed the role of the server on port {self.port}; use an idle host"
+            )
+        return run
 
     def rate(self, row: Row, seconds: int) -> Run:
         body = "" if row.body is None else json.dumps(row.body)
@@ -194,7 +205,7 @@ def _measure(session: Session, instances: int, acl: bool) -> None:
         targets = []
         for name in (*session.builds, *([] if session.alone else ["consul"])):
             servers, token = stack.enter_context(_started(session, name, scratch, acl))
-            port = servers.http_port if session.options.follower else servers.write_port
+            port = servers.http_port if session.options.follower else servers.write_port()
             if acl:
                 call(port, "PUT", "/v1/acl/policy", {"Name": "p", "Rules": _RULES}, token)
                 created, _ = call(
@@ -202,12 +213,14 @@ def _measure(session: Session, instances: int, acl: bool) -> None:
                 )
                 token = created["SecretID"]
             catalog = Catalog(instances // INSTANCES, max(1, instances // 20), token)
-            targets.append(Target(name, servers.pids, port, catalog, servers.http_ports))
+            targets.append(
+                Target(name, servers.pids, port, catalog, servers.http_ports, servers.write_port)
+            )
         with ThreadPoolExecutor() as pool:
             list(pool.map(Target.load, targets))
         title = f"{instances:,} instances{', ACL token' if acl else ''}"
         for row in (each for each in ROWS if each.name in session.rows):
-            run_once = Target.after_change if row.after_change else Target.rate
+            run_once = partial(Target.run, follower=session.options.follower)
             runs = {each.name: partial(run_once, each, row, session.seconds) for each in targets}
             result = Result(row.name, title, *(("", "ms") if row.after_change else ("wrk", "/s")))
             session.measure(result, runs, [pid for each in targets for pid in each.pids])

@@ -119,7 +119,7 @@ def test_outdated_answer_is_accepted_only_from_an_expiring_cache() -> None:
     catalog = Catalog(200)
     current = sorted(catalog.addresses(7))
     outdated = [*current[1:], "10.0.7.99"]
-    fresh, cached = (Contender("", catalog, [], 0, 0, fresh=each) for each in (True, False))
+    fresh, cached = (Contender("", catalog, [], int, 0, fresh=each) for each in (True, False))
     background.check_lookup(fresh, lambda _: current, 7)
     background.check_lookup(cached, lambda _: outdated, 7)
     with pytest.raises(InvalidRunError, match="service-7 has the addresses"):
