@@ -8,15 +8,18 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
+from benchmarks import etcd_tool
 from benchmarks.comparison.processes import InvalidRunError
 from benchmarks.comparison.results import Document
+from benchmarks.discovery import __main__ as discovery
 from benchmarks.discovery import contenders
 from benchmarks.discovery.catalog import call
 from benchmarks.discovery.wake_up import wake_up
-from benchmarks.requests.__main__ import APIS
+from benchmarks.requests import __main__ as requests
 from benchmarks.requests.consul import Row, Target
 from tests.support.builds import ROOT
 from tests.support.time_limits import until
@@ -25,10 +28,11 @@ from tests.support.tools import require
 pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(600)]
 
 
-def measured(suite: str, directory: Path, *options: str) -> dict[str, set[str]]:
+def measured(suite: ModuleType, directory: Path, *options: str) -> dict[str, set[str]]:
     """Returns the contenders that have a valid run, by row."""
     path = directory / "results.json"
-    command = [sys.executable, "-m", f"benchmarks.{suite}", "--build=source", "--pairs=1"]
+    module = suite.__name__.removesuffix(".__main__")
+    command = [sys.executable, "-m", module, "--build=source", "--pairs=1"]
     command += ["--seconds=1", f"--directory={directory}", f"--json={path}", *options]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -42,7 +46,7 @@ def test_discovery(tmp_path: Path) -> None:
         require(program)
     pair = {"source", "consul"}
     http, dns = {*pair, "consul-cached"}, {*pair, "consul-cached", "coredns"}
-    assert measured("discovery", tmp_path, "--churn-services=200") == {
+    assert measured(discovery, tmp_path, "--churn-services=200") == {
         "health": http, "dns": dns, "wake": pair, "register": pair,
         "health-churn": http, "dns-churn": dns,
     }  # fmt: skip
@@ -83,13 +87,15 @@ def test_no_follower_is_measured_as_the_leader_after_an_election(tmp_path: Path)
 def test_requests(api: str, programs: list[str], tmp_path: Path) -> None:
     for program in programs:
         require(program)
-    rows = measured("requests", tmp_path, f"--api={api}", "--sizes=1000", "--auth=on", "--warmup=0")
-    assert rows == dict.fromkeys(APIS[api], {"source"} | {api} & {"consul", "etcd", "zookeeper"})
+    rows = measured(requests, tmp_path, f"--api={api}", "--sizes=1000", "--auth=on", "--warmup=0")
+    assert rows == dict.fromkeys(
+        requests.APIS[api], {"source"} | {api} & {"consul", "etcd", "zookeeper"}
+    )
 
 
 def test_etcd_tool(tmp_path: Path) -> None:
     for program in ("benchmark", "etcd"):
         require(program)
     rows = ("put-1", "range", "keepalive", "secure-txn", "secure-keepalive")
-    contenders = measured("etcd_tool", tmp_path, f"--only={','.join(rows)}")
+    contenders = measured(etcd_tool, tmp_path, f"--only={','.join(rows)}")
     assert contenders == {row: {"source", "etcd"} for row in rows}
