@@ -109,16 +109,19 @@ class _Runner:
     def __init__(self, row: Row, side: Side, seconds: int) -> None:
         self._row, self._side, self._seconds = row, side, seconds
         self._rate = 0.0
+        self.pids = side.pids()
+
+    def find_leader(self) -> int:
+        return self._side.find_leader()
 
     def __call__(self) -> Run:
         """Measures one run. The tool takes a number of requests, so the last rate determines it."""
         warm_up = self._row.requests_min
         try:
             if not self._rate:
-                self._side.settle()
                 self._rate = self._run(warm_up).value
             run = self._run(max(warm_up, int(self._rate * self._seconds)))
-        except (CallError, StoreError) as error:
+        except CallError as error:
             raise InvalidRunError(str(error)) from None
         finally:
             self._side.disconnect()
@@ -196,11 +199,10 @@ def _measure(session: Session, rows: Sequence[Row], etcd: Kind | None) -> None:
             for name, cluster in clusters.items()
         }
         for build in session.builds:
-            print(f"{build}: the leader is process {sides[build].pids()[0]}", flush=True)
-        pids = [pid for side in sides.values() for pid in side.pids()]
+            print(f"{build}: the first leader is process {sides[build].pids()[0]}", flush=True)
         for row in rows:
             runners = {name: _Runner(row, side, session.seconds) for name, side in sides.items()}
-            session.measure(Result(row.name, row.title, BENCHMARK.name), runners, pids)
+            session.measure(Result(row.name, row.title, BENCHMARK.name), runners, runners)
 
 
 def run(session: Session) -> None:

@@ -283,6 +283,14 @@ class Side:
             time.sleep(0.05 if before is None else 0.3)
         raise StoreError(f"{self.kind.name} did not stabilize within {SETTLE_S:.0f} s: {reason}")
 
+    def find_leader(self) -> int:
+        """Updates `leader`, and returns its client port. Raises StoreError."""
+        try:
+            self.settle()
+        finally:
+            self.disconnect()
+        return self.leader.client_port
+
     def _agreed(self) -> tuple[int, int] | None:
         """Returns (leader, term) if all members agree on them and each serves a read."""
         leaders = set()

@@ -1,4 +1,4 @@
-"""Finds external programs, and measures the CPU time of servers."""
+"""Finds external programs, waits for servers, and measures their CPU time."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
-__all__ = ("InvalidRunError", "Program", "cpu_s", "run_tool", "wait_until_idle")
+__all__ = ("InvalidRunError", "Program", "cpu_s", "eventually", "run_tool", "wait_until_idle")
 
+_T = TypeVar("_T")
 _IDLE = 0.15
 """The fraction of a core below which servers count as idle."""
 
@@ -79,6 +81,20 @@ def cpu_s(pids: Sequence[int]) -> float:
         return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
     except OSError:
         raise InvalidRunError("a server process has exited") from None
+
+
+def eventually(find: Callable[[], _T | None], what: str, timeout_s: float = 60.0) -> _T:
+    """Retries `find` until it returns a true value. Raises InvalidRunError on timeout."""
+    deadline = time.monotonic() + timeout_s
+    reason = ""
+    while time.monotonic() < deadline:
+        try:
+            if found := find():
+                return found
+        except InvalidRunError as error:
+            reason = f": {error}"
+        time.sleep(0.05)
+    raise InvalidRunError(f"timed out after {timeout_s:.0f} s waiting for {what}{reason}")
 
 
 def wait_until_idle(pids: Sequence[int], timeout_s: float = 5.0) -> None:

@@ -1,7 +1,7 @@
 """Runs rows in rounds: one run of every contender, so that a slow moment affects them alike.
 
 All clusters stay up, because suspending one would cause an election. A run starts once all of them
-are idle.
+are idle, and counts only if its cluster has the same leader before and after it.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import median
+from typing import Protocol
 
 from benchmarks.comparison.processes import InvalidRunError, wait_until_idle
 from benchmarks.comparison.results import Document, Result, Run
@@ -24,7 +25,7 @@ from benchmarks.sides import StoreError
 from tests.support.builds import BUILDS, COMPILED, ROOT, choose
 from tests.support.servers import Cluster, make_cluster
 
-__all__ = ("RESULTS", "Session", "main", "parser_of", "pids_of")
+__all__ = ("RESULTS", "Servers", "Session", "main", "parser_of", "pids_of")
 
 RESULTS = ROOT / "benchmarks" / "results"
 _ATTEMPTS = 2
@@ -32,6 +33,29 @@ _ATTEMPTS = 2
 
 def pids_of(cluster: Cluster) -> list[int]:
     return [server.process.pid for server in cluster.servers if server.process is not None]
+
+
+class Servers(Protocol):
+    """A contender's running cluster."""
+
+    @property
+    def pids(self) -> Sequence[int]: ...
+
+    def find_leader(self) -> int:
+        """Waits for a leader, and returns one of its ports.
+
+        After an election, later runs use a server that has the role which they measure. Raises
+        InvalidRunError or StoreError if there is none.
+        """
+
+
+def _under_one_leader(run_once: Callable[[], Run], servers: Servers) -> Run:
+    """Raises InvalidRunError after an election, because a follower is slower than a leader."""
+    before = servers.find_leader()
+    run = run_once()
+    if (after := servers.find_leader()) != before:
+        raise InvalidRunError(f"the leader changed from port {before} to {after}; use an idle host")
+    return run
 
 
 class Session:
@@ -80,9 +104,13 @@ class Session:
         return cluster
 
     def measure(
-        self, result: Result, contenders: Mapping[str, Callable[[], Run]], pids: Sequence[int]
+        self,
+        result: Result,
+        contenders: Mapping[str, Callable[[], Run]],
+        clusters: Mapping[str, Servers],
     ) -> None:
-        """Measures one row, prints it and saves it. `pids` are all running servers."""
+        """Measures one row, prints it and saves it. `clusters` includes those without this row."""
+        pids = list({pid for servers in clusters.values() for pid in servers.pids})
         # The peers run between the two builds, and every other round is reversed.
         order = sorted(contenders, key=lambda name: {"compiled": 0, "source": 2}.get(name, 1))
         for _ in range(self.document.pairs):
@@ -92,9 +120,9 @@ class Session:
                     os.sync()
                     wait_until_idle(pids)
                     try:
-                        runs[name] = contenders[name]()
+                        runs[name] = _under_one_leader(contenders[name], clusters[name])
                         break
-                    except InvalidRunError as error:
+                    except (InvalidRunError, StoreError) as error:
                         result.invalid.append(f"{name}: {error}")
                         print(f"{result.name}: invalid run of {name}: {error}", flush=True)
             result.rounds.append(runs)

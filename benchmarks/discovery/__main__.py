@@ -101,8 +101,8 @@ def _measure(session: Session, rows: Sequence[Row], *, consul: bool, etcd: Kind 
         for each in running[: len(session.builds)]:
             leader, follower, _ = each.pids
             print(
-                f"{each.name}: {services:,} services; writes and blocking queries go to process "
-                f"{leader}, lookups to {follower}",
+                f"{each.name}: {services:,} services; until an election, writes and blocking "
+                f"queries go to process {leader}, and lookups to {follower}",
                 flush=True,
             )
         for row in rows:
@@ -113,7 +113,7 @@ def _measure(session: Session, rows: Sequence[Row], *, consul: bool, etcd: Kind 
                 for each in running
                 if each.name in (*session.builds, *row.peers)
             }
-            session.measure(result, runs, list({pid for each in running for pid in each.pids}))
+            session.measure(result, runs, {each.name: each for each in running})
 
 
 def run(session: Session) -> None:

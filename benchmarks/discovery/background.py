@@ -29,7 +29,7 @@ class _Churn:
 
     def __init__(self, contender: Contender) -> None:
         self._contender = contender
-        self._port = contender.write_port()
+        self._port = contender.leader_port()
         self._acknowledged: list[tuple[float, int]] = []
 
     def run(self, stop: threading.Event) -> None:

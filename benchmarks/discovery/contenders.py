@@ -6,9 +6,8 @@ import contextlib
 import json
 import os
 import subprocess
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +16,7 @@ import dns.message
 import dns.query
 import dns.rdatatype
 
-from benchmarks.comparison.processes import InvalidRunError, Program
+from benchmarks.comparison.processes import InvalidRunError, Program, eventually
 from benchmarks.comparison.session import pids_of
 from benchmarks.discovery.catalog import Catalog, EtcdCatalog, call, name_of
 from benchmarks.sides import Kind, Side
@@ -42,24 +41,32 @@ consul:{port} {{
 """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Contender:
     """A running cluster and the way in which it is queried."""
 
     name: str
     catalog: Catalog
     pids: Sequence[int]
-    write_port: Callable[[], int]
+    leader_port: Callable[[], int]
     """Returns the current leader's HTTP port, because load can cause an election."""
     dns_port: int
     """A follower's DNS port."""
     http_port: int = 0
     """A follower's Consul API port, or 0 if it has no such API."""
-    http_ports: Sequence[int] = ()
-    """The same of every server."""
+    ports: Mapping[int, int] = field(default_factory=dict)
+    """Every server's DNS port by its Consul API port. Empty if only one server can be queried."""
     parameters: str = "passing&stale"
     fresh: bool = True
     """Whether answers follow changes at once, rather than when a cache entry expires."""
+
+    def find_leader(self) -> int:
+        """Moves the lookups to a follower if their server has been elected."""
+        leader = self.leader_port()
+        if self.http_port == leader and self.ports:
+            self.http_port = next(port for port in self.ports if port != leader)
+            self.dns_port = self.ports[self.http_port]
+        return leader
 
     def health_path(self, service: int) -> str:
         return f"/v1/health/service/{name_of(service)}?{self.parameters}"
@@ -89,37 +96,26 @@ class Contender:
 
     def load(self) -> None:
         """Stores the catalog. Raises InvalidRunError."""
-        self.catalog.load(self.write_port())
+        self.catalog.load(self.leader_port())
 
     def wait_until_loaded(self) -> None:
         """Waits until DNS returns all instances of the last service. Raises InvalidRunError."""
         last = self.catalog.services - 1
-        _eventually(
+        eventually(
             lambda: set(self.over_dns(last)) == self.catalog.addresses(last),
             f"{self.name} to serve the loaded services",
         )
 
 
-def _eventually(condition: Callable[[], object], what: str, timeout_s: float = 60.0) -> None:
-    """Waits until `condition` is true and does not fail. Raises InvalidRunError on timeout."""
-    deadline = time.monotonic() + timeout_s
-    reason = ""
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except InvalidRunError as error:
-            reason = f": {error}"
-        time.sleep(0.05)
-    raise InvalidRunError(f"timed out after {timeout_s:.0f} s waiting for {what}{reason}")
-
-
 def _leader_port(http_by_raft_port: Mapping[int, int]) -> int:
-    """Returns the HTTP port of the leader that all servers report. Raises InvalidRunError."""
-    leaders = {call(port, "GET", "/v1/status/leader")[0] for port in http_by_raft_port.values()}
-    if len(leaders) > 1 or "" in leaders:
-        raise InvalidRunError(f"the servers do not agree on a leader: {sorted(leaders)}")
-    return http_by_raft_port[int(leaders.pop().rpartition(":")[2])]
+    """Waits until all servers report one leader, and returns its HTTP port."""
+
+    def agreed() -> str | None:
+        leaders = {call(port, "GET", "/v1/status/leader")[0] for port in http_by_raft_port.values()}
+        return leaders.pop() if len(leaders) == 1 else None
+
+    address = eventually(agreed, "the servers to agree on a leader")
+    return http_by_raft_port[int(address.rpartition(":")[2])]
 
 
 @contextlib.contextmanager
@@ -156,8 +152,8 @@ def kvstore(build: str, cluster: Cluster, services: int) -> Iterator[Sequence[Co
         side.disconnect()
         leader = partial(_leader_port, {it.peer_port: ports[it.name][0] for it in cluster.servers})
         http, dns_port = ports[side.followers()[0].name]
-        _eventually(lambda: call(leader(), "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
-        every = [each[0] for each in ports.values()]
+        eventually(lambda: call(leader(), "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
+        every = {each[0]: each[1] for each in ports.values()}
         yield [Contender(build, Catalog(services), side.pids(), leader, dns_port, http, every)]
 
 
@@ -204,17 +200,18 @@ def consul(directory: Path, services: int, token: str = "") -> Iterator[Sequence
             command = [CONSUL.path(), "agent", "-config-file=consul.json"]
             pids.append(stack.enter_context(_process(command, home)))
         path = "/v1/health/service/consul?passing"
-        _eventually(
+        eventually(
             lambda: all(len(call(own["http"], "GET", path, token=token)[0]) == 3 for own in ports),
             "three healthy Consul servers",
         )
         leader = partial(_leader_port, {own["server"]: own["http"] for own in ports})
-        follower = next(own for own in ports if own["http"] != leader())
+        elected = leader()
+        follower = next(own for own in ports if own["http"] != elected)
         catalog, cached = Catalog(services), ports[-1]
         yield (
             Contender(
                 "consul", catalog, pids, leader, follower["dns"], follower["http"],
-                [own["http"] for own in ports],
+                {own["http"]: own["dns"] for own in ports},
             ),
             Contender(
                 "consul-cached", catalog, pids, leader, cached["dns"], cached["http"],

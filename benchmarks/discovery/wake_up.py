@@ -65,7 +65,7 @@ def wake_up(contender: Contender) -> Run:
     """
     _, file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
-    port = contender.write_port()
+    port = contender.leader_port()
     try:
         with contextlib.ExitStack() as stack:
             writer, *readers = (

@@ -91,12 +91,12 @@ _NUMBERS = itertools.count(10**7, 10**7)
 class Target:
     """A loaded cluster, and the server that gets the requests."""
 
-    name: str
     pids: Sequence[int]
     port: int
     catalog: Catalog
     all_ports: Sequence[int]
     leader_port: Callable[[], int]
+    follower: bool
     session: str = ""
 
     def load(self) -> None:
@@ -117,15 +117,15 @@ class Target:
             call(self.port, "POST", "/v1/query", query, self.catalog.token)
         self.session = put("/v1/session/create", {"TTL": "24h"})[0]["ID"]
 
-    def run(self, row: Row, seconds: int, *, follower: bool) -> Run:
+    def find_leader(self) -> int:
         """Raises InvalidRunError if an election has changed the server's role. Another server
         cannot take its place, because the agent's services are local."""
-        run = (self.after_change if row.after_change else self.rate)(row, seconds)
-        if (self.leader_port() == self.port) == follower:
+        leader = self.leader_port()
+        if (leader == self.port) == self.follower:
             raise InvalidRunError(
                 f"an election changed the role of the server on port {self.port}; use an idle host"
             )
-        return run
+        return leader
 
     def rate(self, row: Row, seconds: int) -> Run:
         body = "" if row.body is None else json.dumps(row.body)
@@ -202,10 +202,11 @@ def _started(
 
 def _measure(session: Session, instances: int, acl: bool) -> None:
     with session.scratch() as scratch, contextlib.ExitStack() as stack:
-        targets = []
+        targets, follower = {}, session.options.follower
         for name in (*session.builds, *([] if session.alone else ["consul"])):
             servers, token = stack.enter_context(_started(session, name, scratch, acl))
-            port = servers.http_port if session.options.follower else servers.write_port()
+            leader = servers.find_leader()
+            port = servers.http_port if follower else leader
             if acl:
                 call(port, "PUT", "/v1/acl/policy", {"Name": "p", "Rules": _RULES}, token)
                 created, _ = call(
@@ -213,17 +214,17 @@ def _measure(session: Session, instances: int, acl: bool) -> None:
                 )
                 token = created["SecretID"]
             catalog = Catalog(instances // INSTANCES, max(1, instances // 20), token)
-            targets.append(
-                Target(name, servers.pids, port, catalog, servers.http_ports, servers.write_port)
+            targets[name] = Target(
+                servers.pids, port, catalog, [*servers.ports], servers.leader_port, follower
             )
         with ThreadPoolExecutor() as pool:
-            list(pool.map(Target.load, targets))
+            list(pool.map(Target.load, targets.values()))
         title = f"{instances:,} instances{', ACL token' if acl else ''}"
         for row in (each for each in ROWS if each.name in session.rows):
-            run_once = partial(Target.run, follower=session.options.follower)
-            runs = {each.name: partial(run_once, each, row, session.seconds) for each in targets}
+            run_once = Target.after_change if row.after_change else Target.rate
+            runs = {n: partial(run_once, each, row, session.seconds) for n, each in targets.items()}
             result = Result(row.name, title, *(("", "ms") if row.after_change else ("wrk", "/s")))
-            session.measure(result, runs, [pid for each in targets for pid in each.pids])
+            session.measure(result, runs, targets)
 
 
 def run(session: Session) -> None:

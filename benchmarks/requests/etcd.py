@@ -28,7 +28,7 @@ _ALL = {"key": key_of(0), "range_end": key_of(10**9)}
 class Store(Members, Target):
     def __init__(self, session: Session, cluster: Cluster, *, is_etcd: bool) -> None:
         super().__init__(session, cluster, b"bench/")
-        self._http_port = self.port if is_etcd else self.port + 2
+        self._http_offset = 0 if is_etcd else 2
         self.call(_LEASE + "LeaseGrant", pb.LeaseGrantRequest(ID=_LEASE_ID, TTL=86400))
 
     def grow(self, size: int) -> None:
@@ -43,7 +43,7 @@ class Store(Members, Target):
 
     def http(self, _path: str) -> tuple[int, dict[str, str]]:
         credentials = {"Authorization": self.token} if self.token else {}
-        return self._http_port, {"Content-Type": "application/json", **credentials}
+        return self.port + self._http_offset, {"Content-Type": "application/json", **credentials}
 
 
 def _key(number: int) -> bytes:

@@ -60,7 +60,11 @@ class Registry(Members, Target):
                 f"--dns-user={CREDENTIALS.partition(':')[0]}",
             )
         super().__init__(session, stack.enter_context(cluster), b"/kvstore/")
-        self._eureka_port, self.dns_port = ports[self.server.name]
+        self._ports = ports
+
+    @property
+    def dns_port(self) -> int:
+        return self._ports[self.server.name][1]
 
     def grow(self, size: int) -> None:
         load = _rpc("Register", _registration, lambda r, _: r.created)
@@ -74,7 +78,7 @@ class Registry(Members, Target):
         port, credentials = self.port + 2, f"Bearer {self.token}"
         if path.startswith("/eureka/"):
             headers["Accept-Encoding"] = "gzip"
-            port = self._eureka_port
+            port = self._ports[self.server.name][0]
             credentials = f"Basic {base64.b64encode(CREDENTIALS.encode()).decode()}"
         return port, {**headers, "Authorization": credentials} if self.token else headers
 

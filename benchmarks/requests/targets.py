@@ -19,7 +19,7 @@ from benchmarks.generator.connection import ConnectionLostError
 from benchmarks.generator.transport import ConnectionSettings
 from benchmarks.security import Security
 from kvstore.pb import rpc_pb2
-from tests.support.servers import Cluster
+from tests.support.servers import Cluster, Server
 
 FLAGS = (*sides.FLAGS, "--bcrypt-cost=4", "--auth-token-ttl=86400")
 """Logins are not measured, so they are cheap, and one lasts for all rows."""
@@ -38,6 +38,10 @@ class Target(ABC):
     pids: Sequence[int]
     size = 0
     """The number of keys, nodes or instances that have been loaded."""
+
+    @abstractmethod
+    def find_leader(self) -> int:
+        """See `Servers.find_leader`."""
 
     @abstractmethod
     def grow(self, size: int) -> None:
@@ -60,17 +64,29 @@ class Members:
     """Running members of kvstore or etcd, with a user who may access only the keys in `prefix`."""
 
     def __init__(self, session: Session, cluster: Cluster, prefix: bytes) -> None:
-        side = sides.Side(sides.Kind("the cluster", ()), cluster)
-        side.settle()
-        side.disconnect()
-        self.pids: Sequence[int] = side.pids()
-        self.server = side.followers()[0] if session.options.follower else side.leader
-        self.port = self.server.client_port
+        self._side = sides.Side(sides.Kind("the cluster", ()), cluster)
+        self._follower: bool = session.options.follower
         self.token = ""
+        self._side.find_leader()
+        self.pids: Sequence[int] = self._side.pids()
         allowed = (b"?", b""), (prefix, prefix[:-1] + b"0")
         self.security = Security(self.server.directory, users=True, allowed=allowed)
         self.security.add_users(self.port)
         self.security.disable(self.port)
+
+    @property
+    def server(self) -> Server:
+        """The member that gets the requests."""
+        return self._side.followers()[0] if self._follower else self._side.leader
+
+    @property
+    def port(self) -> int:
+        return self.server.client_port
+
+    def find_leader(self) -> int:
+        self._side.protection = self.security if self.token else None
+        self._side.token = self.token
+        return self._side.find_leader()
 
     def authenticate(self, enabled: bool) -> None:
         if enabled != bool(self.token):
@@ -102,7 +118,6 @@ def measure(
     session: Session, rows: Mapping[str, Row], targets: Mapping[str, Target], items: str
 ) -> None:
     """Measures the selected rows in all combinations. `items` is what a size counts."""
-    pids = [pid for target in targets.values() for pid in target.pids]
     for size, auth in itertools.product(sorted(session.options.sizes), session.options.auth):
         for target in targets.values():
             if target.size < size:
@@ -114,4 +129,4 @@ def measure(
         for name, row in rows.items():
             if name in session.rows:
                 runs = {n: partial(_run, row, each, session.seconds) for n, each in targets.items()}
-                session.measure(Result(name, title, "", row.unit), runs, pids)
+                session.measure(Result(name, title, "", row.unit), runs, targets)

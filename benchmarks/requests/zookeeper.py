@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from benchmarks.comparison.processes import eventually
 from benchmarks.comparison.results import Run
 from benchmarks.comparison.session import Session
 from benchmarks.requests.loads import after_change, counted
@@ -16,8 +17,9 @@ from benchmarks.security import CREDENTIALS
 from benchmarks.zookeeper import workloads
 from benchmarks.zookeeper.workloads import CONNECTIONS, HOT_NODES, VALUE, Load, path_of, pipeline
 from tests.support.ports import free_ports
+from tests.support.servers import Cluster
 from tests.support.zookeeper import frames as zk
-from tests.support.zookeeper.real import four_letter_command, real_zookeeper
+from tests.support.zookeeper.real import Ensemble, four_letter_command, real_zookeeper
 
 _HOT = [path_of(number) for number in range(HOT_NODES)]
 _WIDE = "/wide"
@@ -44,18 +46,28 @@ class Tree(Target):
 
     def __init__(
         self,
+        session: Session,
         ports: Sequence[int],
         pids: Sequence[int],
+        leader_port: Callable[[], int],
         members: Members | None = None,
-        warmup_s: float = 0,
     ) -> None:
-        self.pids = pids
-        self._ports, self._members, self._warmup_s = ports, members, warmup_s
+        self.ports, self.pids = ports, pids
+        self._leader_port, self._members = leader_port, members
+        self._follower: bool = session.options.follower
+        self._warmup_s: float = 0 if members else session.options.warmup
         self._credentials = ""
+        self.find_leader()
         self._call(zk.create(_WIDE))
 
+    def find_leader(self) -> int:
+        """Lists the leader first in `ports`, or last with --follower."""
+        leader = self._leader_port()
+        self.ports = sorted(self.ports, key=lambda port: (port == leader) == self._follower)
+        return leader
+
     def load(self) -> Load:
-        return Load(self._ports, self._credentials)
+        return Load(self.ports, self._credentials)
 
     def _call(self, *requests: bytes) -> None:
         with self.load() as load:
@@ -64,7 +76,7 @@ class Tree(Target):
                 session.call(*requests[first : first + HOT_NODES])
 
     def grow(self, size: int) -> None:
-        workloads.fill(self._ports[0], size, self.size)
+        workloads.fill(self.ports[0], size, self.size)
         self._call(*(zk.create(f"{_WIDE}/node-{n}") for n in range(self.size, size, 10)))
 
     def authenticate(self, enabled: bool) -> None:
@@ -153,23 +165,38 @@ ROWS = {
 }
 
 
+@contextmanager
+def kvstore(session: Session, cluster: Cluster) -> Iterator[Tree]:
+    """Runs the members with ZooKeeper's listener."""
+    ports = dict(zip((each.client_port for each in cluster.servers), free_ports(3), strict=True))
+    for server in cluster.servers:
+        server.extra += (f"--listen-zookeeper=127.0.0.1:{ports[server.client_port]}",)
+    with cluster:
+        members = Members(session, cluster, b"/zookeeper/")
+        yield Tree(
+            session, [*ports.values()], members.pids, lambda: ports[members.find_leader()], members
+        )
+
+
+def peer(session: Session, ensemble: Ensemble) -> Tree:
+    def agreed() -> int | None:
+        states = {port: four_letter_command(port, "srvr") for port in ensemble.ports}
+        others = [port for port, state in states.items() if "Mode: follower" not in state]
+        return others[0] if len(others) == 1 and "Mode: leader" in states[others[0]] else None
+
+    leader_port = partial(eventually, agreed, "ZooKeeper to elect a leader")
+    return Tree(session, ensemble.ports, [each.pid for each in ensemble.processes], leader_port)
+
+
 def run(session: Session) -> None:
     with session.scratch() as scratch, ExitStack() as stack:
-        targets = {}
-        for build in session.builds:
-            cluster, ports = session.members(build, scratch, FLAGS), free_ports(3)
-            for server, port in zip(cluster.servers, ports, strict=True):
-                server.extra += (f"--listen-zookeeper=127.0.0.1:{port}",)
-            members = Members(session, stack.enter_context(cluster), b"/zookeeper/")
-            ports.insert(0, ports.pop(cluster.servers.index(members.server)))
-            targets[build] = Tree(ports, members.pids, members)
+        targets = {
+            build: stack.enter_context(kvstore(session, session.members(build, scratch, FLAGS)))
+            for build in session.builds
+        }
         if not session.alone:
-            peer = stack.enter_context(real_zookeeper(scratch, 3, jvm_options=workloads.JVM))
-            states = {port: four_letter_command(port, "srvr") for port in peer.ports}
-            mode = "Mode: follower" if session.options.follower else "Mode: leader"
-            ports = sorted(states, key=lambda port: mode not in states[port])
-            version = states[ports[0]].partition(": ")[2].partition("-")[0]
-            session.document.versions["zookeeper"] = version
-            pids = [each.pid for each in peer.processes]
-            targets["zookeeper"] = Tree(ports, pids, warmup_s=session.options.warmup)
+            ensemble = stack.enter_context(real_zookeeper(scratch, 3, jvm_options=workloads.JVM))
+            targets["zookeeper"] = peer(session, ensemble)
+            state = four_letter_command(ensemble.ports[0], "srvr")
+            session.document.versions["zookeeper"] = state.partition(": ")[2].partition("-")[0]
         measure(session, ROWS, targets, "nodes")

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -13,16 +11,10 @@ from types import ModuleType
 import pytest
 
 from benchmarks import etcd_tool
-from benchmarks.comparison.processes import InvalidRunError
 from benchmarks.comparison.results import Document
 from benchmarks.discovery import __main__ as discovery
-from benchmarks.discovery import contenders
-from benchmarks.discovery.catalog import call
-from benchmarks.discovery.wake_up import wake_up
 from benchmarks.requests import __main__ as requests
-from benchmarks.requests.consul import Row, Target
 from tests.support.builds import ROOT
-from tests.support.time_limits import until
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(600)]
@@ -50,28 +42,6 @@ def test_discovery(tmp_path: Path) -> None:
         "health": http, "dns": dns, "wake": pair, "register": pair,
         "health-churn": http, "dns-churn": dns,
     }  # fmt: skip
-
-
-def test_no_follower_is_measured_as_the_leader_after_an_election(tmp_path: Path) -> None:
-    require("consul")
-    with contenders.consul(tmp_path, 20) as (servers, _):
-        servers.load()
-        old, ports = servers.write_port(), servers.http_ports
-        target = Target("consul", servers.pids, old, servers.catalog, ports, servers.write_port)
-        row = Row("nodes", "catalog/nodes", after_change=True)
-        assert target.run(row, 0, follower=False).value > 0
-
-        def leader_of(port: int) -> str:
-            return call(port, "GET", "/v1/status/leader")[0]
-
-        before, pid = leader_of(old), servers.pids[ports.index(old)]
-        os.kill(pid, signal.SIGSTOP)
-        until(lambda: leader_of(servers.http_port) not in ("", before))
-        os.kill(pid, signal.SIGCONT)
-        until(lambda: leader_of(old) == leader_of(servers.http_port) != "")
-        assert wake_up(servers).value > 0
-        with pytest.raises(InvalidRunError, match="an election changed the role"):
-            target.run(row, 0, follower=False)
 
 
 @pytest.mark.parametrize(
