@@ -17,7 +17,7 @@ from benchmarks.comparison.results import Result, Run
 from benchmarks.comparison.session import Session, main, parser_of
 from benchmarks.generator.caller import CallError
 from benchmarks.security import Security
-from benchmarks.sides import FLAGS, Kind, Side, StoreError, kinds, version_of
+from benchmarks.sides import FLAGS, Kind, Leader, Side, StoreError, kinds, version_of
 from kvstore.pb import rpc_pb2
 from tests.support.servers import Cluster, make_cluster
 
@@ -111,7 +111,7 @@ class _Runner:
         self._rate = 0.0
         self.pids = side.pids()
 
-    def find_leader(self) -> int:
+    def find_leader(self) -> Leader:
         return self._side.find_leader()
 
     def __call__(self) -> Run:

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.calls import load, load_batch
 from benchmarks.generator.caller import Caller, CallError
@@ -31,8 +32,8 @@ from tests.support.ports import free_ports
 from tests.support.servers import Cluster, Server, make_cluster
 
 __all__ = (
-    "FLAGS", "Kind", "Side", "StoreError", "environment", "generate", "kinds", "memory_mb",
-    "version_of",
+    "FLAGS", "Kind", "Leader", "Side", "StoreError", "environment", "generate", "kinds",
+    "memory_mb", "version_of",
 )  # fmt: skip
 
 FLAGS = ("--quota-backend-bytes=8589934592",)
@@ -46,6 +47,13 @@ _OURS = (sys.executable, "-m", "kvstore.cli.main", "serve")
 
 class StoreError(Exception):
     """A cluster could not be brought into the state that a run requires."""
+
+
+class Leader(NamedTuple):
+    """One of the leader's ports, and its term, which also changes if it is re-elected."""
+
+    port: int
+    term: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,8 +272,8 @@ class Side:
                 lost.close()
             raise CallError(str(error)) from error
 
-    def settle(self) -> None:
-        """Waits until all members agree on a stable leader and serve reads.
+    def settle(self) -> int:
+        """Waits until all members agree on a stable leader and serve reads, and returns its term.
 
         Raises StoreError on timeout.
         """
@@ -275,7 +283,7 @@ class Side:
             try:
                 now = self._agreed()
                 if now is not None and now == before:
-                    return
+                    return now[1]
                 before, reason = now, "the members report different leaders"
             except (CallError, OSError) as error:
                 before, reason = None, str(error)
@@ -283,13 +291,13 @@ class Side:
             time.sleep(0.05 if before is None else 0.3)
         raise StoreError(f"{self.kind.name} did not stabilize within {SETTLE_S:.0f} s: {reason}")
 
-    def find_leader(self) -> int:
-        """Updates `leader`, and returns its client port. Raises StoreError."""
+    def find_leader(self) -> Leader:
+        """Updates `leader`, and returns its client port and term. Raises StoreError."""
         try:
-            self.settle()
+            term = self.settle()
         finally:
             self.disconnect()
-        return self.leader.client_port
+        return Leader(self.leader.client_port, term)
 
     def _agreed(self) -> tuple[int, int] | None:
         """Returns (leader, term) if all members agree on them and each serves a read."""

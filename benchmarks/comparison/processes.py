@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+from benchmarks.sides import StoreError
+
 __all__ = ("InvalidRunError", "Program", "cpu_s", "eventually", "run_tool", "wait_until_idle")
 
 _T = TypeVar("_T")
@@ -84,7 +86,7 @@ def cpu_s(pids: Sequence[int]) -> float:
 
 
 def eventually(find: Callable[[], _T | None], what: str, timeout_s: float = 60.0) -> _T:
-    """Retries `find` until it returns a true value. Raises InvalidRunError on timeout."""
+    """Retries `find` until it returns a true value. Raises StoreError on timeout."""
     deadline = time.monotonic() + timeout_s
     reason = ""
     while time.monotonic() < deadline:
@@ -94,7 +96,7 @@ def eventually(find: Callable[[], _T | None], what: str, timeout_s: float = 60.0
         except InvalidRunError as error:
             reason = f": {error}"
         time.sleep(0.05)
-    raise InvalidRunError(f"timed out after {timeout_s:.0f} s waiting for {what}{reason}")
+    raise StoreError(f"timed out after {timeout_s:.0f} s waiting for {what}{reason}")
 
 
 def wait_until_idle(pids: Sequence[int], timeout_s: float = 5.0) -> None:

@@ -1,7 +1,7 @@
 """Runs rows in rounds: one run of every contender, so that a slow moment affects them alike.
 
 All clusters stay up, because suspending one would cause an election. A run starts once all of them
-are idle, and counts only if its cluster has the same leader before and after it.
+are idle, and counts only if its cluster has no election during it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Protocol
 from benchmarks.comparison.processes import InvalidRunError, wait_until_idle
 from benchmarks.comparison.results import Document, Result, Run
 from benchmarks.host import describe_machine
-from benchmarks.sides import StoreError
+from benchmarks.sides import Leader, StoreError
 from tests.support.builds import BUILDS, COMPILED, ROOT, choose
 from tests.support.servers import Cluster, make_cluster
 
@@ -41,20 +41,23 @@ class Servers(Protocol):
     @property
     def pids(self) -> Sequence[int]: ...
 
-    def find_leader(self) -> int:
-        """Waits for a leader, and returns one of its ports.
+    def find_leader(self) -> Leader:
+        """Waits for a leader, and directs later runs to a server with the role that they measure.
 
-        After an election, later runs use a server that has the role which they measure. Raises
-        InvalidRunError or StoreError if there is none.
+        Raises StoreError on timeout, and InvalidRunError if no such server can be used.
         """
 
 
-def _under_one_leader(run_once: Callable[[], Run], servers: Servers) -> Run:
-    """Raises InvalidRunError after an election, because a follower is slower than a leader."""
+def _in_one_term(run_once: Callable[[], Run], servers: Servers, pids: Sequence[int]) -> Run:
+    """Raises InvalidRunError after an election, which stalls requests and changes roles."""
     before = servers.find_leader()
+    os.sync()
+    wait_until_idle(pids)
     run = run_once()
     if (after := servers.find_leader()) != before:
-        raise InvalidRunError(f"the leader changed from port {before} to {after}; use an idle host")
+        raise InvalidRunError(
+            f"an election changed the term from {before.term} to {after.term}; use an idle host"
+        )
     return run
 
 
@@ -117,12 +120,10 @@ class Session:
             runs: dict[str, Run] = {}
             for name in order:
                 for _ in range(_ATTEMPTS):
-                    os.sync()
-                    wait_until_idle(pids)
                     try:
-                        runs[name] = _under_one_leader(contenders[name], clusters[name])
+                        runs[name] = _in_one_term(contenders[name], clusters[name], pids)
                         break
-                    except (InvalidRunError, StoreError) as error:
+                    except InvalidRunError as error:
                         result.invalid.append(f"{name}: {error}")
                         print(f"{result.name}: invalid run of {name}: {error}", flush=True)
             result.rounds.append(runs)

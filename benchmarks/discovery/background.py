@@ -29,7 +29,6 @@ class _Churn:
 
     def __init__(self, contender: Contender) -> None:
         self._contender = contender
-        self._port = contender.leader_port()
         self._acknowledged: list[tuple[float, int]] = []
 
     def run(self, stop: threading.Event) -> None:
@@ -46,7 +45,7 @@ class _Churn:
             raise InvalidRunError(f"only {done} of {len(writes)} changes completed during the run")
 
     def _change(self, service: int) -> None:
-        self._contender.catalog.move(self._port, service)
+        self._contender.catalog.move(self._contender.leader_port, service)
         self._acknowledged.append((time.monotonic(), service))
 
     def latest_visible(self) -> list[int]:

@@ -19,9 +19,10 @@ import dns.rdatatype
 from benchmarks.comparison.processes import InvalidRunError, Program, eventually
 from benchmarks.comparison.session import pids_of
 from benchmarks.discovery.catalog import Catalog, EtcdCatalog, call, name_of
-from benchmarks.sides import Kind, Side
+from benchmarks.sides import Kind, Leader, Side, StoreError
 from tests.support.ports import free_ports
 from tests.support.servers import Cluster, make_cluster
+from tests.support.traffic import metric
 
 __all__ = ("CONSUL", "COREDNS", "Contender", "consul", "coredns", "kvstore")
 
@@ -48,8 +49,7 @@ class Contender:
     name: str
     catalog: Catalog
     pids: Sequence[int]
-    leader_port: Callable[[], int]
-    """Returns the current leader's HTTP port, because load can cause an election."""
+    leader: Callable[[], Leader]
     dns_port: int
     """A follower's DNS port."""
     http_port: int = 0
@@ -59,12 +59,15 @@ class Contender:
     parameters: str = "passing&stale"
     fresh: bool = True
     """Whether answers follow changes at once, rather than when a cache entry expires."""
+    leader_port: int = 0
+    """The leader's HTTP port, as of the last call to `find_leader`."""
 
-    def find_leader(self) -> int:
-        """Moves the lookups to a follower if their server has been elected."""
-        leader = self.leader_port()
-        if self.http_port == leader and self.ports:
-            self.http_port = next(port for port in self.ports if port != leader)
+    def find_leader(self) -> Leader:
+        """Moves the writes to the leader, and the lookups away from it."""
+        leader = self.leader()
+        self.leader_port = leader.port
+        if self.http_port == leader.port and self.ports:
+            self.http_port = next(port for port in self.ports if port != leader.port)
             self.dns_port = self.ports[self.http_port]
         return leader
 
@@ -96,10 +99,10 @@ class Contender:
 
     def load(self) -> None:
         """Stores the catalog. Raises InvalidRunError."""
-        self.catalog.load(self.leader_port())
+        self.catalog.load(self.find_leader().port)
 
     def wait_until_loaded(self) -> None:
-        """Waits until DNS returns all instances of the last service. Raises InvalidRunError."""
+        """Waits until DNS returns all instances of the last service. Raises StoreError."""
         last = self.catalog.services - 1
         eventually(
             lambda: set(self.over_dns(last)) == self.catalog.addresses(last),
@@ -107,15 +110,17 @@ class Contender:
         )
 
 
-def _leader_port(http_by_raft_port: Mapping[int, int]) -> int:
-    """Waits until all servers report one leader, and returns its HTTP port."""
+def _leader(http_by_raft_port: Mapping[int, int], term_of: Callable[[int], int]) -> Leader:
+    """Waits until all servers report one leader. `term_of` takes a Raft port."""
 
-    def agreed() -> str | None:
+    def agreed() -> Leader | None:
         leaders = {call(port, "GET", "/v1/status/leader")[0] for port in http_by_raft_port.values()}
-        return leaders.pop() if len(leaders) == 1 else None
+        if len(leaders) > 1 or "" in leaders:
+            return None
+        raft_port = int(leaders.pop().rpartition(":")[2])
+        return Leader(http_by_raft_port[raft_port], term_of(raft_port))
 
-    address = eventually(agreed, "the servers to agree on a leader")
-    return http_by_raft_port[int(address.rpartition(":")[2])]
+    return eventually(agreed, "the servers to agree on a leader")
 
 
 @contextlib.contextmanager
@@ -129,11 +134,11 @@ def _process(command: Sequence[str], directory: Path) -> Iterator[int]:
         )  # fmt: skip
     try:
         yield process.pid
-    except InvalidRunError as error:
+    except (InvalidRunError, StoreError) as error:
         if process.poll() is None:
             raise
         log_end = log_path.read_text(errors="replace")[-2000:]
-        raise InvalidRunError(f"{error}\n{command[0]} has exited:\n{log_end}") from None
+        raise StoreError(f"{error}\n{command[0]} has exited:\n{log_end}") from None
     finally:
         process.kill()
         process.wait()
@@ -150,9 +155,14 @@ def kvstore(build: str, cluster: Cluster, services: int) -> Iterator[Sequence[Co
         side = Side(Kind(build, ()), cluster)
         side.settle()
         side.disconnect()
-        leader = partial(_leader_port, {it.peer_port: ports[it.name][0] for it in cluster.servers})
+        members = {server.peer_port: server for server in cluster.servers}
+        leader = partial(
+            _leader,
+            {port: ports[server.name][0] for port, server in members.items()},
+            lambda port: int(metric(members[port].http, "kvstore_raft_term")),
+        )
         http, dns_port = ports[side.followers()[0].name]
-        eventually(lambda: call(leader(), "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
+        eventually(lambda: call(leader().port, "GET", "/v1/catalog/nodes"), "kvstore's Consul API")
         every = {each[0]: each[1] for each in ports.values()}
         yield [Contender(build, Catalog(services), side.pids(), leader, dns_port, http, every)]
 
@@ -204,8 +214,14 @@ def consul(directory: Path, services: int, token: str = "") -> Iterator[Sequence
             lambda: all(len(call(own["http"], "GET", path, token=token)[0]) == 3 for own in ports),
             "three healthy Consul servers",
         )
-        leader = partial(_leader_port, {own["server"]: own["http"] for own in ports})
-        elected = leader()
+        http = {own["server"]: own["http"] for own in ports}
+
+        def term_of(port: int) -> int:
+            agent, _ = call(http[port], "GET", "/v1/agent/self", token=token)
+            return int(agent["Stats"]["raft"]["term"])
+
+        leader = partial(_leader, http, term_of)
+        elected = leader().port
         follower = next(own for own in ports if own["http"] != elected)
         catalog, cached = Catalog(services), ports[-1]
         yield (
@@ -227,12 +243,9 @@ def coredns(directory: Path, services: int, etcd: Kind) -> Iterator[Sequence[Con
     (port,) = free_ports(1)
     with make_cluster(home, size=3, argv=etcd.argv) as cluster:
         side = Side(etcd, cluster)
-        side.settle()
-        side.disconnect()
-        leader = side.leader.client_port
+        leader = side.find_leader().port
         (home / "Corefile").write_text(_COREFILE.format(port=port, etcd=leader))
         with _process([COREDNS.path(), "-conf", "Corefile"], home) as pid:
             pids = [pid, *pids_of(cluster)]
-            # etcd forwards the writes after an election, and no row measures them.
             catalog = EtcdCatalog(services)
-            yield [Contender("coredns", catalog, pids, lambda: leader, port, fresh=False)]
+            yield [Contender("coredns", catalog, pids, side.find_leader, port, fresh=False)]

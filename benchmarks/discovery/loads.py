@@ -66,7 +66,7 @@ def registrations(contender: Contender, scratch: Path, seconds: int) -> Run:
             body["Service"].update(ID=f"{prefix}-@", Service=name)
             body["Check"].update(CheckID=f"service:{prefix}-@", ServiceID=f"{prefix}-@")
             print(json.dumps(body), file=file)
-    port = contender.leader_port()
+    port = contender.leader_port
     run, count = _measured(
         contender, lambda: wrk(port, "registrations.lua", [bodies], _WRITERS, seconds)
     )

@@ -65,23 +65,21 @@ def wake_up(contender: Contender) -> Run:
     """
     _, file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
-    port = contender.leader_port()
+    address = ("127.0.0.1", contender.leader_port)
     try:
         with contextlib.ExitStack() as stack:
             writer, *readers = (
-                stack.enter_context(socket.create_connection(("127.0.0.1", port), _TIMEOUT_S))
+                stack.enter_context(socket.create_connection(address, _TIMEOUT_S))
                 for _ in range(QUERIES + 1)
             )
-            runs = [_once(contender, port, writer, readers) for _ in range(_REPETITIONS)]
+            runs = [_once(contender, writer, readers) for _ in range(_REPETITIONS)]
     except OSError as error:
         raise InvalidRunError(f"a connection failed: {error!r}") from None
     return Run(median(run.value for run in runs), median(run.cpu_us for run in runs))
 
 
-def _once(
-    contender: Contender, port: int, writer: socket.socket, readers: list[socket.socket]
-) -> Run:
-    path = contender.health_path(0)
+def _once(contender: Contender, writer: socket.socket, readers: list[socket.socket]) -> Run:
+    port, path = contender.leader_port, contender.health_path(0)
     instance = contender.catalog.registration(0, 0)
     _, index = call(port, "GET", path)
     query = f"GET {path}&index={index}&wait=60s HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()

@@ -9,7 +9,7 @@ import itertools
 import json
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -24,7 +24,7 @@ from benchmarks.discovery import contenders
 from benchmarks.discovery.catalog import INSTANCES, Catalog, call
 from benchmarks.discovery.contenders import CONSUL, Contender
 from benchmarks.discovery.tools import Summary, wrk
-from benchmarks.sides import version_of
+from benchmarks.sides import Leader, version_of
 from tests.support.command import kvstore
 
 
@@ -91,21 +91,31 @@ _NUMBERS = itertools.count(10**7, 10**7)
 class Target:
     """A loaded cluster, and the server that gets the requests."""
 
-    pids: Sequence[int]
-    port: int
+    servers: Contender
     catalog: Catalog
-    all_ports: Sequence[int]
-    leader_port: Callable[[], int]
     follower: bool
+    port: int = 0
     session: str = ""
 
+    @property
+    def pids(self) -> Sequence[int]:
+        return self.servers.pids
+
     def load(self) -> None:
-        put = partial(call, self.port, "PUT", token=self.catalog.token)
-        self.catalog.load(self.port)
+        port = self.servers.find_leader().port
+        put = partial(call, port, "PUT", token=self.catalog.token)
+        self.catalog.load(port)
         value = base64.b64encode(bytes(100)).decode()
         for group in range(self.catalog.nodes):
             keys = (f"config/{group}/{each}" for each in range(10))
             put("/v1/txn", [{"KV": {"Verb": "set", "Key": key, "Value": value}} for key in keys])
+
+    def choose_server(self) -> None:
+        """Adds the agent's services and a few other records. Call it after `load`, which can cause
+        an election."""
+        leader = self.servers.find_leader()
+        self.port = self.servers.http_port if self.follower else leader.port
+        put = partial(call, self.port, "PUT", token=self.catalog.token)
         for each in range(5):
             put("/v1/agent/service/register", {"Name": f"local-{each}", "Check": {"TTL": "24h"}})
             failing = {"Name": "failing", "Status": "critical"}
@@ -117,11 +127,11 @@ class Target:
             call(self.port, "POST", "/v1/query", query, self.catalog.token)
         self.session = put("/v1/session/create", {"TTL": "24h"})[0]["ID"]
 
-    def find_leader(self) -> int:
+    def find_leader(self) -> Leader:
         """Raises InvalidRunError if an election has changed the server's role. Another server
         cannot take its place, because the agent's services are local."""
-        leader = self.leader_port()
-        if (leader == self.port) == self.follower:
+        leader = self.servers.leader()
+        if (leader.port == self.port) == self.follower:
             raise InvalidRunError(
                 f"an election changed the role of the server on port {self.port}; use an idle host"
             )
@@ -131,7 +141,7 @@ class Target:
         body = "" if row.body is None else json.dumps(row.body)
         path = "/v1/" + row.path.replace("$s", self.session)
         request = row.method or ("PUT" if body else "GET"), path, body, self.catalog.token
-        ports = self.all_ports if row.all_servers else [self.port]
+        ports = [*self.servers.ports] if row.all_servers else [self.port]
 
         def send(port: int) -> Summary:
             arguments = *request, self.catalog.nodes, next(_NUMBERS)
@@ -202,23 +212,22 @@ def _started(
 
 def _measure(session: Session, instances: int, acl: bool) -> None:
     with session.scratch() as scratch, contextlib.ExitStack() as stack:
-        targets, follower = {}, session.options.follower
+        targets = {}
         for name in (*session.builds, *([] if session.alone else ["consul"])):
             servers, token = stack.enter_context(_started(session, name, scratch, acl))
-            leader = servers.find_leader()
-            port = servers.http_port if follower else leader
             if acl:
+                port = servers.find_leader().port
                 call(port, "PUT", "/v1/acl/policy", {"Name": "p", "Rules": _RULES}, token)
                 created, _ = call(
                     port, "PUT", "/v1/acl/token", {"Policies": [{"Name": "p"}]}, token
                 )
                 token = created["SecretID"]
             catalog = Catalog(instances // INSTANCES, max(1, instances // 20), token)
-            targets[name] = Target(
-                servers.pids, port, catalog, [*servers.ports], servers.leader_port, follower
-            )
+            targets[name] = Target(servers, catalog, session.options.follower)
         with ThreadPoolExecutor() as pool:
             list(pool.map(Target.load, targets.values()))
+        for each in targets.values():
+            each.choose_server()
         title = f"{instances:,} instances{', ACL token' if acl else ''}"
         for row in (each for each in ROWS if each.name in session.rows):
             run_once = Target.after_change if row.after_change else Target.rate

@@ -40,7 +40,7 @@ class Target(ABC):
     """The number of keys, nodes or instances that have been loaded."""
 
     @abstractmethod
-    def find_leader(self) -> int:
+    def find_leader(self) -> sides.Leader:
         """See `Servers.find_leader`."""
 
     @abstractmethod
@@ -83,7 +83,7 @@ class Members:
     def port(self) -> int:
         return self.server.client_port
 
-    def find_leader(self) -> int:
+    def find_leader(self) -> sides.Leader:
         self._side.protection = self.security if self.token else None
         self._side.token = self.token
         return self._side.find_leader()

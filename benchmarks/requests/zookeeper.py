@@ -14,6 +14,7 @@ from benchmarks.comparison.session import Session
 from benchmarks.requests.loads import after_change, counted
 from benchmarks.requests.targets import FLAGS, Members, Row, Target, measure
 from benchmarks.security import CREDENTIALS
+from benchmarks.sides import Leader
 from benchmarks.zookeeper import workloads
 from benchmarks.zookeeper.workloads import CONNECTIONS, HOT_NODES, VALUE, Load, path_of, pipeline
 from tests.support.ports import free_ports
@@ -49,21 +50,21 @@ class Tree(Target):
         session: Session,
         ports: Sequence[int],
         pids: Sequence[int],
-        leader_port: Callable[[], int],
+        leader: Callable[[], Leader],
         members: Members | None = None,
     ) -> None:
         self.ports, self.pids = ports, pids
-        self._leader_port, self._members = leader_port, members
+        self._leader, self._members = leader, members
         self._follower: bool = session.options.follower
         self._warmup_s: float = 0 if members else session.options.warmup
         self._credentials = ""
         self.find_leader()
         self._call(zk.create(_WIDE))
 
-    def find_leader(self) -> int:
+    def find_leader(self) -> Leader:
         """Lists the leader first in `ports`, or last with --follower."""
-        leader = self._leader_port()
-        self.ports = sorted(self.ports, key=lambda port: (port == leader) == self._follower)
+        leader = self._leader()
+        self.ports = sorted(self.ports, key=lambda port: (port == leader.port) == self._follower)
         return leader
 
     def load(self) -> Load:
@@ -173,19 +174,25 @@ def kvstore(session: Session, cluster: Cluster) -> Iterator[Tree]:
         server.extra += (f"--listen-zookeeper=127.0.0.1:{ports[server.client_port]}",)
     with cluster:
         members = Members(session, cluster, b"/zookeeper/")
-        yield Tree(
-            session, [*ports.values()], members.pids, lambda: ports[members.find_leader()], members
-        )
+
+        def leader() -> Leader:
+            port, term = members.find_leader()
+            return Leader(ports[port], term)
+
+        yield Tree(session, [*ports.values()], members.pids, leader, members)
 
 
 def peer(session: Session, ensemble: Ensemble) -> Tree:
-    def agreed() -> int | None:
+    def agreed() -> Leader | None:
         states = {port: four_letter_command(port, "srvr") for port in ensemble.ports}
         others = [port for port, state in states.items() if "Mode: follower" not in state]
-        return others[0] if len(others) == 1 and "Mode: leader" in states[others[0]] else None
+        if len(others) != 1 or "Mode: leader" not in states[others[0]]:
+            return None
+        zxid = states[others[0]].partition("Zxid: ")[2].split()[0]
+        return Leader(others[0], int(zxid, 16) >> 32)  # the epoch
 
-    leader_port = partial(eventually, agreed, "ZooKeeper to elect a leader")
-    return Tree(session, ensemble.ports, [each.pid for each in ensemble.processes], leader_port)
+    leader = partial(eventually, agreed, "ZooKeeper to elect a leader")
+    return Tree(session, ensemble.ports, [each.pid for each in ensemble.processes], leader)
 
 
 def run(session: Session) -> None:

@@ -7,10 +7,12 @@ import signal
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from benchmarks import sides
 from benchmarks.comparison.processes import InvalidRunError
 from benchmarks.comparison.results import Result, Run
 from benchmarks.comparison.session import Servers, Session, parser_of, pids_of
@@ -20,6 +22,7 @@ from benchmarks.discovery.wake_up import wake_up
 from benchmarks.generator.caller import Caller
 from benchmarks.generator.transport import ConnectionSettings
 from benchmarks.requests import consul, etcd, zookeeper
+from benchmarks.requests.registry import Registry
 from benchmarks.requests.targets import FLAGS
 from kvstore.pb import rpc_pb2
 from tests.support.servers import make_cluster
@@ -28,6 +31,7 @@ from tests.support.tools import require
 from tests.support.zookeeper.real import four_letter_command, real_zookeeper
 
 pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(300)]
+_MAINTENANCE = "/etcdserverpb.Maintenance/"
 
 
 @dataclass
@@ -79,7 +83,7 @@ def etcd_api(session: Session, directory: Path, peer: bool) -> Iterator[Running]
 
         def is_leader(port: int) -> bool:
             with Caller(port, ConnectionSettings(token=store.token)) as send:
-                response = send("/etcdserverpb.Maintenance/Status", b"")
+                response = send(_MAINTENANCE + "Status", b"")
             status = rpc_pb2.StatusResponse.FromString(response)
             return status.leader == status.header.member_id
 
@@ -132,7 +136,7 @@ def consul_api(session: Session, directory: Path, peer: bool) -> Iterator[Runnin
             contender,
             dict(zip(contender.ports, pids, strict=True)),
             is_leader,
-            lambda: contender.http_port if session.options.follower else contender.leader_port(),
+            lambda: contender.http_port if session.options.follower else contender.leader_port,
         )
 
 
@@ -152,7 +156,7 @@ def test_run_is_repeated_on_the_right_server(api, peer, follower, tmp_path: Path
 
         result = measure(session, running.servers, run)
         assert result.median("source") == 2
-        assert ["the leader changed" in reason for reason in result.invalid] == [True]
+        assert ["an election changed the term" in reason for reason in result.invalid] == [True]
 
         # Between runs, an election discards nothing.
         running.elect()
@@ -169,13 +173,52 @@ def test_consul_after_an_election(tmp_path: Path) -> None:
         new = running.leader()
 
         servers.http_port, servers.dns_port = new, servers.ports[new]
-        assert servers.find_leader() == new != servers.http_port
+        assert servers.find_leader().port == new != servers.http_port
         assert servers.dns_port == servers.ports[servers.http_port]
 
-        def on(port: int, *, follower: bool) -> consul.Target:
-            return consul.Target([], port, servers.catalog, [], servers.leader_port, follower)
-
-        assert on(new, follower=False).find_leader() == on(old, follower=True).find_leader() == new
-        for target in on(old, follower=False), on(new, follower=True):
+        target = partial(consul.Target, servers, servers.catalog)
+        for follower, right, wrong in (False, new, old), (True, old, new):
+            assert target(follower, right).find_leader().port == new
             with pytest.raises(InvalidRunError, match="an election changed the role"):
-                target.find_leader()
+                target(follower, wrong).find_leader()
+
+
+def move_leader(old: int, new: int) -> None:
+    """Transfers the leadership between the members with these client ports."""
+    with Caller(new, ConnectionSettings()) as send:
+        status = rpc_pb2.StatusResponse.FromString(send(_MAINTENANCE + "Status", b""))
+    with Caller(old, ConnectionSettings()) as send:
+        request = rpc_pb2.MoveLeaderRequest(targetID=status.header.member_id)
+        send(_MAINTENANCE + "MoveLeader", request.SerializeToString())
+
+
+def test_registry_leaves_an_elected_follower_and_notices_a_reelection(tmp_path: Path) -> None:
+    session = session_in(tmp_path, follower=True)
+    with ExitStack() as stack:
+        target = Registry(session, session.members("source", tmp_path, FLAGS), stack)
+
+        def ports() -> set[int]:
+            return {target.port, target.dns_port, target.http("/")[0], target.http("/eureka/")[0]}
+
+        before, follower = ports(), target.port
+        move_leader(target.find_leader().port, follower)
+        assert target.find_leader().port == follower
+        assert ports().isdisjoint(before)
+
+        def run() -> Run:
+            move_leader(follower, target.port)
+            move_leader(target.find_leader().port, follower)
+            return Run(1, 0)
+
+        assert measure(session, target, run).median("source") is None
+        assert target.find_leader().port == follower
+
+
+def test_exited_member_ends_the_benchmark(tmp_path: Path, monkeypatch) -> None:
+    session = session_in(tmp_path, follower=False)
+    with session.members("source", tmp_path, FLAGS) as cluster:
+        store = etcd.Store(session, cluster, is_etcd=False)
+        cluster.servers[0].kill()
+        monkeypatch.setattr(sides, "SETTLE_S", 1)
+        with pytest.raises(sides.StoreError, match="did not stabilize"):
+            measure(session, store, lambda: Run(1, 0))
