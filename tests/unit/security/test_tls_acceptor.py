@@ -51,7 +51,8 @@ def own(ca: CertificateAuthority) -> IssuedCertificate:
 
 @pytest.fixture
 def wait_for_log(step: TlsHarness, caplog: pytest.LogCaptureFixture) -> Any:
-    """Returns a function that waits for a log line."""
+    """Returns a function that waits for a log line, which no earlier test's client can cause."""
+    until(lambda: not step.shared._handshakes, "earlier handshakes have ended")
     until(lambda: not step.shared._suppressing, "log suppression has ended")
     caplog.set_level(logging.INFO)
 
@@ -259,6 +260,7 @@ def test_disconnect_during_handshake_is_not_an_internal_error(
     step: TlsHarness,
     ca: CertificateAuthority,
     own: IssuedCertificate,
+    wait_for_log: Any,
     caplog: pytest.LogCaptureFixture,
     sent: bytes,
 ) -> None:
@@ -269,7 +271,7 @@ def test_disconnect_during_handshake_is_not_an_internal_error(
         # Reset the connection instead of closing it, so that the kernel discards the peer address.
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
-        until(lambda: "closed the connection during the handshake" in caplog.text, "a log line")
+        wait_for_log("closed the connection during the handshake")
     assert not [each for each in caplog.records if each.exc_info]
 
 
