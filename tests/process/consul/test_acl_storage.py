@@ -70,6 +70,9 @@ def test_tokens_wait_for_an_old_member(tmp_path):
         status, text = send(root, "acl/policy", POLICY)
         assert status == 500
         assert f"member {last.name} does not report it" in text
+        # Unlike later versions, the old one rejects a token until it has applied its creation.
+        until(lambda: send_to_last("", "kv/a")[0] == 403, "the old member requires a token")
+        until(lambda: send_to_last(root, "kv/a")[0] == 404, "the old member accepts the token")
         assert send_to_last(root, "kv/a", 1) == (200, True)
 
         assert last.stop() == 0
