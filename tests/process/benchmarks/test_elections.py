@@ -121,16 +121,21 @@ def consul_api(session: Session, directory: Path, peer: bool) -> Iterator[Runnin
             require("consul")
             contender = stack.enter_context(contenders.consul(directory, 20))[0]
             pids = contender.pids
+            members = [call(port, "GET", "/v1/agent/self")[0]["Member"] for port in contender.ports]
+            raft_ports = [member["Tags"]["port"] for member in members]
+            # Otherwise a suspended server loses its vote, which the next election needs.
+            path = "/v1/operator/autopilot/configuration"
+            settings, _ = call(contender.http_port, "GET", path)
+            call(contender.http_port, "PUT", path, {**settings, "CleanupDeadServers": False})
         else:
             contender = stack.enter_context(contenders.kvstore("source", cluster, 20))[0]
-            pids = pids_of(cluster)
+            pids, raft_ports = pids_of(cluster), [each.peer_port for each in cluster.servers]
         contender.load()
+        raft_port_of = dict(zip(contender.ports, raft_ports, strict=True))
 
         def is_leader(port: int) -> bool:
-            if peer:
-                return call(port, "GET", "/v1/agent/self")[0]["Stats"]["consul"]["leader"] == "true"
-            server = cluster.servers[[*contender.ports].index(port)]
-            return call(port, "GET", "/v1/status/leader")[0].endswith(f":{server.peer_port}")
+            # Consul's /v1/agent/self can block while a request to the suspended leader is pending.
+            return call(port, "GET", "/v1/status/leader")[0].endswith(f":{raft_port_of[port]}")
 
         yield Running(
             contender,
