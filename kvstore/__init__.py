@@ -4,6 +4,6 @@ import sys
 
 from kvstore.moved import AliasFinder
 
-__version__ = "1.1.0"
+__version__ = "2.0.0"
 
 sys.meta_path.insert(0, AliasFinder())
