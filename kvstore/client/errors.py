@@ -38,6 +38,7 @@ __all__ = (
     "PermissionDeniedError",
     "PreconditionError",
     "SnapshotCorruptError",
+    "StaleSnapshotError",
     "TlsError",
     "TooManyRequestsError",
     "UnauthenticatedError",
@@ -250,6 +251,21 @@ class NotSupportedError(KvError, code=Code.UNIMPLEMENTED):
 
 class SnapshotCorruptError(KvError, code=Code.DATA_LOSS):
     """The snapshot is incomplete or its checksum does not match."""
+
+
+class StaleSnapshotError(UnavailableError):
+    """The member cannot confirm that its snapshot has every acknowledged write.
+
+    Attributes:
+        reason: The member's explanation.
+    """
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"cannot save a snapshot: {reason}; use another member, or pass allow_stale=True to "
+            "save what this one has"
+        )
+        self.reason = reason
 
 
 class ClientClosedError(KvError, code=Code.CANCELLED):

@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 from kvstore.client.base import AnySignal, ConnectionBase
 from kvstore.client.limits import (
     KEEP_ALIVE_FRACTION,
+    KEEP_ALIVE_INTERVAL_MAX_S,
     KEEP_ALIVE_PARALLEL,
     KEEP_ALIVE_RETRY_S,
     KEEP_ALIVE_TIMEOUT_MAX_S,
@@ -60,9 +61,8 @@ class KeepAliveSchedule:
 
     def add(self, lease_id: int, ttl_s: int, sent_at: float) -> None:
         """Schedules a lease whose grant or renewal request was sent at the time `sent_at`."""
-        self._entries[lease_id] = _ScheduledLease(
-            ttl_s, sent_at + ttl_s / KEEP_ALIVE_FRACTION, sent_at + ttl_s
-        )
+        interval_s = min(ttl_s / KEEP_ALIVE_FRACTION, KEEP_ALIVE_INTERVAL_MAX_S)
+        self._entries[lease_id] = _ScheduledLease(ttl_s, sent_at + interval_s, sent_at + ttl_s)
 
     def drop(self, lease_id: int) -> None:
         self._entries.pop(lease_id, None)

@@ -15,6 +15,7 @@ __all__ = (
     "FORK_WAIT_S",
     "SHUTDOWN_TIMEOUT_S",
     "KEEP_ALIVE_FRACTION",
+    "KEEP_ALIVE_INTERVAL_MAX_S",
     "KEEP_ALIVE_PARALLEL",
     "KEEP_ALIVE_RETRY_S",
     "KEEP_ALIVE_TIMEOUT_MAX_S",
@@ -109,7 +110,11 @@ SESSION_TTL_S = 60
 """Default lease TTL for locks and election candidates, as in etcd's recipes."""
 
 KEEP_ALIVE_FRACTION = 3
-"""Number of renewals per TTL."""
+"""Minimum number of renewals per TTL."""
+
+KEEP_ALIVE_INTERVAL_MAX_S = 10.0
+"""Maximum time between renewals. A restored cluster delays new sessions for longer than this, so a
+holder learns that its lease has ended before another client can acquire its lock."""
 
 KEEP_ALIVE_RETRY_S = 0.25
 """Delay before retrying a failed renewal."""

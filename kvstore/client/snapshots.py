@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, TypeAlias
 
 from kvstore.base.atomic_files import create_new, replacing, sync_directory, sync_file
 from kvstore.client.call import Method
-from kvstore.client.errors import SnapshotCorruptError
+from kvstore.client.errors import SnapshotCorruptError, StaleSnapshotError
 from kvstore.client.values import SnapshotInfo
 from kvstore.pb import rpc_pb2 as pb
 
@@ -36,7 +36,8 @@ _SECTOR_BYTES = 512
 class SnapshotCheck:
     """Verifies a snapshot chunk by chunk. Its last 32 bytes are the SHA-256 of the rest."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, allow_stale: bool = False) -> None:
+        self._allow_stale = allow_stale
         self._hash = hashlib.sha256()
         self._tail = b""
         self._version = ""
@@ -45,7 +46,13 @@ class SnapshotCheck:
         self.received_bytes = 0
 
     def feed(self, message: Any) -> tuple[bytes, int]:
-        """Processes a SnapshotResponse and returns its data and the number of remaining bytes."""
+        """Processes a SnapshotResponse and returns its data and the number of remaining bytes.
+
+        Raises StaleSnapshotError before it returns the checksum, so that what was written to a pipe
+        cannot be restored.
+        """
+        if message.warning and not self._allow_stale:
+            raise StaleSnapshotError(message.warning)
         blob: bytes = message.blob
         self.received_bytes += len(blob)
         self._remaining = message.remaining_bytes

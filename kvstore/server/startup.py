@@ -183,15 +183,9 @@ async def check_corruption(node: Node) -> None:
 
 
 def has_data(node: Node) -> bool:
-    """Returns whether the member has caught up at least once, or was restored from a backup."""
-    members = node.machine.members
-    own = members.get(node.member_id)
-    if own is None or node.status.repairing:
-        return False
-    if own.client_urls:
-        return True
-    # Only a restore produces keys before any member has published its client URLs.
-    return node.revision > 1 and not any(each.client_urls for each in members.values())
+    """Returns whether the member has caught up at least once."""
+    own = node.machine.members.get(node.member_id)
+    return own is not None and bool(own.client_urls) and not node.status.repairing
 
 
 async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapper | None) -> None:

@@ -34,23 +34,29 @@ def snapshot() -> None:
     cls=CleanUpCommand,
     examples=("kvstore --endpoints=10.0.0.1:2379 snapshot save backup.db",),
 )
+@click.option(
+    "--allow-stale",
+    is_flag=True,
+    help="Save the member's state even if it may lack acknowledged writes, as without a quorum.",
+)
 @takes_one_argument("FILE", "snapshot save expects one argument")
 @click.pass_obj
-def save(session: Session, /, file: str, **options: Any) -> None:
+def save(session: Session, /, file: str, allow_stale: bool, **options: Any) -> None:
     """Save a verified snapshot of one member to a file. The member keeps serving.
 
-    The backup contains every write acknowledged before the command started, unless a warning
-    reports that it may be stale. If FILE is -, write to standard output.
+    The backup contains every write acknowledged before the command started. If the member cannot
+    confirm that, the command fails. If FILE is -, write to standard output.
     """
     if len(session.endpoints) != 1:
         endpoints = " ".join(session.endpoints)
         raise bad_args(
             f"snapshot must be requested to one selected node, not multiple [{endpoints}]"
         )
-    if SOURCE.of(file, options).store(session, partial(_download, session)):
+    download = partial(_download, session, allow_stale=allow_stale)
+    if SOURCE.of(file, options).store(session, download):
         return
     to_stdout = file == "-" or _is_stdout(file)
-    warning = _download(session, _stdout() if to_stdout else _target(file))
+    warning = download(_stdout() if to_stdout else _target(file))
     if to_stdout:
         sys.stdout.buffer.flush()
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
@@ -60,16 +66,24 @@ def save(session: Session, /, file: str, **options: Any) -> None:
     click.echo(f"Snapshot saved {destination}", err=to_stdout)
 
 
-def _download(session: Session, target: Path | BinaryIO) -> str:
+def _download(session: Session, target: Path | BinaryIO, *, allow_stale: bool) -> str:
     """Writes a snapshot to the target. Returns the member's warning, if any."""
     from kvstore.cli.progress import progress_bar
+    from kvstore.client import StaleSnapshotError
 
-    with progress_bar("Saving", sizes=True) as update:
-        return session.client.snapshot(
-            target,
-            endpoint=session.endpoints[0],
-            progress=lambda received, remaining: update(received, received + remaining),
-        ).warning
+    try:
+        with progress_bar("Saving", sizes=True) as update:
+            return session.client.snapshot(
+                target,
+                endpoint=session.endpoints[0],
+                progress=lambda received, remaining: update(received, received + remaining),
+                allow_stale=allow_stale,
+            ).warning
+    except StaleSnapshotError as error:
+        raise CliError(
+            f"cannot save a backup of {session.endpoints[0]}: {error.reason}; use another member, "
+            "or add --allow-stale to save what this one has"
+        ) from None
 
 
 def _is_stdout(name: str) -> bool:
@@ -159,8 +173,7 @@ def status(session: Session, /, file: str, **options: Any) -> None:
     "--initial-cluster-token",
     default="etcd-cluster",
     show_default=True,
-    help="Cluster token, identical on all members. Use a new one for each restore of the same "
-    "backup.",
+    help="Cluster token, identical on all members.",
 )
 @click.option(
     "--initial-advertise-peer-urls",
@@ -176,16 +189,22 @@ def status(session: Session, /, file: str, **options: Any) -> None:
     "file (*.kvs), or etcd's member/snap/db.",
 )
 @click.option(
+    "--continue-history",
+    is_flag=True,
+    help="Let revisions, watches and leases continue. Use this only if the backup is the final "
+    "state of a stopped cluster, as in a migration.",
+)
+@click.option(
     "--bump-revision",
     type=click.IntRange(min=0),
     default=0,
     metavar="N",
-    help="Increase the restored revision by N. Requires --mark-compacted.",
+    help="Increase the restored revision by at least N, as in etcd. Requires --mark-compacted.",
 )
 @click.option(
     "--mark-compacted",
     is_flag=True,
-    help="Mark the history as compacted, so that watchers resynchronize. Requires --bump-revision.",
+    help="Discard the backup's history, as in etcd. Requires --bump-revision.",
 )
 @click.option(
     "--without-users",
@@ -198,9 +217,9 @@ def status(session: Session, /, file: str, **options: Any) -> None:
 def restore(_session: Session, /, file: str, **options: Any) -> None:
     """Restore a backup into the data directory of a member of a new cluster.
 
-    Keys, leases, users and the revision are restored; member IDs are new. Restore every member from
-    the same backup, changing only the flags that identify the member. Then start each with `kvstore
-    serve` and the same flags.
+    Keys, their history, leases and users are restored; member IDs are new. Restore every member
+    from the same backup, changing only the flags that identify the member. Then start each with
+    `kvstore serve` and the same flags. A cluster of one member needs only --data-dir.
 
     BACKUP is a kvstore or etcd snapshot file, which may be compressed or in an archive (gzip, zstd,
     bzip2, xz, zip, tar). Use - for standard input.
@@ -208,10 +227,10 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
     With an earlier point such as --to-revision, later changes to keys are omitted. Users and roles
     are those of the backup.
 
-    Watchers of the old cluster may have seen revisions newer than the backup. To make them
-    resynchronize, set --mark-compacted, and set --bump-revision to more than the number of
-    revisions written since the backup.
+    Clients may have seen changes that the backup lacks, so the new cluster starts a new history.
+    Its revision jumps ahead, every watcher must reload, and the sessions in the backup end.
     """
+    from kvstore.registry.restored_leases import keeps_lease
     from kvstore.server.backups import restore as restore_backup
 
     if bool(options["bump_revision"]) != options["mark_compacted"]:
@@ -226,6 +245,11 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
             raise bad_args(f"invalid peer URL: {error}") from None
     data_dir = Path(options["data_dir"] or f"{name}.etcd")
     target = SOURCE.target(options)
+    if options["continue_history"] and (target is not None or options["bump_revision"]):
+        raise bad_args(
+            "--continue-history needs the whole backup at its own revision; remove it, or remove "
+            f"{SOURCE.target_options if target is not None else '--bump-revision'}"
+        )
     create = partial(
         restore_backup,
         name=name,
@@ -238,6 +262,8 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
         bump_revision=options["bump_revision"],
         users=not options["without_users"],
         target=target,
+        continue_history=options["continue_history"],
+        keeps_lease=keeps_lease,
     )
     result = SOURCE.of(file, options).read(target, create)
     warn(*result.warnings)
@@ -253,16 +279,10 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
             " same DESTINATION/NAME instead of --latest.",
             err=True,
         )
-    if options["bump_revision"]:
+    if not options["continue_history"]:
         click.echo(
-            "Watchers of the old cluster will get a compaction error and must resynchronize.",
-            err=True,
-        )
-    else:
-        point = "that revision" if result.rewound_to else "this backup was taken"
-        click.echo(
-            f"If clients watched the old cluster after {point}, restore it with"
-            " --bump-revision and --mark-compacted. Otherwise they may miss changes.",
+            "The cluster will start a new history: its revision jumps ahead, watchers reload, and"
+            " sessions end.",
             err=True,
         )
 

@@ -15,6 +15,7 @@ from kvstore.client.aio.context_manager import ContextManagerBase
 from kvstore.client.aio.platform import auto_start, in_thread
 from kvstore.client.base import ClientBase
 from kvstore.client.call import Unary
+from kvstore.client.errors import StaleSnapshotError
 from kvstore.client.keys import Key, span
 from kvstore.client.limits import LOGINS_PER_CALL, SCAN_PAGE
 from kvstore.client.requests import watch_request
@@ -347,6 +348,7 @@ class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection])
         endpoint: str = "",
         progress: Callable[[int, int], None] | None = None,
         timeout: float | None = None,
+        allow_stale: bool = False,
     ) -> SnapshotInfo:
         """Downloads and verifies a snapshot of a member's database.
 
@@ -357,12 +359,15 @@ class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection])
                 endpoints until data arrives.
             progress: Called with the received and the remaining bytes after each chunk.
             timeout: Timeout in seconds. There is none by default.
+            allow_stale: Accept a snapshot that may lack acknowledged writes, as from a member
+                without a quorum. The result's `warning` then gives the reason.
 
         Returns:
             The size, version and SHA-256 checksum of the snapshot.
 
         Raises:
             SnapshotCorruptError: The snapshot is incomplete or its checksum does not match.
+            StaleSnapshotError: The snapshot may lack acknowledged writes.
         """
         from kvstore.client.snapshots import SNAPSHOT, SnapshotCheck, SnapshotTarget
 
@@ -372,7 +377,7 @@ class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection])
             logins = 0
             while True:
                 selected = connection.endpoint(endpoint)
-                check = SnapshotCheck()
+                check = SnapshotCheck(allow_stale=allow_stale)
                 metadata = await connection.ensure_logged_in()
                 attempts_left -= 1
                 try:
@@ -390,6 +395,10 @@ class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection])
                         return info
                     finally:
                         stream.cancel()
+                except StaleSnapshotError:
+                    if attempts_left <= 0 or check.received_bytes:
+                        raise
+                    connection.rotation.failed(selected)
                 except grpc.RpcError as failure:
                     error = await connection.handle_failure(failure, selected)
                     if logins < LOGINS_PER_CALL and connection.login.handle_stale_token(

@@ -249,6 +249,10 @@ class Session(Pipeline):
         timeout_ms = min(max(request.timeout_ms, settings.min_timeout_ms), settings.max_timeout_ms)
         if request.session_id:
             record = await self._find_session(request)
+            if record is not None and self._was_ended_by_restore(request, record):
+                await tree.close_session(request.session_id)
+                self._report_expiry(request)
+                return
             if record is None and request.session_id in node.machine.leases:
                 # Reporting an expiry would make the client continue on a different tree.
                 reason = (
@@ -261,8 +265,7 @@ class Session(Pipeline):
                 # The client's next session must not find this one's ephemeral nodes.
                 await self._host.reaper.close_sessions({request.session_id})
             if record is None or not hmac.compare_digest(record.secret, _secret(request.password)):
-                self.client.send(jute.connect_response(request, 0, 0, bytes(_PASSWORD_BYTES)))
-                self.close("the session has expired, or its password is wrong")
+                self._report_expiry(request)
                 return
             if not self._may_renew(request.session_id, record):
                 self.client.warn(
@@ -279,6 +282,7 @@ class Session(Pipeline):
                 tree.prefix, self.id, timeout_ms, self._ttl_s(timeout_ms)
             )
         else:
+            await node.restored.wait_for_sessions()
             if request.last_zxid > node.revision:
                 await node.linearize()
             self.id, password = node.leases.new_id(), secrets.token_bytes(_PASSWORD_BYTES)
@@ -305,6 +309,16 @@ class Session(Pipeline):
             self._renew(partial(self._complete, accept))
         else:
             self._complete(accept)
+
+    def _was_ended_by_restore(self, request: ConnectRequest, record: SessionRecord) -> bool:
+        """Returns whether the session's owner resumes it in a restored cluster."""
+        lease = self._node.machine.leases.get(request.session_id)
+        is_owner = hmac.compare_digest(record.secret, _secret(request.password))
+        return is_owner and lease is not None and lease.ended
+
+    def _report_expiry(self, request: ConnectRequest) -> None:
+        self.client.send(jute.connect_response(request, 0, 0, bytes(_PASSWORD_BYTES)))
+        self.close("the session has expired, or its password is wrong")
 
     async def _find_session(self, request: ConnectRequest) -> SessionRecord | None:
         """Returns the current record of a session that a client resumes. If the local record shows

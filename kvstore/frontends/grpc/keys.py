@@ -175,6 +175,7 @@ class AsyncKV:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
         if lease_id:
             return lease_id
+        await self._node.restored.wait_for_sessions()
         request = rpc_pb2.LeaseGrantRequest(ID=self._node.leases.new_id(), TTL=SESSION_TTL_S)
         response = rpc_pb2.LeaseGrantResponse()
         await self._write(CommandKind.LEASE_GRANT, request, response)

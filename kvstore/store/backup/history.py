@@ -16,6 +16,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.time_marks import MAX_GAP_MS, TimeMark, format_time, unpack_marks
+from kvstore.store.statemachine.incarnation import LostRevisions, is_lost, unpack_lost_revisions
+from kvstore.store.statemachine.meta import LOST_REVISIONS_KEY
 from kvstore.store.statemachine.tables import TOMBSTONE_MARK
 from kvstore.store.storage.errors import SnapshotCorruptError
 
@@ -40,6 +42,7 @@ class History(NamedTuple):
     oldest: int
     newest: int
     marks: tuple[TimeMark, ...] = ()
+    lost_revisions: LostRevisions = ()
 
     def revision_at(self, target: Target | None) -> int:
         """Returns the revision to restore; the newest for None. Raises NotCoveredError."""
@@ -56,6 +59,10 @@ class History(NamedTuple):
             raise NotCoveredError(
                 f"the backup ends before it; the nearest point is revision {self.newest}, and a "
                 "newer backup may cover the target"
+            )
+        if is_lost(self.lost_revisions, target.revision):
+            raise NotCoveredError(
+                "an earlier restore skipped it; a backup of the former cluster may cover the target"
             )
         return target.revision
 
@@ -95,9 +102,10 @@ def read_history(file: BoltFile, path: Path) -> History:
     last = max((stored for stored, _ in file.records(buckets.KEY)), default=b"")
     try:
         marks = unpack_marks(b"".join(data for _, data in file.records(buckets.KVSTORE_MARKS)))
+        lost = unpack_lost_revisions(dict(file.records(buckets.KVSTORE)).get(LOST_REVISIONS_KEY))
     except ValueError as error:
         raise SnapshotCorruptError(path, 0, str(error)) from error
-    return History(oldest, max(oldest, _main_revision(last)), tuple(marks))
+    return History(oldest, max(oldest, _main_revision(last)), tuple(marks), lost)
 
 
 def compacted_revision(file: BoltFile) -> int:

@@ -73,6 +73,10 @@ _KEY_ONLY_KINDS: Final = frozenset(
     bytes((kind,)) for kind in (CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN)
 )
 """Entry kinds (by first byte) that affect only their proposer and watchers."""
+_MEMBER_KINDS: Final = frozenset(
+    bytes((kind,)) for kind in (CommandKind.MEMBER_ATTRIBUTES, CommandKind.JOIN_INCARNATION)
+)
+"""Entry kinds that change what is known about a member."""
 _PUT: Final = bytes((CommandKind.PUT,))
 _QUOTA_STEPS: Final = 32
 """A batch fills at most this fraction of the quota, unless it is a single entry."""
@@ -553,8 +557,7 @@ class Applier:
 
     @staticmethod
     def _attributes_changed(entries: Sequence[Entry]) -> bool:
-        kind = CommandKind.MEMBER_ATTRIBUTES
-        return any(entry.data and entry.data[0] == kind for entry in entries)
+        return any(entry.data[:1] in _MEMBER_KINDS for entry in entries)
 
 
 def _hex(ids: Sequence[int]) -> str:

@@ -250,6 +250,8 @@ class MemberRuntime:
             join_status=lambda requester_id: self.join_status(requester_id),
             admits=lambda member_id, urls: self._peer_history.admits(member_id, urls),
             repairing=lambda: self.repairing,
+            incarnation=lambda: self.core.machine.incarnation,
+            directory_id=opened.directory_id,
         )
 
     def _cluster(self) -> Cluster:

@@ -118,6 +118,7 @@ class MemberCore:
         self.lessor = Lessor(
             lambda id_: id_ in self.applier.machine.leases, timing.election_s, self.stalls
         )
+        self.lessor.is_ended = lambda i: i in self.machine.leases and self.machine.leases[i].ended
         self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next, wall_s)
         self.jobs = ReadJobs(lambda: self.machine, clock)
         self.log_memory = LogMemory(raft, catchup_entries)

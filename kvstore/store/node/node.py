@@ -20,6 +20,7 @@ from kvstore.store.node.leases.pending import PendingRenewals
 from kvstore.store.node.lifecycle import launch
 from kvstore.store.node.maintenance.maintenance import Maintenance
 from kvstore.store.node.membership.changes import Membership
+from kvstore.store.node.membership.restored import RestoredStart
 from kvstore.store.node.results import encode_header
 from kvstore.store.node.status import StatusReports
 from kvstore.store.node.transport import PeerNetwork
@@ -39,6 +40,7 @@ class Node:
         leases       lease IDs, keep-alives and TTLs
         renewals     renewals that need a permission check, or wait on this member
         cluster      the members, changes to them, and handlers of peer RPCs
+        restored     the first start after a restore
         maintenance  alarms, hashes, backups, disk space, features and background tasks
         status       reports of the member's condition
         users        users, roles and permissions
@@ -98,7 +100,10 @@ class Node:
         self.cluster: Membership = Membership(self, runtime, self.users)
         self.leases = LeaseCalls(self, runtime.core, runtime.loop, runtime.disk_monitor)
         self.renewals = PendingRenewals(self, self.leases, self.users, runtime.core.rounds)
-        self.maintenance: Maintenance = Maintenance(self, runtime, self.cluster.propagation)
+        self.restored = RestoredStart(self, runtime.opened.directory_id, self.cluster.update)
+        self.maintenance: Maintenance = Maintenance(
+            self, runtime, self.cluster.propagation, self.restored
+        )
         self.kv: KeyValues = KeyValues(self, runtime, self.users, self.maintenance.over_quota)
         self.status = StatusReports(self, runtime, self.kv.range)
         try:

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine import Member
+from kvstore.store.statemachine.incarnation import NEVER_RESTORED, Incarnation, RestoreIdentity
 from raft.messages import InstallSnapshot, Message
 from raft.types import SnapshotMeta
 
@@ -127,6 +128,14 @@ class LocalMember:
     """Returns whether an unknown peer may connect, given its ID and peer URLs."""
     repairing: Callable[[], bool] = lambda: False
     """Returns whether a repair has taken the member list back, so that its URLs may be outdated."""
+    incarnation: Callable[[], Incarnation] = lambda: NEVER_RESTORED
+    """Returns the state of the latest restore."""
+    directory_id: int = 0
+    """The ID that `snapshot restore` has given the data directory, or 0."""
+
+    def restore_identity(self) -> RestoreIdentity:
+        """Returns what this member tells its peers about the restore that its data comes from."""
+        return RestoreIdentity(self.incarnation().id, self.directory_id)
 
 
 class PeerTransport(Protocol):

@@ -17,9 +17,12 @@ from kvstore.store.peers.wire import (
     Hello,
     MessageFrames,
     Purpose,
+    Welcome,
     check_types,
     hello_frame,
+    read_welcome,
 )
+from kvstore.store.statemachine.incarnation import RestoreIdentity
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,9 @@ class Dialer:
     """Encodes messages, reusing the encoding of entries that go to several peers."""
     registered_urls: Callable[[], tuple[str, ...]] = tuple
     """Returns this member's URLs in the member list, which `member update` may have changed."""
+    restore_identity: Callable[[], RestoreIdentity] = RestoreIdentity
+    other_restore_rejection: Callable[[int, RestoreIdentity], str] = lambda _peer_id, _restore: ""
+    """Returns the reason to reject a peer whose data comes from another restore, or ""."""
 
     async def dial(
         self, url: str, target: int, purpose: Purpose, connection: OutboundConnection
@@ -55,6 +61,7 @@ class Dialer:
                             self.member_id,
                             target,
                             tuple(dict.fromkeys((*self.peer_urls, *self.registered_urls()))),
+                            self.restore_identity(),
                         )
                     )
                 )
@@ -67,12 +74,16 @@ class Dialer:
             if isinstance(error, PeerRejectedError) and str(error).endswith(REMOVED):
                 self.on_removed()
             raise
-        if welcome != (self.cluster_id, target):
+        if (welcome.cluster_id, welcome.member_id) != (self.cluster_id, target):
             connection.abort("connected to the wrong member")
             raise PeerRejectedError(
                 f"expected member {target:x} of cluster {self.cluster_id:x} at {url}, but found "
-                f"member {welcome[1]:x} of cluster {welcome[0]:x}"
+                f"member {welcome.member_id:x} of cluster {welcome.cluster_id:x}"
             )
+        # A peer that was just restored accepts everyone, because it knows no incarnation yet.
+        if rejection := self.other_restore_rejection(target, welcome.restore):
+            connection.abort("connected to a member of another restore")
+            raise PeerRejectedError(rejection)
 
 
 class OutboundConnection(FramedConnection):
@@ -81,7 +92,7 @@ class OutboundConnection(FramedConnection):
     def __init__(self) -> None:
         super().__init__()
         loop = asyncio.get_running_loop()
-        self.welcome: asyncio.Future[tuple[int, int]] = loop.create_future()
+        self.welcome: asyncio.Future[Welcome] = loop.create_future()
         self.closed_reason: asyncio.Future[str] = loop.create_future()
         """Resolves to the reason when the connection closes."""
 
@@ -93,9 +104,9 @@ class OutboundConnection(FramedConnection):
         if self.welcome.done():
             self.on_reply(kind, fields)
         elif kind == FrameKind.WELCOME:
-            check_types(fields, int, int)
+            welcome = read_welcome(fields)
             self.set_frame_limit(FRAME_BYTES_MAX)
-            self.welcome.set_result((fields[0], fields[1]))
+            self.welcome.set_result(welcome)
         elif kind == FrameKind.REFUSED:
             check_types(fields, str)
             self.welcome.set_exception(PeerRejectedError(fields[0]))

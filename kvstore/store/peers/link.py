@@ -228,6 +228,11 @@ class Link:
         """Cuts the reconnect backoff short, because the peer is known to be up."""
         self._nudge.set()
 
+    def reconnect(self, reason: str) -> None:
+        """Closes the connections, so that the handshakes are repeated."""
+        if self._main is not None:
+            self._main.abort(reason)
+
     async def close(self) -> None:
         """Closes the link permanently."""
         await cancel_and_wait(self._task, self._bulk_task)

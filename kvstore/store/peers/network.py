@@ -9,6 +9,9 @@ member nor a removed one. This member may lag behind the entry that added a peer
 be the leader, the only source of that entry. An unknown peer is therefore accepted and dialed back
 at the address that it provides, and Raft decides which of its messages to accept. If the peer could
 belong to another history, it is verified first (`node.membership.peer_history`).
+
+Two restores of one backup produce the same cluster and member IDs, so both sides of a handshake
+also compare their restores (`statemachine.incarnation`).
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ from kvstore.store.peers.wire import (
     read_cluster,
 )
 from kvstore.store.statemachine import Member
+from kvstore.store.statemachine.incarnation import RestoreIdentity
 from kvstore.store.storage.disk import OsDisk
 from raft.messages import InstallSnapshot, Message
 
@@ -164,7 +168,11 @@ class Peers:
             local.on_removed,
             MessageFrames(),
             self._registered_urls,
+            local.restore_identity,
+            self._other_restore_rejection,
         )
+        self._incarnation_id = 0
+        """The incarnation against which the open connections were checked."""
         self._loop = asyncio.get_running_loop()
         self._links: dict[int, Link] = {}
         self._unknown_peers: dict[int, Link] = {}
@@ -237,6 +245,12 @@ class Peers:
                 link = self._link(member_id, member.peer_urls)
             link.urls = member.peer_urls
             self._links[member_id] = link
+        if (incarnation_id := self.local.incarnation().id) != self._incarnation_id:
+            self._incarnation_id = incarnation_id
+            reason = "reconnecting to compare restores"
+            self._server.disconnect_all(reason)
+            for link in (*self._links.values(), *self._unknown_peers.values()):
+                link.reconnect(reason)
 
     def _registered_urls(self) -> tuple[str, ...]:
         members = self.local.cluster().members
@@ -330,6 +344,8 @@ class Peers:
             return f"this is member {self.member_id:x}, not member {hello.target:x}"
         if sender == self.member_id or sender == 0:
             return f"{sender:x} is not the ID of another member"
+        if rejection := self._other_restore_rejection(sender, hello.restore):
+            return rejection
         if sender in self._removed or self.local.removed(sender):
             return f"member {sender:x} {REMOVED}"
         unknown = sender not in self._links and sender not in self._unknown_peers
@@ -340,6 +356,19 @@ class Peers:
         if hello.purpose == Purpose.SNAPSHOT and (it := self._reception) and not it.missing_bytes:
             return f"a snapshot from {it.sender:x} is being verified"
         return ""
+
+    def _other_restore_rejection(self, peer_id: int, restore: RestoreIdentity) -> str:
+        """Returns the reason to reject a peer whose data comes from another restore, or ""."""
+        if not self.local.incarnation().excludes(peer_id, restore):
+            return ""
+        text = (
+            f"members {self.member_id:x} and {peer_id:x} come from different restores of a backup"
+        )
+        members = self.local.cluster().members
+        peer = next((each for each in members if each.id == peer_id), None)
+        if peer is None or not self._has_majority():
+            return text
+        return _with_advice(f"{text}, and {self.member_id:x} is in the majority. ", peer, members)
 
     def _has_majority(self) -> bool:
         """Returns whether this member and its connected peers include a majority of the voters."""
@@ -430,7 +459,12 @@ def other_cluster_rejection(hello: Hello, own: Cluster, *, has_majority: bool) -
         f", which has a majority. The data at {', '.join(hello.peer_urls)} predates a restore or "
         "belongs to another cluster. "
     )
-    for members in (own.members, ()):
+    return _with_advice(text, member, own.members)
+
+
+def _with_advice(text: str, member: Member, all_members: Sequence[Member]) -> str:
+    """Appends the command that replaces a member, with endpoints if they fit into a handshake."""
+    for members in (all_members, ()):
         advice = how_to_replace(member.id, member.name, member.peer_urls, members)
         if len((text + advice).encode()) <= _TEXT_BYTES_MAX:
             break

@@ -40,11 +40,13 @@ from kvstore.store.peers.wire import (
     FrameKind,
     Hello,
     Purpose,
+    Welcome,
     check_types,
     cluster_frame,
     frame,
     read_hello,
     read_requester_id,
+    welcome_frame,
 )
 from kvstore.store.statemachine import Member
 from raft.messages import Message, from_wire
@@ -174,10 +176,14 @@ class PeerServer:
             server.close()
         for path in self._paths:
             path.unlink(missing_ok=True)
-        for inbound in list(self._open):
-            inbound.abort("this member is stopping")
+        self.disconnect_all("this member is stopping")
         # Give the transports one loop iteration to report their closure.
         await asyncio.sleep(0)
+
+    def disconnect_all(self, reason: str) -> None:
+        """Closes every connection."""
+        for inbound in list(self._open):
+            inbound.abort(reason)
 
     def register(self, inbound: FramedConnection) -> bool:
         """Registers a new connection. Returns False if the connection limit has been reached."""
@@ -335,7 +341,9 @@ class InboundConnection(_AcceptedConnection):
         else:
             self.set_frame_limit(FRAME_BYTES_MAX)
             self._peers.connected(self, hello)
-        self.write(frame(FrameKind.WELCOME, self._local.cluster_id, self._member_id))
+        local = self._local
+        welcome = Welcome(local.cluster_id, self._member_id, local.restore_identity())
+        self.write(welcome_frame(welcome))
 
     async def _send_join_status(self, requester_id: int) -> None:
         status = await self._local.join_status(requester_id)

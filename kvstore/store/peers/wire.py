@@ -34,6 +34,7 @@ import msgpack
 from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.peers.limits import FRAME_BYTES_MAX
 from kvstore.store.statemachine import Member
+from kvstore.store.statemachine.incarnation import RestoreIdentity
 from raft.messages import Append, Message, to_wire
 from raft.types import Entry
 
@@ -41,6 +42,7 @@ MAGIC: Final = "kvstore peer"
 VERSION: Final = 1
 """The protocol version, which must be the same on both sides."""
 
+_NOT_RESTORED: Final = RestoreIdentity()
 _LENGTH_BYTES: Final = 4
 _HEAD_BYTES: Final = _LENGTH_BYTES + 4
 
@@ -53,9 +55,9 @@ class FrameKind(IntEnum):
     """The frame kinds, each documented with its fields."""
 
     HELLO = 1
-    """magic, version, purpose, cluster ID, sender, target, sender's peer URLs"""
+    """magic, version, purpose, cluster ID, sender, target, sender's peer URLs, restore identity"""
     WELCOME = 2
-    """cluster ID, member ID"""
+    """cluster ID, member ID, restore identity"""
     REFUSED = 3
     """reason"""
     CLUSTER_REQUEST = 4
@@ -105,6 +107,15 @@ class Hello(NamedTuple):
     target: int
     peer_urls: tuple[str, ...]
     """The sender's peer URLs, for a receiver that does not know the sender yet."""
+    restore: RestoreIdentity = _NOT_RESTORED
+
+
+class Welcome(NamedTuple):
+    """The handshake of the accepting side."""
+
+    cluster_id: int
+    member_id: int
+    restore: RestoreIdentity = _NOT_RESTORED
 
 
 def frame(kind: FrameKind, *fields: Any) -> bytes:
@@ -223,7 +234,20 @@ def check_types(fields: Sequence[Any], *types: type) -> None:
 
 def hello_frame(hello: Hello) -> bytes:
     """Encodes a HELLO frame."""
-    return frame(FrameKind.HELLO, MAGIC, *hello)
+    return frame(FrameKind.HELLO, MAGIC, *hello[:-1], *_restore_fields(hello.restore))
+
+
+def _restore_fields(restore: RestoreIdentity) -> list[int]:
+    """Returns the last fields of a handshake. Only the members of a restored cluster send them,
+    because version 1.1 rejects additional fields."""
+    return [] if restore == _NOT_RESTORED else [restore.incarnation_id, restore.directory_id]
+
+
+def _read_restore(fields: Sequence[Any]) -> RestoreIdentity:
+    if not fields:
+        return _NOT_RESTORED
+    check_types(fields, int, int)
+    return RestoreIdentity(fields[0], fields[1])
 
 
 def read_hello(fields: Sequence[Any]) -> Hello:
@@ -234,9 +258,22 @@ def read_hello(fields: Sequence[Any]) -> Hello:
         # Only the magic and the version are common to all protocol versions.
         version = fields[1] if type(fields[1]) is int else 0
         return Hello(version, 0, 0, 0, 0, ())
-    check_types(fields[1:], int, int, int, int, int, list)
-    version, purpose, cluster_id, sender, target, urls = fields[1:]
-    return Hello(version, purpose, cluster_id, sender, target, _strings(urls))
+    check_types(fields[1:7], int, int, int, int, int, list)
+    version, purpose, cluster_id, sender, target, urls = fields[1:7]
+    restore = _read_restore(fields[7:])
+    return Hello(version, purpose, cluster_id, sender, target, _strings(urls), restore)
+
+
+def welcome_frame(welcome: Welcome) -> bytes:
+    """Encodes a WELCOME frame."""
+    restore_fields = _restore_fields(welcome.restore)
+    return frame(FrameKind.WELCOME, welcome.cluster_id, welcome.member_id, *restore_fields)
+
+
+def read_welcome(fields: Sequence[Any]) -> Welcome:
+    """Decodes the fields of WELCOME. Raises FrameError."""
+    check_types(fields[:2], int, int)
+    return Welcome(fields[0], fields[1], _read_restore(fields[2:]))
 
 
 def cluster_query_frame(requester_id: int = MEMBERS_QUERY) -> bytes:

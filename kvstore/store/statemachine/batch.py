@@ -106,7 +106,7 @@ def _check_item(
     if action == _DELETE:
         return BatchFailure.CONFLICT if before is None else _NONE
     if action == _PUT_LEASE:
-        if pending.lease(item.lease) is None:
+        if not pending.accepts_keys(item.lease):
             return BatchFailure.LEASE_NOT_FOUND
     elif action == _PUT_NEW_LEASE:
         if not item.lease or not 0 < item.ttl_s <= LEASE_TTL_MAX_S:

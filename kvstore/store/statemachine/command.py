@@ -46,6 +46,10 @@ class CommandKind(IntEnum):
     """See `leases.checkpoints_payload`. Requires the feature `LEASE_CHECKPOINTS`."""
     RAISE_REVISION = 14
     """The new revision, as eight bytes. Requires the feature `RAISE_REVISION`."""
+    JOIN_INCARNATION = 15
+    """See `incarnation.join_payload`. Requires the feature `INCARNATIONS`."""
+    ALLOW_SESSIONS = 16
+    """Ends the delay of sessions after a restore. Requires the feature `INCARNATIONS`."""
     AS_USER = 20
     """Another command together with its principal (see `encode_as`)."""
     AUTH_CHANGE = 21

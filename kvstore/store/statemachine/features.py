@@ -39,6 +39,10 @@ CLOCK_CORRECTION: Final = "clock-correction"
 HEALTH_RESERVE: Final = "health-reserve"
 """Health updates while the store is full: the RESERVE_BATCH command."""
 
+INCARNATIONS: Final = "incarnations"
+"""The commands JOIN_INCARNATION and ALLOW_SESSIONS, lost revisions and ended leases. Only
+`snapshot restore` enables it, in the state that all members of the new cluster start from."""
+
 LEASE_CHECKPOINTS: Final = "lease-checkpoints"
 """Remaining lease TTLs, which every leader must clear on renewal: the LEADER_CHECKPOINTS
 command."""
@@ -75,6 +79,7 @@ KNOWN: Final[dict[str, str]] = {
     SPACE_MANAGEMENT: "1.1.0",
     LOCK_DELAYS: "1.1.0",
     CLOCK_CORRECTION: "1.1.0",
+    INCARNATIONS: "2.0.0",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
@@ -90,6 +95,7 @@ ON_DEMAND: Final = frozenset(
         SPACE_MANAGEMENT,
         LOCK_DELAYS,
         CLOCK_CORRECTION,
+        INCARNATIONS,
     )
 )
 """The features that the leader does not enable automatically."""

@@ -35,6 +35,7 @@ from kvstore.store.statemachine.command import (
     read_member_attributes,
 )
 from kvstore.store.statemachine.compaction.sweep import keeps_hash
+from kvstore.store.statemachine.incarnation import read_join
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS, REVISION_GAPS_PREFIX
 from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction, save_correction
@@ -50,7 +51,7 @@ def _put(pending: PendingState, payload: bytes) -> bytes:
     request = PutRequest.FromString(payload)
     if pending.permissions is not None:
         checks.check_put(pending.permissions, pending.txn, request)
-    if request.lease and pending.lease(request.lease) is None:
+    if request.lease and not pending.accepts_keys(request.lease):
         raise errors.LEASE_NOT_FOUND
     before = pending.newest(request.key)
     if before is None and (request.ignore_value or request.ignore_lease):
@@ -112,6 +113,28 @@ def _raise_revision(pending: PendingState, payload: bytes) -> bytes:
         skipped = revision - 1 - pending.revision
         pending.revision += skipped
         pending.put(key, b"%d" % skipped, 0, pending.newest(key))
+    return b""
+
+
+def _join_incarnation(pending: PendingState, payload: bytes) -> bytes:
+    member_id, directory_id, time_us = read_join(payload)
+    incarnation = pending.state.incarnation
+    if not incarnation.id:
+        incarnation = incarnation._replace(id=directory_id)
+        if incarnation.must_exceed:
+            first_revision = incarnation.first_revision(pending.revision, time_us)
+            lost = (*incarnation.lost_revisions, (pending.revision, first_revision))
+            incarnation = incarnation._replace(lost_revisions=lost)
+            pending.jump_to(first_revision)
+    directories = {member_id: directory_id, **incarnation.directories}
+    incarnation = incarnation._replace(directories=directories)
+    pending.state = pending.state._replace(incarnation=incarnation)
+    return b""
+
+
+def _allow_sessions(pending: PendingState, _payload: bytes) -> bytes:
+    incarnation = pending.state.incarnation._replace(delays_sessions=False)
+    pending.state = pending.state._replace(incarnation=incarnation)
     return b""
 
 
@@ -281,6 +304,8 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.TXN: _txn,
     CommandKind.COMPACT: _compact,
     CommandKind.RAISE_REVISION: _raise_revision,
+    CommandKind.JOIN_INCARNATION: _join_incarnation,
+    CommandKind.ALLOW_SESSIONS: _allow_sessions,
     CommandKind.LEASE_GRANT: _lease_grant,
     CommandKind.LEASE_REVOKE: _lease_revoke,
     CommandKind.LEASE_EXPIRE: _lease_expire,

@@ -36,6 +36,8 @@ from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
 _RECORD = struct.Struct(">qq")
+_ENDED: Final = b"e"
+"""The suffix of the record of a lease that a restore has ended."""
 _ID = struct.Struct(">q")
 _GRANT_ID_FIELD = 2
 _GRANT_TTL_FIELD = 3
@@ -48,6 +50,7 @@ _SESSIONS: Final = b"/kvstore/consul/sessions/"
 _DELAYS: Final = b"/kvstore/consul/delays/"
 _LOCK_DELAY: Final = re.compile(rb'"LockDelay": ?(\d{1,40})')
 """Finds a session's delay. Unlike a JSON parser, it behaves the same in every build."""
+_ENDED_SESSION_TTL_S: Final = 15
 _KEY_STEP_BYTES: Final = 256
 """A long key is stored in segments. This many bytes of it cost as much as deleting a short key, or
 as scanning four."""
@@ -74,7 +77,7 @@ def load_leases(txn: ReadTxn) -> list[Lease]:
     Leases are read only once, so a missing one would not be detected later. Checksums cannot reveal
     a record that a corrupt page hides.
     """
-    found = [Lease(_ID.unpack(key)[0], *_RECORD.unpack(record)) for key, record in txn.scan(LEASES)]
+    found = [_read_lease(key, record) for key, record in txn.scan(LEASES)]
     counted = txn.count(LEASES)
     if len(found) != counted:
         reason = f"expected {counted} records, found {len(found)}"
@@ -82,9 +85,28 @@ def load_leases(txn: ReadTxn) -> list[Lease]:
     return found
 
 
+def _read_lease(key: bytes, record: bytes) -> Lease:
+    ttl_s, remaining_s = _RECORD.unpack_from(record)
+    return Lease(_ID.unpack(key)[0], ttl_s, remaining_s, record[_RECORD.size :] == _ENDED)
+
+
 def put_lease(txn: WriteTxn, lease: Lease) -> None:
     """Writes only the lease's own record."""
-    txn.put(LEASES, lease_id(lease.id), _RECORD.pack(lease.ttl_s, lease.remaining_s))
+    record = _RECORD.pack(lease.ttl_s, lease.remaining_s)
+    txn.put(LEASES, lease_id(lease.id), record + _ENDED if lease.ended else record)
+
+
+def end_lease(txn: WriteTxn, lease: Lease) -> None:
+    """Ends a lease of a restored store.
+
+    A Consul session without a TTL would keep its locks forever, so it gets one.
+    """
+    session_key = lease_id(lease.id) + _SESSIONS
+    if lease.ttl_s >= LEASE_TTL_MAX_S and txn.seek(
+        LEASE_KEYS, session_key, prefix_end(session_key)
+    ):
+        lease = lease._replace(ttl_s=_ENDED_SESSION_TTL_S)
+    put_lease(txn, lease._replace(ended=True))
 
 
 def _store(pending: PendingState, lease: Lease) -> None:

@@ -33,6 +33,7 @@ from kvstore.store.statemachine.compaction.overwritten import Overwritten
 from kvstore.store.statemachine.compaction.sweep import Superseding, look_ahead, remove, retarget
 from kvstore.store.statemachine.config import StateMachineConfig
 from kvstore.store.statemachine.hashing import HistoryHash, next_hash
+from kvstore.store.statemachine.incarnation import Incarnation
 from kvstore.store.statemachine.leases import load_leases
 from kvstore.store.statemachine.limits import (
     OBSERVED_CHANGES_MAX,
@@ -59,7 +60,7 @@ from kvstore.store.statemachine.reads.view import StateView
 from kvstore.store.statemachine.tables import JOURNAL, REVISIONS, TABLES, Version
 from kvstore.store.statemachine.write_txn import Lease, LostLock, PendingState
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.store import Store, TableSpec, WriteTxn
+from kvstore.store.storage.store import ReadTxn, Store, TableSpec, WriteTxn
 from raft.types import ConfState, Entry
 
 
@@ -178,6 +179,11 @@ class StateMachine:
         return self._state.auth
 
     @property
+    def incarnation(self) -> Incarnation:
+        """The state of the latest restore."""
+        return self._state.incarnation
+
+    @property
     def clock_ms(self) -> int:
         """The latest timestamp carried by a command, in Unix milliseconds; 0 if there was none."""
         return self._state.journal.clock_ms
@@ -262,11 +268,21 @@ class StateMachine:
     def view(self) -> StateView:
         """Pins the current state for reading. Close the view promptly."""
         self.settle()
-        state = self._state
         txn = self._store.read()
         txn.index = self._dead
+        return self._view_of(txn, borrowed=False)
+
+    def _view_of(self, txn: ReadTxn, *, borrowed: bool) -> StateView:
+        state = self._state
         return StateView(
-            txn, state.revision, state.compact_revision, self._counts, self._cache, state.auth
+            txn,
+            state.revision,
+            state.compact_revision,
+            state.incarnation.lost_revisions,
+            self._counts,
+            self._cache,
+            state.auth,
+            borrowed,
         )
 
     def unswept_view(self) -> StateView:
@@ -280,12 +296,11 @@ class StateMachine:
 
         The view is not pinned. It is valid only until the next call to this state machine.
         """
-        txn, state = self._held, self._state
+        txn = self._held
         if txn is None:
             return self.view()
         assert self._open_batch is None, "a batch is only partly applied"
-        revision, compacted = state.revision, state.compact_revision
-        return StateView(txn, revision, compacted, self._counts, self._cache, state.auth, True)
+        return self._view_of(txn, borrowed=True)
 
     # Mutations
 

@@ -19,7 +19,19 @@ from kvstore.store.statemachine.auth.records import (
     save_auth,
 )
 from kvstore.store.statemachine.change_journal import load_extent
-from kvstore.store.statemachine.features import pack_features, unpack_features, unsupported_error
+from kvstore.store.statemachine.features import (
+    INCARNATIONS,
+    KNOWN,
+    pack_features,
+    unpack_features,
+    unsupported_error,
+)
+from kvstore.store.statemachine.incarnation import (
+    Incarnation,
+    pack_incarnation,
+    pack_lost_revisions,
+    unpack_incarnation,
+)
 from kvstore.store.statemachine.membership import Member, pack_member, unpack_member
 from kvstore.store.statemachine.tables import MEMBERS, META, REMOVED, member_id
 from kvstore.store.statemachine.write_txn import AppliedState
@@ -34,6 +46,8 @@ _COMPACTIONS_KEY: Final = b"compactions"
 _CLOCK_KEY: Final = b"clock"
 _CORRECTIONS_KEY: Final = b"clock_corrections"
 _FEATURES_KEY: Final = b"features"
+_INCARNATION_KEY: Final = b"incarnation"
+LOST_REVISIONS_KEY: Final = b"lost_revisions"
 
 _FORMAT: Final = b"kvstore machine 1"
 _FORMAT_WITH_FEATURES: Final = b"kvstore machine 2"
@@ -51,6 +65,15 @@ _CARRIED: Final = (
     _FEATURES_KEY,
     _COMPACTIONS_KEY,
     _CORRECTIONS_KEY,
+    LOST_REVISIONS_KEY,
+)
+_HASHED: Final = (
+    _CLUSTER_VERSION_KEY,
+    _CLOCK_KEY,
+    _FEATURES_KEY,
+    _CORRECTIONS_KEY,
+    _INCARNATION_KEY,
+    LOST_REVISIONS_KEY,
 )
 _CLOCK = struct.Struct(">QQ")
 _CORRECTION = struct.Struct(">QQQ")
@@ -123,6 +146,9 @@ def load_state(txn: ReadTxn) -> AppliedState:
         journal=load_extent(txn, *(_CLOCK.unpack(clock) if clock else (0, 0))),
         features=features,
         auth=load_auth(txn),
+        incarnation=unpack_incarnation(
+            txn.get(META, _INCARNATION_KEY), txn.get(META, LOST_REVISIONS_KEY)
+        ),
     )
 
 
@@ -133,8 +159,7 @@ def load_hashed(txn: ReadTxn) -> bytes:
     changing any data.
     """
     applied = txn.get(META, _APPLIED_KEY) or b""
-    keys = (_CLUSTER_VERSION_KEY, _CLOCK_KEY, _FEATURES_KEY, _CORRECTIONS_KEY)
-    records = b"".join(txn.get(META, key) or b"" for key in keys)
+    records = b"".join(txn.get(META, key) or b"" for key in _HASHED)
     return applied[_LOG_POSITION_BYTES:] + records + hashed_auth(txn)
 
 
@@ -149,6 +174,9 @@ def save_state(txn: WriteTxn, before: AppliedState, after: AppliedState) -> None
         txn.put(META, _FORMAT_KEY, _FORMAT_WITH_FEATURES)
     if before.auth is not after.auth:
         save_auth(txn, before.auth, after.auth)
+    if before.incarnation is not after.incarnation:
+        txn.put(META, _INCARNATION_KEY, pack_incarnation(after.incarnation))
+        txn.put(META, LOST_REVISIONS_KEY, pack_lost_revisions(after.incarnation.lost_revisions))
     if (
         before.journal.clock_ms != after.journal.clock_ms
         or before.journal.age_ms != after.journal.age_ms
@@ -169,6 +197,24 @@ def bump_revision(txn: WriteTxn, by: int) -> None:
     before = load_state(txn)
     revision = before.revision + by
     save_state(txn, before, before._replace(revision=revision, compact_revision=revision))
+
+
+def prepare_incarnation(txn: WriteTxn, must_exceed: int) -> None:
+    """Makes a restored store wait for the first entry of its incarnation.
+
+    `must_exceed` is the backup's revision, or 0 to continue the backup's history.
+    """
+    before = load_state(txn)
+    still_in_history = tuple(
+        (last_before, first_after)
+        for last_before, first_after in before.incarnation.lost_revisions
+        if before.compact_revision < first_after <= before.revision
+    )
+    incarnation = Incarnation(
+        must_exceed=must_exceed, delays_sessions=must_exceed > 0, lost_revisions=still_in_history
+    )
+    features = {**before.features, INCARNATIONS: KNOWN[INCARNATIONS]}
+    save_state(txn, before, before._replace(features=features, incarnation=incarnation))
 
 
 def load_carried(txn: ReadTxn) -> list[tuple[bytes, bytes]]:

@@ -17,8 +17,9 @@ of a key therefore sorts first, and one seek to ordered key + inverted main find
 at or below a revision.
 
 *Placeholder.* `etcdutl snapshot restore --bump-revision` stores an empty record at the new
-revision, which arrives here in etcd's backups. As in etcd, it is a version of the empty key: it is
-hashed, and swept once another one supersedes it, but no read or watch returns it.
+revision, which arrives here in etcd's backups. A new incarnation stores one too. As in etcd, it is
+a version of the empty key: it is hashed, and swept once another one supersedes it, but no read or
+watch returns it.
 """
 
 from __future__ import annotations

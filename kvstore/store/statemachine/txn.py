@@ -191,7 +191,7 @@ def _compares(result: int, actual: _Operand, expected: _Operand) -> bool:
 def _check_put(pending: PendingState, request: PutRequest) -> None:
     if (request.ignore_value or request.ignore_lease) and pending.newest(request.key) is None:
         raise errors.KEY_NOT_FOUND
-    if request.lease and pending.lease(request.lease) is None:
+    if request.lease and not pending.accepts_keys(request.lease):
         raise errors.LEASE_NOT_FOUND
 
 
@@ -201,7 +201,7 @@ def _check_revisions(reader: RangeReader, revisions: list[int]) -> None:
             raise errors.FUTURE_REVISION
         # As in etcd, a negative revision is checked too, although a standalone range treats it as
         # the latest.
-        if revision < reader.compact_revision:
+        if reader.is_compacted(revision):
             raise errors.COMPACTED
 
 
@@ -215,7 +215,7 @@ def write_txn(pending: PendingState, request: TxnRequest, payload: bytes) -> byt
     if puts is None:
         return _write_txn(pending, request, compare_result)
     for _, _, lease in puts:
-        if lease and pending.lease(lease) is None:
+        if lease and not pending.accepts_keys(lease):
             raise errors.LEASE_NOT_FOUND
     for key, value, lease in puts:
         pending.put(key, value, lease, pending.newest(key))

@@ -21,6 +21,7 @@ from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.change_journal import EMPTY, ChangeCause, Journal, JournalExtent
 from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
 from kvstore.store.statemachine.config import StateMachineConfig
+from kvstore.store.statemachine.incarnation import NEVER_RESTORED, Incarnation
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     CHANGES_MAX,
@@ -65,6 +66,9 @@ class Lease(NamedTuple):
     """The granted TTL."""
     remaining_s: int = 0
     """The remaining time at the last checkpoint; 0 if there was none since the last renewal."""
+    ended: bool = False
+    """Whether a restore has ended the lease. It keeps its keys until it expires, but it cannot be
+    renewed and accepts no further keys."""
 
 
 class LostLock(NamedTuple):
@@ -95,6 +99,7 @@ class AppliedState(NamedTuple):
     """The enabled features, each with the first version that supports it (see `features`)."""
     auth: AuthState = NO_USERS
     """The users, roles and tokens."""
+    incarnation: Incarnation = NEVER_RESTORED
 
 
 class PendingState:
@@ -201,7 +206,8 @@ class PendingState:
 
     def reader(self) -> RangeReader:
         """Returns a reader that sees the current request's own changes."""
-        return RangeReader(self.txn, self.reading_revision, self.compact_revision)
+        lost_revisions = self.state.incarnation.lost_revisions
+        return RangeReader(self.txn, self.reading_revision, self.compact_revision, lost_revisions)
 
     def finish_request(self) -> None:
         """Finishes a request. If it changed any keys, the revision advances."""
@@ -240,6 +246,7 @@ class PendingState:
             self.journal.extent,
             state.features,
             state.auth,
+            state.incarnation,
         )
 
     # Leases
@@ -250,7 +257,27 @@ class PendingState:
             return self.lease_overlay[number]
         return self._committed_leases.get(number)
 
+    def accepts_keys(self, number: int) -> bool:
+        """Returns whether a key may be attached to a lease."""
+        lease = self.lease(number)
+        return lease is not None and not lease.ended
+
     # Keys
+
+    def jump_to(self, revision: int) -> None:
+        """Advances the revision without changing a key.
+
+        etcd's backup format takes the revision from the last record of the history, so this writes
+        a placeholder (see `tables`). Watchers and observers take it from the last change, so they
+        are made to read the store instead.
+        """
+        at = revision_key(revision, 0)
+        self.txn.put(REVISIONS, at, b"")
+        self.txn.put(KEYS, ordered_key(b"") + stamp_of(at), version_record(0, 0, 0))
+        self.puts += 1
+        self.revision = revision
+        self.overflowed = True
+        self.changes.clear()
 
     def newest(self, key: bytes) -> Version | None:
         """Returns the live version of `key`, including the current request's changes."""

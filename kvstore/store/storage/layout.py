@@ -5,6 +5,7 @@
                                      files here are invalid
     <data-dir>/member/forced         exists if the last start applied --force-new-cluster
     <data-dir>/member/admitted-T     exists if the leader of term T let this member start
+    <data-dir>/member/restored-ID    exists if `snapshot restore` created this directory
     <data-dir>/member/repairs        the history of repairs
     <data-dir>/member/crashes        tracebacks of crashes since the last clean shutdown or rebuild
     <data-dir>/member/wal/           the WAL and its witness (or --wal-dir)

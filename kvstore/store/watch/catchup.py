@@ -2,7 +2,7 @@
 
 A round pins a view of the store and takes a batch of watchers. It picks one of them, reads changes
 from that watcher's next revision, matches them against the whole batch, and queues at most one
-response per watcher. The round is limited in revisions, events and changes, but always ends on a
+response per watcher. The round is limited in revisions, events, changes and bytes. It ends on a
 revision boundary, so the events of a revision stay together. If a revision has very many events
 (such as the deletion of a million keys), all but the first few are encoded immediately and held in
 chunks of a few hundred. A watcher that reaches the last published revision becomes live again, and
@@ -20,7 +20,7 @@ point, as happens when a snapshot replaces the store, without leaving inconsiste
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple, TypeAlias
@@ -74,10 +74,8 @@ class _RangeEvents:
         self._kind = 0
         self._size = 0
 
-    def pack(
-        self, change: KeyChange, previous: PreviousValues, watchers: Iterable[Watcher]
-    ) -> None:
-        """Adds an event in the encodings that `watchers` need."""
+    def pack(self, change: KeyChange, previous: PreviousValues, watchers: Iterable[Watcher]) -> int:
+        """Adds an event in the encodings that `watchers` need. Returns the size of the larger."""
         if change.kind != self._kind:
             self.flush()
             self._kind = change.kind
@@ -87,11 +85,20 @@ class _RangeEvents:
             self._plain.append(event.plain())
         if True in prev_kv_options:
             self._full.append(event.full(previous))
-        self._size += len(self._full[-1] if True in prev_kv_options else change.kv)
+        size_bytes = len(self._full[-1] if True in prev_kv_options else change.kv)
+        self._size += size_bytes
         self.chunk_revision = change.revision
         count = max(len(self._plain), len(self._full))
         if count >= limits.CHUNK_EVENTS or self._size >= limits.CHUNK_BYTES:
             self.flush()
+        return size_bytes
+
+    def end_at(self, revision: int) -> None:
+        """Closes the last chunk, and drops whatever is later than `revision`."""
+        self.flush()
+        del self.events[bisect_right(self.events, revision, key=_revision) :]
+        if self.chunk_revision > revision:
+            self.chunks.clear()
 
     def flush(self) -> None:
         """Closes the current chunk of events."""
@@ -130,7 +137,7 @@ class CatchUp:
         """
         self._history = history
         self._encoder = encoder
-        self._response_bytes_max = max_response_bytes
+        self._round_bytes_max = min(max_response_bytes, limits.ROUND_BYTES_MAX)
         self._random = random
         self._caught_up = caught_up
         self._compacted = compacted
@@ -212,8 +219,8 @@ class CatchUp:
         for watcher, rounds in list(islice(self._waiting.items(), limits.ROUND_WATCHERS_MAX)):
             if (rounds > 0) != is_deferred:
                 continue
-            if watcher.next_revision < view.compact_revision:
-                self._compacted(watcher, view.compact_revision)
+            if (available := _next_available(view, watcher.next_revision)) > watcher.next_revision:
+                self._compacted(watcher, available)
             elif watcher.next_revision > view.revision or self._awaits_transport(watcher):
                 self._settle(watcher)
             else:
@@ -244,17 +251,21 @@ class CatchUp:
     ) -> Generator[None, None, int]:
         """Collects changes from `start` onward into `found`. Returns the last complete revision."""
         view = previous.view()
+        last = _last_before_restore(view, start)
         revision = start - 1
         revisions = matched = size_bytes = steps = 0
         new_match = True
-        for changes, change in enumerate(view.changes(start, view.revision + 1)):
+        with_previous = {
+            each for each in index.watched_ranges() if any(it.prev_kv for it in each.watchers)
+        }
+        for changes, change in enumerate(view.changes(start, last + 1)):
             if change.revision != revision:
                 # A round may end only on a revision boundary.
                 if (
                     revisions >= limits.ROUND_REVISIONS_MAX
                     or matched >= limits.ROUND_EVENTS_MAX
                     or changes >= limits.ROUND_CHANGES_MAX
-                    or size_bytes >= self._response_bytes_max
+                    or size_bytes >= self._round_bytes_max
                 ):
                     return revision
                 revision = change.revision
@@ -266,20 +277,24 @@ class CatchUp:
                     event = SharedEvent(change)
                     for watched_range in watched_ranges:
                         found.setdefault(watched_range, _RangeEvents()).events.append(event)
+                    is_plain = with_previous.isdisjoint(watched_ranges)
+                    size_bytes += len(change.kv if is_plain else event.full(previous))
                 else:
-                    for watched_range in watched_ranges:
-                        found.setdefault(watched_range, _RangeEvents()).pack(
-                            change, previous, watched_range.watchers
-                        )
+                    size_bytes += max(
+                        found.setdefault(each, _RangeEvents()).pack(change, previous, each.watchers)
+                        for each in watched_ranges
+                    )
                 matched += 1
-                size_bytes += len(change.kv)
                 revisions += new_match
                 new_match = False
+                # A client that can receive each revision on its own must be able to catch up.
+                if size_bytes > self._round_bytes_max and revisions > 1:
+                    return revision - 1
             steps += 1 + len(watched_ranges) + len(change.kv) // limits.STEP_BYTES
             if steps + previous.size_bytes // limits.STEP_BYTES >= limits.SLICE_STEPS:
                 steps = previous.size_bytes = 0
                 yield
-        return view.revision
+        return last
 
     def _deliver(
         self,
@@ -294,8 +309,8 @@ class CatchUp:
         """
         responses: dict[object, EncodedResponse | None] = {}
         revision = previous.view().revision
+        found.end_at(reached)
         events = found.events
-        found.flush()
         for steps, watcher in enumerate(list(watched_range.watchers), start=1):
             if watcher.state is WatcherState.BEHIND and watcher.next_revision <= reached:
                 first = bisect_left(events, watcher.next_revision, key=_revision)
@@ -341,6 +356,21 @@ class CatchUp:
         rounds = self._waiting.pop(watcher)
         if not self._caught_up(watcher):
             self._waiting[watcher] = max(rounds - 1, 0)
+
+
+def _next_available(view: HistoryView, revision: int) -> int:
+    """Returns the first revision from `revision` on that is neither compacted nor lost."""
+    revision = max(revision, view.compact_revision)
+    for last_before, first_after in view.lost_revisions:
+        if last_before < revision < first_after:
+            return first_after
+    return revision
+
+
+def _last_before_restore(view: HistoryView, start: int) -> int:
+    """Returns the last revision that a replay from `start` reaches without crossing a restore."""
+    ends = [last_before for last_before, _ in view.lost_revisions if last_before >= start]
+    return min(ends, default=view.revision)
 
 
 def _revision(event: SharedEvent) -> int:

@@ -44,6 +44,10 @@ class HistoryView(Protocol):
     def compact_revision(self) -> int:
         """The revision below which history was compacted; -1 if there was no compaction."""
 
+    @property
+    def lost_revisions(self) -> tuple[tuple[int, int], ...]:
+        """For each restore, the last revision before those that it skipped, and the first after."""
+
     def changes(self, start_revision: int, stop_revision: int) -> Iterator[KeyChange]:
         """Yields all changes with start <= revision < stop, in ascending order.
 

@@ -10,6 +10,8 @@ Every watcher has these guarantees, the first three of which use etcd's names:
 - It receives no events or progress notifications below its start revision.
 - If its next revision is compacted, it is canceled and the client receives the compact revision.
   That does not apply to a live watcher whose events the hub defers (see `catchup`).
+- It never continues across a restore, because its client may have seen changes that were lost. It
+  receives the history up to the restore, and is then canceled as compacted.
 
 A watcher is either live and served by `publish`, or behind and served from history by `pump`. A
 watcher can become live once its replay has reached `current`. Replay can see a commit just before

@@ -43,6 +43,10 @@ ROUND_REVISIONS_MAX: Final = 1000
 ROUND_EVENTS_MAX: Final = 4096
 """The number of matching changes after which a round ends at the next revision boundary."""
 
+ROUND_BYTES_MAX: Final = 2 * 1024**2
+"""The maximum size of a round's events with their previous values, unless they are one revision. It
+is well below the 4 MiB that gRPC clients accept by default."""
+
 ROUND_CHANGES_MAX: Final = 20_000
 """The number of changes read per round, matching or not. Bounds the lifetime of its view."""
 

@@ -85,6 +85,7 @@ class SessionEndpoints:
         fields = await _body(req)
         session = read_session(fields, agent_of(req, self._context))
         self._authorizer.require("session", session.node)
+        await self._node.restored.wait_for_sessions()
         lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
         # The checks are evaluated on the local state, and again after the write has updated it.
         for attempt in range(_CREATE_ATTEMPTS):

@@ -8,8 +8,8 @@ from typing import Final
 from kvstore.errors import LEASE_NOT_FOUND, EtcdError
 from kvstore.frontends.grpc import limits, validation
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
-from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter, reply_callback
-from kvstore.frontends.grpc.delayed_calls import after_alarm
+from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter, UnaryResult, reply_callback
+from kvstore.frontends.grpc.delayed_calls import after_alarm, await_handler
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.ordered_session import OrderedSession, ResponseSlot
@@ -39,9 +39,11 @@ class LeaseService:
         interceptors.unary(table, _SERVICE + "LeaseLeases", self.leases)
         interceptors.session(table, _SERVICE + "LeaseKeepAlive", self.keep_alive)
 
-    def grant(self, call: Call) -> None:
+    def grant(self, call: Call) -> UnaryResult:
         """Grants a lease. A missing ID is chosen before proposing, so that every member applies the
         same one."""
+        if self._node.restored.delays_sessions:
+            return self._grant_after_restore(call)
         request = validation.parse(rpc_pb2.LeaseGrantRequest, call.payload)
         validation.check_quota(self._node, validation.LEASE_COST_BYTES)
         payload = call.payload
@@ -50,6 +52,11 @@ class LeaseService:
             payload = serialize(request)
         done = reply_callback(call, self._node.header)
         self._node.write(CommandKind.LEASE_GRANT, payload, done, call.principal)
+        return None
+
+    async def _grant_after_restore(self, call: Call) -> bytes:
+        await self._node.restored.wait_for_sessions()
+        return await await_handler(after_alarm(self._node, self.grant), call)
 
     def revoke(self, call: Call) -> None:
         """Removes the lease and every key attached to it."""

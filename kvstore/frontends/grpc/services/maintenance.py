@@ -85,7 +85,7 @@ class MaintenanceService(GrpcService):
     async def snapshot(self, _request: pb.SnapshotRequest, call: Call) -> AsyncIterator[bytes]:
         """Streams a snapshot in sector-aligned chunks, followed by its SHA-256 digest.
 
-        The last message includes a warning if the snapshot may be stale.
+        The first and the last message include a warning if the snapshot may be stale.
         """
         warnings: list[str] = []
         version = self._node.status.endpoint().storage_version
@@ -109,6 +109,9 @@ class MaintenanceService(GrpcService):
             if is_first:  # the backup has caught up, perhaps with the cluster's first user
                 self._node.users.permit_admin(call.principal)
                 is_first = False
+                if warnings:  # Concatenated messages are merged.
+                    yield message + serialize(pb.SnapshotResponse(warning="; ".join(warnings)))
+                    continue
             yield message
         warning = "; ".join(warnings)
         yield serialize(pb.SnapshotResponse(blob=digest.digest(), version=version, warning=warning))

@@ -27,6 +27,7 @@ from kvstore.store.node.data.empty_start import (
     GENESIS,
     Admission,
     ReportWaiting,
+    has_run,
     wait_to_bootstrap,
     wait_to_join,
 )
@@ -71,6 +72,8 @@ class OpenedMember:
     """The peers to connect to until the state machine lists members."""
     campaigns_first: bool = False
     """Whether to campaign as soon as a majority of the new cluster is connected."""
+    directory_id: int = 0
+    """The ID that `snapshot restore` has given the data directory, or 0."""
 
     @property
     def store(self) -> Store:
@@ -317,7 +320,10 @@ async def _restart(
         machine.applied_index,
         start.hard_state.term,
     )
-    return OpenedMember(files, cluster_id, member_id, wal, start, machine, seeds)
+    directory_id = await worker.run(files.directory_id)
+    return OpenedMember(
+        files, cluster_id, member_id, wal, start, machine, seeds, directory_id=directory_id
+    )
 
 
 async def _pace_repair(config: NodeConfig, files: MemberFiles, was_forced: bool) -> None:
@@ -352,7 +358,8 @@ def _reject_foreign(
 
     Outdated flags are normal after members were added or moved. They only cause a warning, because
     the files are authoritative after the first start. The sole member of a cluster may also restart
-    under the same name at another address, because no peer depends on it.
+    under the same name at another address, because no peer depends on it. If it was restored and
+    has not run yet, it takes both its name and its address from the flags.
     """
     if config.initial_cluster_state != "new" or not config.initial_cluster:
         return
@@ -363,6 +370,18 @@ def _reject_foreign(
     configured_urls = {url for urls in config.initial_cluster.values() for url in urls}
     if known_urls == configured_urls:
         return  # After a restore, the ids also depend on the backup.
+    is_unused_restore = len(members) == 1 and not has_run(members[0])
+    if is_unused_restore and len(configured) == 1:
+        return
+    if is_unused_restore and known_urls.isdisjoint(configured_urls):
+        # Every host would otherwise serve a cluster of its own.
+        raise ForeignDataDirError(
+            f"the data directory {config.data_dir} was restored as a cluster of one member, but "
+            f"--initial-cluster lists {len(configured)}. Move it away, and run `kvstore snapshot "
+            "restore` again on each host with that member's --name, --initial-cluster and "
+            "--initial-advertise-peer-urls. To run this member alone, list only it in "
+            "--initial-cluster."
+        )
     moved = len(members) == len(configured) == 1 and members[0].name in config.initial_cluster
     if moved or config.force_new_cluster:
         own = [url for member in members if member.id == member_id for url in member.peer_urls]

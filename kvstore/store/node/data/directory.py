@@ -52,6 +52,7 @@ _SCRATCH = "scratch"
 DAMAGED_SUFFIX = ".damaged"
 """Appended to the name of a corrupt segment or snapshot, which is kept for inspection."""
 _ADMITTED = re.compile(r"admitted-([0-9]+)")
+_RESTORED = re.compile(r"restored-([0-9a-f]{1,16})")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -192,8 +193,9 @@ class MemberFiles:
                 self.disk.unlink(path)
         else:
             self.disk.create(layout.bootstrap_marker).close()
-        for name in filter(_ADMITTED.fullmatch, self.disk.list(layout.member)):
-            self.disk.unlink(layout.member / name)
+        for name in self.disk.list(layout.member):
+            if _ADMITTED.fullmatch(name) or _RESTORED.fullmatch(name):
+                self.disk.unlink(layout.member / name)
         if votes_from_term:
             self.disk.create(layout.member / f"admitted-{votes_from_term}").close()
         # Sync even if the marker already existed, because its creator may have crashed before
@@ -202,8 +204,17 @@ class MemberFiles:
         disk_point("bootstrap.marked", self._layout.member)
 
     def begin_restore(self) -> None:
-        """Makes `has_log` reject this directory until the restore has created the log."""
+        """Makes `has_log` reject this directory until the restore has created the log, and gives
+        the directory a random ID (see `statemachine.incarnation`)."""
         self._mark().set_in_use()
+        directory_id = 1 + self._host.below(2**63)
+        self.disk.create(self._layout.member / f"restored-{directory_id:x}").close()
+        self.disk.sync_dir(self._layout.member)
+
+    def directory_id(self) -> int:
+        """Returns the ID recorded by `begin_restore`, or 0."""
+        matches = map(_RESTORED.fullmatch, self.disk.list(self._layout.member))
+        return max((int(each[1], 16) for each in matches if each), default=0)
 
     def votes_from_term(self) -> int:
         """Returns the term recorded by `begin_bootstrap`, or 0."""

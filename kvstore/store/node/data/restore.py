@@ -8,6 +8,10 @@ The cluster and member IDs are also derived from the backup's content and from e
 affects the restored state. Each host therefore computes the same IDs independently, and a member
 with different data is rejected, such as one that missed the restore or was restored with other
 settings.
+
+Two restores of one backup get the same IDs. What tells them apart, and what keeps clients from
+mistaking the new cluster for the old one, is decided at the first start. See
+`kvstore.store.statemachine.incarnation`.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ import hashlib
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -39,23 +43,27 @@ from kvstore.store.node.host import OsHost
 from kvstore.store.node.membership.checks import cluster_id_of, member_id_of
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.auth.records import delete_auth
+from kvstore.store.statemachine.features import INCARNATIONS
 from kvstore.store.statemachine.jobs import run
+from kvstore.store.statemachine.leases import end_lease
 from kvstore.store.statemachine.membership import Member
-from kvstore.store.statemachine.meta import bump_revision, put_member
+from kvstore.store.statemachine.meta import bump_revision, prepare_incarnation, put_member
 from kvstore.store.statemachine.tables import ALARMS, MEMBERS, REMOVED, REVISIONS
+from kvstore.store.statemachine.write_txn import Lease
 from kvstore.store.storage.backup import is_wrapped, unwrap, verify_hash
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import FORMAT, extract_to, raw_chunks
-from kvstore.store.storage.store import Store
+from kvstore.store.storage.store import Store, WriteTxn
 from kvstore.store.storage.wal.log import WalIdentity
 from raft.types import NO_NODE, HardState
 
 _BUMP_MAX: Final = 2**62
 """The maximum revision bump, which leaves headroom below the protocol's limit of 2**63."""
 _REVISION_MAX: Final = 2**63 - 2**56
-"""The highest restored revision. The backup may have been bumped before."""
+"""The highest restored revision. The backup may have been bumped before, and the first start adds
+up to the Unix time in microseconds."""
 
 _NO_HASH: Final = (
     "has no SHA-256 at its end. If it is the database file of a stopped etcd, add "
@@ -111,6 +119,15 @@ class RestoreResult:
     warnings: tuple[str, ...] = ()
     rewound_to: int = 0
     """The revision whose keys were restored, if it is older than the backup's; otherwise 0."""
+
+
+class _Changes(NamedTuple):
+    """How a restore changes the backup's state. See `restore`."""
+
+    bump_revision: int
+    users: bool
+    continue_history: bool
+    keeps_lease: Callable[[KeyValue], bool]
 
 
 class _Imported(NamedTuple):
@@ -256,8 +273,13 @@ def restore(
     bump_revision: int = 0,
     users: bool = True,
     target: Target | None = None,
+    continue_history: bool = False,
+    keeps_lease: Callable[[KeyValue], bool] = lambda _pair: False,
 ) -> RestoreResult:
     """Creates `data_dir` from a backup, for a member of a new cluster.
+
+    Unless `continue_history` is set, the revision jumps at the first start, and all leases end
+    except those that have keys and for whose every key `keeps_lease` returns True.
 
     `bump_revision` raises the revision by that amount and marks all earlier revisions as compacted.
     It must be the same for every member. If `users` is False, users and roles are dropped and
@@ -290,14 +312,9 @@ def restore(
                 scratch = files.scratch_dir()
                 finish.callback(shutil.rmtree, scratch, ignore_errors=True)
                 with _unpacked(backup, scratch) as path:
+                    changes = _Changes(bump_revision, users, continue_history, keeps_lease)
                     restored = _fill(
-                        files,
-                        config,
-                        path,
-                        check_hash=check_hash,
-                        bump=bump_revision,
-                        users=users,
-                        target=target,
+                        files, config, path, changes, check_hash=check_hash, target=target
                     )
                     restored = replace(
                         restored, warnings=_log_warnings(path) + _owner_warnings(directories)
@@ -374,26 +391,35 @@ def _fill(
     files: MemberFiles,
     config: NodeConfig,
     backup: Path,
+    changes: _Changes,
     *,
     check_hash: bool,
-    bump: int,
-    users: bool,
     target: Target | None,
 ) -> RestoreResult:
     cluster = config.initial_cluster
     fill = _fill_from_etcd if is_bolt(OsDisk(), backup) else _fill_from_snapshot
     store, (index, term), content, rewound_to, omitted = fill(files, backup, check_hash, target)
-    if bump:
-        bump += omitted
-    revision = StateMachine(store, files.machine_config).revision + bump
+    machine = StateMachine(store, files.machine_config)
+    bump = changes.bump_revision + omitted if changes.bump_revision else 0
+    revision = machine.revision + bump
     if revision > _REVISION_MAX:
         raise RestoreError(
             f"cannot restore to revision {revision}: the maximum is {_REVISION_MAX}; use a smaller "
             "--bump-revision"
         )
-    token = config.initial_cluster_token + _state_digest(content, cluster, bump, users)
+    token = config.initial_cluster_token + _state_digest(content, cluster, changes)
     members = initial_members(cluster, token)
-    _reset_cluster_state(store, members, bump, users=users)
+    ending = [] if changes.continue_history else _ending_leases(machine, changes.keeps_lease)
+    with closing(store.write()) as txn:
+        _replace_members(txn, members)
+        if not changes.users:
+            delete_auth(txn)
+        if bump:
+            bump_revision(txn, bump)
+        for lease in ending:
+            end_lease(txn, lease)
+        prepare_incarnation(txn, 0 if changes.continue_history else machine.revision + omitted)
+        txn.commit()
     cluster_id = cluster_id_of(members)
     own_id = member_id_of(cluster[config.name], token)
     # This replaces the snapshot from the backup. Create the WAL last, because its existence marks
@@ -440,30 +466,36 @@ def _fill_from_snapshot(
     return _Imported(store, (header.index, header.term), content.digest())
 
 
-def _state_digest(
-    content: bytes, cluster: Mapping[str, Sequence[str]], bump: int, users: bool
-) -> str:
-    """Returns a digest that identifies the restored state."""
+def _state_digest(content: bytes, cluster: Mapping[str, Sequence[str]], changes: _Changes) -> str:
+    """Returns a digest that identifies the restored state.
+
+    It includes the name of the feature, so that a member that version 1.1 has restored from the
+    same backup belongs to another cluster.
+    """
     members = sorted((name, sorted(urls)) for name, urls in cluster.items())
-    changes = msgpack.packb([members, bump, users])
-    return hashlib.sha256(content + changes).hexdigest()
+    settings = [changes.bump_revision, changes.users, changes.continue_history]
+    return hashlib.sha256(content + msgpack.packb([members, settings, INCARNATIONS])).hexdigest()
 
 
-def _reset_cluster_state(
-    store: Store, members: Mapping[int, Member], bump: int, *, users: bool
-) -> None:
-    """Replaces the members, clears alarms, and applies the restore options.
+def _ending_leases(machine: StateMachine, keeps_lease: Callable[[KeyValue], bool]) -> list[Lease]:
+    """Returns the leases that a new history ends."""
+    with machine.view() as view:
+
+        def continues(lease: Lease) -> bool:
+            keys = run(view.lease_keys(lease.id))
+            pairs = (KeyValue.FromString(view.previous(key, view.revision) or b"") for key in keys)
+            return bool(keys) and all(map(keeps_lease, pairs))
+
+        return [lease for lease in machine.leases.values() if not continues(lease)]
+
+
+def _replace_members(txn: WriteTxn, members: Mapping[int, Member]) -> None:
+    """Replaces the members and clears the alarms.
 
     The new members have new IDs, so the old members' history is irrelevant.
     """
-    with closing(store.write()) as txn:
-        for table in (MEMBERS, REMOVED, ALARMS):
-            for key in [key for key, _ in txn.scan(table)]:
-                txn.delete(table, key)
-        for number, member in members.items():
-            put_member(txn, number, member)
-        if not users:
-            delete_auth(txn)
-        if bump:
-            bump_revision(txn, bump)
-        txn.commit()
+    for table in (MEMBERS, REMOVED, ALARMS):
+        for key in [key for key, _ in txn.scan(table)]:
+            txn.delete(table, key)
+    for number, member in members.items():
+        put_member(txn, number, member)

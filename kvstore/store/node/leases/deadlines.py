@@ -81,6 +81,7 @@ class Lessor:
         self.awaits_checkpoints = False
         """Whether entries of earlier terms are unapplied, which may write or clear checkpoints."""
         self._allowance = 0.0
+        self.is_ended = lambda i: False
         self._last_due = 0.0
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
         """Called with the renewed lease IDs and the time."""
@@ -185,7 +186,12 @@ class Lessor:
     def try_renew(self, lease_id: int, now: float) -> int:
         """Resets a lease to its full TTL and returns the TTL, or 0 if it needs `renew`."""
         ttl_s = self._ttls.get(lease_id)
-        if ttl_s is None or not self._exists(lease_id) or self._needs_entry(lease_id, now):
+        if (
+            ttl_s is None
+            or self.is_ended(lease_id)
+            or not self._exists(lease_id)
+            or self._needs_entry(lease_id, now)
+        ):
             return 0
         self._deadlines[lease_id] = now + ttl_s
         if self.on_renewed is not None:
@@ -198,7 +204,11 @@ class Lessor:
         Extending a lease is always safe; only confirming it to the client needs a quorum.
         """
         ttls = self._ttls
-        live = [each for each in lease_ids if each in ttls and not self._is_over(each, now)]
+        live = [
+            each
+            for each in lease_ids
+            if each in ttls and not self.is_ended(each) and not self._is_over(each, now)
+        ]
         for lease_id in live:
             self._deadlines[lease_id] = max(self._deadlines[lease_id], now + ttls[lease_id])
         if self.awaits_checkpoints:
@@ -224,7 +234,7 @@ class Lessor:
         table, deadlines = self._ttls, self._deadlines
         for position, lease_id in enumerate(lease_ids):
             ttl_s = table.get(lease_id)
-            if ttl_s is None or not self._exists(lease_id):
+            if ttl_s is None or self.is_ended(lease_id) or not self._exists(lease_id):
                 continue
             if self._needs_entry(lease_id, now):
                 ttls[position] = DEFERRED

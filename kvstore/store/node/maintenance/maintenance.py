@@ -36,6 +36,7 @@ from kvstore.store.node.maintenance.history_hashes import HistoryHashes
 from kvstore.store.node.maintenance.space import SpaceManager
 from kvstore.store.node.membership.join_check import JoinChecker
 from kvstore.store.node.membership.propagation import MembershipPropagation
+from kvstore.store.node.membership.restored import RestoredStart
 from kvstore.store.node.reads.learner_staleness import LearnerStaleness
 from kvstore.store.node.replication.learner_relay import LearnerRelay
 from kvstore.store.node.writes.quota_tracker import QuotaTracker
@@ -83,12 +84,16 @@ class PeriodicCompaction:
 
 
 def _revision_before(count: int, view: StateView) -> Job[int]:
-    """Returns the revision `count` writes ago, not counting those that a raise has skipped."""
-    revision = view.revision - count
-    for key in reversed((yield from view.keys(REVISION_GAPS_PREFIX))):
+    """Returns the revision `count` writes ago, not counting those that were skipped."""
+    gaps = [(first, first - last - 1) for last, first in view.lost_revisions]
+    for key in (yield from view.keys(REVISION_GAPS_PREFIX)):
         gap = KeyValue.FromString(view.previous(key, view.revision) or b"")
-        if gap.mod_revision > revision and gap.value.isdigit():
-            revision -= int(gap.value)
+        if gap.value.isdigit():
+            gaps.append((gap.mod_revision, int(gap.value)))
+    revision = view.revision - count
+    for first_after, skipped in sorted(gaps, reverse=True):
+        if first_after > revision:
+            revision -= skipped
     return revision
 
 
@@ -96,11 +101,16 @@ class Maintenance:
     """Runs the background tasks of a member, and offers the maintenance of its files."""
 
     def __init__(
-        self, node: WritingMember, runtime: MemberRuntime, propagation: MembershipPropagation
+        self,
+        node: WritingMember,
+        runtime: MemberRuntime,
+        propagation: MembershipPropagation,
+        restored: RestoredStart,
     ) -> None:
         self._node = node
         self._runtime = runtime
         self._propagation = propagation
+        self._restored = restored
         self.disk, self.backups = runtime.disk_monitor, runtime.backups
         self.defragment, self.call_after_sweep = runtime.swaps.defragment, runtime.call_after_sweep
         self.hashes = HistoryHashes(node)
@@ -124,6 +134,7 @@ class Maintenance:
         config = self._node.config
         self._quota_checked_at = self._node.revision
         self._spawn(self.join_checker.warn_about_unstarted, "unstarted members")
+        self._spawn(self._restored.run, "restore")
         self._spawn(self._publish, "publish")
         self._spawn(self._decide_version, "version")
         self._spawn(self.disk.watch, "disk")
@@ -235,6 +246,7 @@ class Maintenance:
             if (
                 not node.cluster.joined
                 or self._runtime.repairing
+                or self._restored.must_join
                 or (retrying and not node.leader_id)
             ):
                 await asyncio.sleep(0.05)

@@ -29,6 +29,8 @@ _MEMBER_COMMANDS: Final = frozenset(
         CommandKind.MEMBER_ATTRIBUTES,
         CommandKind.CLUSTER_VERSION,
         CommandKind.FEATURES,
+        CommandKind.JOIN_INCARNATION,
+        CommandKind.ALLOW_SESSIONS,
         CommandKind.LOGIN,
         CommandKind.SET_CLOCK,
     )

@@ -17,6 +17,7 @@ from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.protobuf_wire import int_field, varint
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
+from kvstore.store.statemachine.incarnation import LostRevisions, is_lost
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     COUNT_CACHE_ENTRIES,
@@ -112,10 +113,15 @@ class RangeReader(NamedTuple):
     txn: ReadTxn
     revision: int
     compact_revision: int
+    lost_revisions: LostRevisions = ()
     counts: CountCache | None = None
     cache: RangeCache | None = None
     """Both caches are only for committed states, because an open batch's revision may still
     change."""
+
+    def is_compacted(self, revision: int) -> bool:
+        """Returns whether a revision was compacted, or lost in a restore."""
+        return revision < self.compact_revision or is_lost(self.lost_revisions, revision)
 
     def range(self, request: RangeRequest) -> Job[RangeResult]:
         """Executes a request. Raises COMPACTED or FUTURE_REVISION."""
@@ -124,7 +130,7 @@ class RangeReader(NamedTuple):
             revision = self.revision
         elif revision > self.revision:
             raise errors.FUTURE_REVISION
-        elif revision < self.compact_revision:
+        elif self.is_compacted(revision):
             raise errors.COMPACTED
         if not request.range_end and not (
             request.count_only or request.keys_only or _is_filtered(request)

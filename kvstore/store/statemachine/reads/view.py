@@ -38,6 +38,7 @@ from kvstore.store.statemachine.hashing import (
     hash_span,
     hash_state,
 )
+from kvstore.store.statemachine.incarnation import LostRevisions
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.leases import attached_keys
 from kvstore.store.statemachine.limits import SLICE_VALUES, SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
@@ -87,6 +88,7 @@ class StateView:
         txn: ReadTxn,
         revision: int,
         compact_revision: int,
+        lost_revisions: LostRevisions,
         counts: CountCache,
         cache: RangeCache,
         auth: AuthState = NO_USERS,
@@ -96,12 +98,17 @@ class StateView:
         self._txn = txn
         self._borrowed = borrowed
         self._cache = cache
-        self._reader = RangeReader(txn, revision, compact_revision, counts, cache)
+        self._reader = RangeReader(txn, revision, compact_revision, lost_revisions, counts, cache)
         self.revision = revision
         self.compact_revision = compact_revision
         """The compact revision; -1 if there was no compaction."""
         self.auth = auth
         """The users, roles and tokens in this state."""
+
+    @property
+    def lost_revisions(self) -> LostRevisions:
+        """The revisions that restores have skipped (see `incarnation`)."""
+        return self._reader.lost_revisions
 
     def __enter__(self) -> StateView:
         return self

@@ -145,7 +145,7 @@ def _move(pending: PendingState, keys: Keys, request: MoveSession) -> int:
     key = keys.session(number)
     version, lease = pending.newest(key), pending.lease(number)
     session = None if version is None else read_session(number, pending.stored(version))
-    if session is None or lease is None:
+    if session is None or lease is None or lease.ended:
         return Code.SESSION_EXPIRED
     if not 0 <= request.ttl_s <= LEASE_TTL_MAX_S:
         return Code.BAD_ARGUMENTS

@@ -32,6 +32,7 @@ class ModelView:
         self._history = history
         self.revision = history.revision
         self.compact_revision = history.compact_revision
+        self.lost_revisions = history.lost_revisions
         self.closed = False
         history.open_views += 1
 
@@ -62,6 +63,7 @@ class ModelHistory:
         self.revision = 1
         self.compact_revision = -1
         self.swept_revision = -1
+        self.lost_revisions: tuple[tuple[int, int], ...] = ()
         self.log: list[Change] = []
         self.open_views = 0
         self.changes_read = 0
