@@ -57,10 +57,10 @@ GATES: Mapping[str, FeatureGate] = {
         ),
         FeatureGate(
             "LeaseCheckpoint",
-            False,
+            True,
             FlagSupport.IMPLEMENTED,
             "the leader replicates the remaining TTL of leases that are not being renewed, so that "
-            "a leader change or restart does not reset them; set it on every member",
+            "a leader change or restart does not reset them (disabled by default in etcd)",
             "experimental-enable-lease-checkpoint",
         ),
         FeatureGate(

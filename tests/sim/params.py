@@ -225,7 +225,7 @@ class Params:
     quota_bytes: int = 2 * 1024**3
     watch_progress_interval_s: float = 600.0
     hash_check_s: float = 60.0
-    lease_checkpoints: bool = False
+    lease_checkpoints: bool = True
     bounds: dict[str, Any] = field(default_factory=dict)
     """Overrides of the product's limits, by dotted name."""
     choices: dict[str, int] = field(default_factory=dict)
@@ -331,9 +331,10 @@ def draw(seed: int, profile: str = "long") -> Params:
     if profile == "long" and space.chance(1, 4):
         enable_low_disk_space(params, space)
     if root.fork("lease checkpoints").chance(1, 3):
-        params.lease_checkpoints = True
         params.bounds["kvstore.store.node.leases.checkpoints.LEASE_CHECKPOINT_MIN_TTL_S"] = 1
         params.bounds["kvstore.store.node.leases.checkpoints.LEASE_CHECKPOINT_SCAN_S"] = 0.0
+    elif root.fork("no lease checkpoints").chance(1, 4):
+        params.lease_checkpoints = False
     if profile != "canary" and root.fork("registry here").chance(1, 4):
         _registry(params, root.fork("registry"))
     return params

@@ -29,6 +29,7 @@ from typing import Final
 
 from kvstore.base import faults
 from kvstore.base.metrics import FastHistogram, exponential
+from kvstore.store.node.leases.countdown import CheckpointCountdown
 from kvstore.store.node.leases.deadlines import Lessor
 from kvstore.store.node.limits import (
     APPLY_BATCH_BYTES,
@@ -93,6 +94,7 @@ class Applier:
         raft: RaftNode,
         proposals: Proposals,
         lessor: Lessor,
+        countdown: CheckpointCountdown,
         hub: WatchHub,
         log_memory: LogMemory,
         clock: Callable[[], float],
@@ -106,6 +108,8 @@ class Applier:
         self._raft = raft
         self._proposals = proposals
         self._lessor = lessor
+        self._countdown = countdown
+        countdown.reset(machine.leases)
         self._hub = hub
         self._log_memory = log_memory
         self._clock = clock
@@ -259,6 +263,7 @@ class Applier:
         self._paused = False
         if machine.applied_index > self.applied_index:
             self.applied_index = machine.applied_index
+            self._countdown.reset(machine.leases)
             self._proposals.discard_proposed()
             while self._queue and self._queue[0].index <= self.applied_index:
                 self._queue.popleft()
@@ -485,6 +490,8 @@ class Applier:
             if pending is not None:
                 responses.append((pending.done, result))
         self._proposals.requeue_lost(entries[-1].term)
+        if batch.leases:
+            self._countdown.applied(batch.leases)
         if self._lessor.primary and (batch.granted or batch.revoked):
             self._leases(batch, inherited=entries[0].term < self._term())
         if self._lessor.awaits_checkpoints and entries[-1].term == self._term():
@@ -544,12 +551,12 @@ class Applier:
         for lease_id, lease in batch.granted.items():
             lessor.granted(lease_id, lease.ttl_s, now, inherited=inherited)
 
-    def _checkpoints(self) -> list[tuple[int, int]]:
+    def _checkpoints(self) -> list[tuple[int, float]]:
         """Returns the (lease ID, remaining seconds) of the leases that have a checkpoint."""
         if LEASE_CHECKPOINTS not in self.machine.features:
             return []
-        leases = self.machine.leases.values()
-        return [(lease.id, lease.remaining_s) for lease in leases if lease.remaining_s]
+        leases, countdown = self.machine.leases.values(), self._countdown
+        return [(lease.id, countdown.remaining_s(lease)) for lease in leases if lease.remaining_s]
 
     @staticmethod
     def _attributes_changed(entries: Sequence[Entry]) -> bool:

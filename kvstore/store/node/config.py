@@ -55,7 +55,7 @@ class NodeConfig:
     corrupt_check_s: float = 0.0
     initial_corrupt_check: bool = False
     """Whether to compare this member's data with its peers' before serving."""
-    lease_checkpoints: bool = False
+    lease_checkpoints: bool = True
     """Whether this member replicates the remaining TTLs of idle leases while it is the leader."""
     strict_reconfig_check: bool = True
     max_learners: int = 1

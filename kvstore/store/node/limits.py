@@ -137,26 +137,30 @@ REPLICATED_LOG_BYTES = 2 * 1024**2
 CONFIRMED_S = 0.1
 """The maximum time after a quorum confirmation during which a leader renews leases locally."""
 
-LEASE_EXPIRIES_PER_S = 1_000
+LEASE_EXPIRY_WINDOW = 2 * APPLY_SLICE_OPERATIONS
+"""The number of leases and attached keys whose expiry may be proposed but not applied yet."""
+LEASE_EXPIRY_INTERVAL_S = 0.005
+"""Leases whose deadlines are closer together than this share an entry."""
 LEASE_EXPIRY_RETRY_S = 7.0
 """The time after which an unapplied lease expiry is proposed again."""
 MAX_LEASE_BATCH = 500
-"""The maximum number of leases per expiry entry, and of keep-alives per RPC to the leader."""
+"""The maximum number of keep-alives per RPC to the leader."""
 
 LEASE_HOLD_CHECK_S = 1.0
 """The interval at which a held lease is rechecked."""
-MAX_LEASES_PER_TICK = 5_000
-"""The maximum number of lease deadlines examined per tick (about 2 µs each)."""
+MAX_LEASES_EXAMINED = 2_500
+"""The maximum number of lease deadlines examined at a time (about 2 µs each)."""
 MAX_RENEWALS_PER_CALL = 10_000
 """The maximum number of leases per call of `LeaseCalls.renew`, and per RPC that it makes."""
 
 LEASE_CHECKPOINT_INTERVAL_S = 300.0
 """The maximum time until a lease that is not renewed gets its first or next checkpoint."""
 LEASE_CHECKPOINT_MIN_TTL_S = 10
-"""Shorter leases get no checkpoints, because their renewals cannot afford to wait for a commit."""
+"""Shorter leases get checkpoints only while leaders keep changing. Otherwise, a renewal that is
+only a little late would have to wait for a commit."""
 LEASE_CHECKPOINT_SCAN = 1_000
-LEASE_CHECKPOINT_SCAN_S = 0.5
-"""The number of leases examined for a checkpoint per tick, and the minimum time between scans."""
+LEASE_CHECKPOINT_SCAN_S = 0.4
+"""The number of leases examined for a checkpoint per tick, and the pause between scans."""
 
 RENEWAL_BATCH = 256
 RENEWAL_BATCH_AGE_S = 0.01

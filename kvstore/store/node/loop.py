@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
@@ -45,6 +46,8 @@ from raft.types import Entry, Fetch
 
 _LOG = logging.getLogger(__name__)
 _WATCHDOG_S: Final = 0.02
+_TIMER_RESOLUTION_S: Final = 0.001
+"""The event loop rounds delays to this, so a timer could fire just before its time."""
 _WRITE_MESSAGES: Final = frozenset((Append, AppendReply))
 _STALL_LOG_INTERVAL_S: Final = 10.0
 """The minimum interval between log messages about loop stalls. Every stall is counted."""
@@ -121,6 +124,8 @@ class MemberLoop:
         """Whether committed entries have waited for `APPLY_DELAY_S` or are being applied."""
         self._announce_at = 0.0
         """The earliest time for the next read of `_announce_watchers`."""
+        self._leases_at = math.inf
+        """The time for which the timer of `_wake_for_leases` is set."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._next_tick = 0.0
         self._late_ticks = 0
@@ -283,7 +288,21 @@ class MemberLoop:
         if core.raft.has_lagging_learners and "learners" not in self._timers:
             # Wait a millisecond, so that this turn's client responses are sent first.
             self._timers["learners"] = self._loop.call_later(0.001, self._replicate_to_learners)
+        if core.lessor.wake_at < self._leases_at:
+            self._wake_for_leases(core.lessor.wake_at)
         return busy or core.has_work
+
+    def _wake_for_leases(self, at: float) -> None:
+        """Schedules a turn for the next lease deadline, so that it need not wait for a tick."""
+        if (timer := self._timers.get("leases")) is not None:
+            timer.cancel()
+        self._leases_at = at
+        delay_s = max(0.0, at - self._loop.time() + _TIMER_RESOLUTION_S)
+        self._timers["leases"] = self._loop.call_later(delay_s, self._leases_due)
+
+    def _leases_due(self) -> None:
+        self._leases_at = math.inf
+        self._schedule()
 
     def _announce_watchers(self) -> None:
         """Keeps the leader from delaying messages to a follower whose watchers receive changes.
@@ -351,6 +370,7 @@ class MemberLoop:
         self.wake()
 
     def _send(self, messages: list[Message]) -> None:
+        self._notifier.is_urgent = self.core.expirer.work_in_flight > 0
         by_peer: defaultdict[int, list[Message]] = defaultdict(list)
         for message in messages:
             if type(message) is CommitNotice and not self._notifier.awaits_commit(message.to):

@@ -48,7 +48,9 @@ from kvstore.errors import (
 from kvstore.store.node.applier import Applier
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.leases.checkpoints import LeaseCheckpointer
+from kvstore.store.node.leases.countdown import CheckpointCountdown
 from kvstore.store.node.leases.deadlines import Lessor
+from kvstore.store.node.leases.expiry import LeaseExpirer
 from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.limits import MAX_APPLY_LAG_ENTRIES
 from kvstore.store.node.log_memory import LogMemory
@@ -58,7 +60,7 @@ from kvstore.store.node.stages import StageRecorder
 from kvstore.store.node.timing import Timing, timeout_error
 from kvstore.store.node.writes.proposals import Pending, Proposals, RequestIds
 from kvstore.store.statemachine import MEMBER, ApplyResult, Principal, StateMachine
-from kvstore.store.statemachine.command import CommandKind, encode, encode_as, expiry_payload
+from kvstore.store.statemachine.command import CommandKind, encode, encode_as
 from kvstore.store.statemachine.features import AUTH, ZOOKEEPER, ZOOKEEPER_DISABLED
 from kvstore.store.storage.wal.log import WalBatch
 from kvstore.store.watch.hub import WatchHub
@@ -73,11 +75,12 @@ _INTERNAL_KINDS: Final = frozenset(
         CommandKind.BATCH,
         CommandKind.RESERVE_BATCH,
         CommandKind.MEMBER_ATTRIBUTES,
-        CommandKind.LEADER_CHECKPOINTS,
     )
 )
 _READY_ROUNDS: Final = 8
 """The maximum number of Ready values per turn. Processing one may produce another."""
+_LED_TICKS: Final = 2
+"""The number of ticks after a leader's last message for which lease checkpoints count down."""
 
 _Ready = Callable[[EtcdError | None], None]
 LogWriter = Callable[[HardState | None, Sequence[Entry]], WalBatch]
@@ -118,6 +121,7 @@ class MemberCore:
         self.lessor = Lessor(
             lambda id_: id_ in self.applier.machine.leases, timing.election_s, self.stalls
         )
+        self._countdown = CheckpointCountdown(clock)
         self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next, wall_s)
         self.jobs = ReadJobs(lambda: self.machine, clock)
         self.log_memory = LogMemory(raft, catchup_entries)
@@ -127,6 +131,7 @@ class MemberCore:
             raft=raft,
             proposals=self.proposals,
             lessor=self.lessor,
+            countdown=self._countdown,
             hub=hub,
             log_memory=self.log_memory,
             clock=clock,
@@ -150,12 +155,17 @@ class MemberCore:
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         """Called when this member gains (True) or loses (False) leadership."""
         self.recorder: StageRecorder | None = None  # set while tracing is enabled
-        self._checkpointer = LeaseCheckpointer(
+        self.expirer = LeaseExpirer(
+            self.lessor, partial(self._write_as_leader, CommandKind.LEASE_EXPIRE), wall_s
+        )
+        self.checkpointer = LeaseCheckpointer(
             self.lessor,
-            lambda payload, done: self.write(CommandKind.LEADER_CHECKPOINTS, payload, done),
-            lambda: self.term,
-            clock,
-            lease_checkpoints,
+            self._countdown,
+            propose=partial(self._write_as_leader, CommandKind.LEADER_CHECKPOINTS),
+            term=lambda: self.term,
+            clock=clock,
+            election_s=timing.election_s,
+            writes_checkpoints=lease_checkpoints,
         )
         self._confirmed_s = timing.confirmed_s
         self.lost_leader = LostLeaderDetector(raft, connected_since, timing.lost_leader_s)
@@ -221,6 +231,13 @@ class MemberCore:
             done = self.recorder.write(data, done)
         self.proposals.wait(request_id, done, self.clock(), len(payload)).term = term
         self.proposals.enqueue(request_id, data)
+
+    def _write_as_leader(self, kind: int, payload: bytes, done: Done[ApplyResult]) -> None:
+        """Like `write`, for a command that is valid only in this term and limits its own rate, so
+        that overload must not reject it."""
+        request_id = self.proposals.new_id()
+        self.proposals.wait(request_id, done, self.clock(), len(payload)).term = self.term
+        self.proposals.enqueue(request_id, encode(kind, request_id, payload))
 
     def _admits(self, request_bytes: int, done: Done[ApplyResult]) -> bool:
         """Returns whether another write is accepted. If not, passes the error to `done`."""
@@ -317,7 +334,7 @@ class MemberCore:
         now = self.clock()
         if self._may_renew(now) and not self._must_be_up_to_date(lease_ids):
             self.lessor.renew(lease_ids, now, done, wait=wait)
-            return False
+            return self.lessor.wake_at <= now
 
         def ready(error: EtcdError | None) -> None:
             if error is not None:
@@ -383,21 +400,26 @@ class MemberCore:
             pending.done(None, self._timeout_error(pending))
         self.rounds.tick(now, has_leader=self.leader_id != NO_NODE, is_leader=self.is_leader)
         self.applier.tick()
+        is_led = self.leader_id != NO_NODE and self.raft.ticks_since_leader <= _LED_TICKS
+        self._countdown.tick(now, is_led)
         if self.lessor.primary:
             self._tick_leases(now)
 
     def _tick_leases(self, now: float) -> None:
-        """Samples the leader's progress, and proposes the expiries and checkpoints that are due."""
+        """Samples the leader's progress, and has the next turn look at the leases."""
         # A renewal's permission check waits while reads are paused, even if nothing is committed.
         applied = -1 if self.jobs.paused else self.applier.applied_index
-        self.stalls.tick(now, self.raft.commit_index, applied, self.rounds.waiting_since)
-        due = self.lessor.due(now)
-        if due:
-            request_id = self.proposals.new_id()
-            payload = expiry_payload(self.term, due, int(self._wall_s() * 1000))
-            data = encode(CommandKind.LEASE_EXPIRE, request_id, payload)
-            self.proposals.enqueue(request_id, data)
-        self._checkpointer.tick(self.machine, now)
+        waiting_since = min(self.rounds.waiting_since, self.checkpointer.waiting_since)
+        self.stalls.tick(now, self.raft.commit_index, applied, waiting_since)
+        self.checkpointer.tick()
+        self.lessor.wake()
+
+    def _propose_lease_entries(self, now: float) -> None:
+        """Proposes the expiries and checkpoints that are due, unless reads are paused."""
+        self.lessor.wake_at = math.inf
+        if not self.jobs.paused:
+            self.expirer.run(self.machine, self.term, now)
+            self.checkpointer.run(self.machine, now)
 
     def persisted(self, persist: Persist) -> None:
         """Reports that the in-flight persist is durable."""
@@ -476,6 +498,8 @@ class MemberCore:
         self.rounds.count_turn(now)
         for _ in range(_READY_ROUNDS):
             self._sync_with_raft()
+            if self.lessor.wake_at <= now:
+                self._propose_lease_entries(now)
             self._propose_queued()
             self.rounds.flush(now, has_leader=self.leader_id != NO_NODE)
             if not raft.has_ready():
@@ -589,6 +613,7 @@ class MemberCore:
             self.leader_seen_at = now
             self.leader_changes += 1
             self.rounds.leader_changed()
+            self.checkpointer.leader_changed(now)
         if self.is_leader and not was_leader:
             _LOG.info("became leader in term %d", self.term)
             self.stalls.reset(now)

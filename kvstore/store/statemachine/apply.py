@@ -58,7 +58,7 @@ class ApplyBatch:
 
     Call `step` until it returns True. Alternatively, call `apply` until it returns True, and then
     `commit` or `commit_in_background`. `results` grows as entries are applied, but is provisional
-    until the commit. `changes`, `granted` and `revoked` are also valid only after the commit.
+    until the commit. The other attributes are also valid only after the commit.
     """
 
     __slots__ = (
@@ -70,6 +70,7 @@ class ApplyBatch:
         "_waiting",
         "changes",
         "granted",
+        "leases",
         "logins",
         "results",
         "revoked",
@@ -96,6 +97,8 @@ class ApplyBatch:
         """The revoked leases. Process them before `granted`, because an ID may have been reused."""
         self.granted: dict[int, Lease] = pending.granted
         """The granted leases that still exist. The leader assigns their deadlines."""
+        self.leases: dict[int, Lease | None] = pending.lease_overlay
+        """The leases that were granted, checkpointed or revoked (None)."""
         self.logins: list[Login] = pending.logins
 
     @property

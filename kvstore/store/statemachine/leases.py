@@ -142,9 +142,12 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
             elif locks and key.startswith(_SESSIONS):
                 delay_ns = _lock_delay_ns(pending, key)
         pending.deletes += len(keys)
-        pending.delete_many(
-            [(key, ordered_key(key)) for key in keys], [prefix + key for key in keys]
-        )
+        if len(keys) == 1:  # Most leases have one key, for which the bulk path is slower.
+            pending.delete(keys[0], number)
+        else:
+            pending.delete_many(
+                [(key, ordered_key(key)) for key in keys], [prefix + key for key in keys]
+            )
         if left > 0:
             break
         yield
@@ -178,18 +181,37 @@ def _delay_locks(pending: PendingState, keys: list[bytes], delay_ns: int) -> Job
 
 def expire(pending: PendingState, numbers: list[int]) -> Job[None]:
     """Revokes expired leases, each in its own revision. Skips leases that no longer exist."""
-    # A key has at most one lease, so the number of revisions is known in advance.
-    to_come = 0
-    for number in dict.fromkeys(numbers):
-        to_come += pending.lease(number) is not None and has_keys(pending.txn, number)
+    left = SLICE_DELETES
     for at, number in enumerate(numbers, 1):
+        deletes = pending.deletes
         if pending.lease(number) is not None:
-            to_come -= has_keys(pending.txn, number)
-            pending.revisions_to_come = to_come
-            yield from revoke(pending, number)
+            for slices, _ in enumerate(revoke(pending, number)):
+                if not slices:
+                    # A key has at most one lease, so the number of revisions is known in advance.
+                    pending.revisions_to_come = _count_with_keys(pending, numbers[at:], number)
+                yield
             pending.finish_request()
-        if at % SLICE_DELETES == 0:
+        left -= 1 + pending.deletes - deletes
+        if left <= 0 and at < len(numbers):
+            left = SLICE_DELETES
             yield
+
+
+def _count_with_keys(pending: PendingState, numbers: list[int], excluded: int) -> int:
+    """Returns how many of these leases exist and have keys."""
+    others = [each for each in dict.fromkeys(numbers) if each != excluded]
+    return sum([pending.lease(each) is not None and has_keys(pending.txn, each) for each in others])
+
+
+def revocation_work(txn: ReadTxn, number: int, limit: int) -> int:
+    """Returns the work of revoking a lease, in deleted records. Stops counting at `limit`."""
+    prefix = lease_id(number)
+    work = 1
+    for attached, _ in txn.scan(LEASE_KEYS, prefix, prefix_end(prefix)):
+        work += 1 + len(attached) // _KEY_STEP_BYTES
+        if work >= limit:
+            break
+    return work
 
 
 def has_keys(txn: ReadTxn, number: int) -> bool:

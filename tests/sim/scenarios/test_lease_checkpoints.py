@@ -48,6 +48,98 @@ def test_a_lease_expires_although_leaders_change_within_its_ttl(enabled) -> None
         assert (LEASE_CHECKPOINTS in sim.leader.machine.features) == enabled
 
 
+def seconds_until_expiry(sim, disturb, interval_s, limit_s):
+    """Calls `disturb` at each interval until the lease is gone, and returns how long that took."""
+    began_ns = sim.world.now_ns
+    while True:
+        sim.run(interval_s, lambda: LEASE not in sim.cluster.leader().machine.leases)
+        took_s = (sim.world.now_ns - began_ns) / SECOND
+        if LEASE not in sim.leader.machine.leases:
+            return took_s
+        assert took_s < limit_s, "the lease is still alive"
+        disturb(sim)
+
+
+def restart_leader(sim):
+    old = sim.leader
+    sim.lose_power(old)
+    old.launch()
+    sim.until(lambda: old.serving)
+    assert sim.serves(old)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("ttl_s", "interval_s"), [(2, 1.5), (5, 1.5), (5, 4), (9, 3), (10, 7), (30, 1.5), (30, 7)]
+)
+def test_leadership_transfers_do_not_keep_a_lease_alive(ttl_s, interval_s) -> None:
+    with checkpointing() as sim:
+        grant(sim, ttl_s)
+        limit_s = ttl_s + 2 * interval_s + 3
+        assert ttl_s <= seconds_until_expiry(sim, change_leader, interval_s, limit_s) <= limit_s
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("members", [1, 3])
+@pytest.mark.parametrize("ttl_s", [6, 20])
+def test_crashes_of_the_leader_do_not_keep_a_lease_alive(members, ttl_s) -> None:
+    with checkpointing(members) as sim:
+        grant(sim, ttl_s)
+        assert seconds_until_expiry(sim, restart_leader, 3, 3 * ttl_s + 6) >= ttl_s
+
+
+@pytest.mark.integration
+def test_checkpoints_are_enabled_although_a_member_is_down() -> None:
+    with checkpointing() as sim:
+        down = next(each for each in sim.members if each is not sim.leader)
+        sim.lose_power(down)
+        grant(sim, 10)
+        assert seconds_until_expiry(sim, change_leader, 4, 40) >= 10
+        down.launch()
+        sim.until(lambda: down.serving and LEASE_CHECKPOINTS in down.machine.features)
+
+
+@pytest.mark.integration
+def test_a_live_client_keeps_its_lease_while_leaders_change() -> None:
+    with checkpointing() as sim:
+        grant(sim, 4)
+        client = KeepAlives(sim, sim.members[0])
+        checkpoints = 0
+        for _ in range(10):
+            change_leader(sim)
+            sim.run(1.8)
+            checkpoints += 0 < checkpoint_of(sim) < 4
+            client.send()
+            sim.run(0.05)
+            assert checkpoint_of(sim) == 0
+        assert client.ttls == [4] * 10
+        assert checkpoints >= 8
+
+
+def test_time_without_a_leader_does_not_count_against_a_checkpoint() -> None:
+    with checkpointing() as sim:
+        grant(sim, 20)
+        sim.until(lambda: 0 < checkpoint_of(sim) < 20)
+        old = sim.leader
+        survivor, other = (each for each in sim.members if each is not old)
+        sim.lose_power(old, other)
+        sim.run(15)
+        other.launch()
+        sim.until(lambda: sim.cluster.leader() is not None)
+        if sim.leader is not survivor:
+            change_leader(sim)
+        assert ttl_of(sim) >= 8
+
+
+def test_a_single_leader_change_causes_no_checkpoints() -> None:
+    with checkpointing() as sim:
+        sim.run(8)
+        grant(sim, 5)
+        change_leader(sim)
+        sim.until(lambda: LEASE not in sim.leader.machine.leases, 6.5)
+        assert LEASE_CHECKPOINTS not in sim.leader.machine.features
+
+
 def test_a_checkpoint_survives_a_restart() -> None:
     with checkpointing(1) as sim:
         grant(sim, 20)
@@ -76,7 +168,7 @@ def test_a_renewal_is_acknowledged_only_once_its_checkpoint_is_cleared() -> None
         grant(sim, 10)
         sim.until(lambda: 0 < checkpoint_of(sim) < 10)
         for member in sim.members:
-            member.core._checkpointer._writes_checkpoints = False
+            member.core.checkpointer._writes_checkpoints = False
         change_leader(sim)
         sim.run(0.5)
         leader = sim.leader

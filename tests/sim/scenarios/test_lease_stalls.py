@@ -255,16 +255,18 @@ def test_occasional_slow_syncs_do_not_move_leadership() -> None:
 
 
 def expire_many(sim, count):
-    """Lets many leases reach their deadline, and returns one that is not revoked yet."""
+    """Lets many leases reach their deadline while disks are slow, and returns the last in line."""
     for lease_id in range(100, 100 + count):
         grant(sim, 2, lease_id)
+    for member in sim.members:
+        member.disk.extra_ns = 100 * MS
     sim.run(2.5)
     left = sorted(sim.leader.machine.leases.keys() - {LEASE})
     assert len(left) > count // 2
     return left[-1]
 
 
-@patch("kvstore.store.node.leases.deadlines.LEASE_EXPIRIES_PER_S", 0.1)
+@patch("kvstore.store.node.leases.expiry.LEASE_EXPIRY_WINDOW", 1)
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_a_renewal_does_not_wait_for_a_mass_expiry_on_its_stream(through) -> None:
     with directed(3) as sim:
@@ -277,9 +279,10 @@ def test_a_renewal_does_not_wait_for_a_mass_expiry_on_its_stream(through) -> Non
         sim.until(lambda: len(client.ttls) == 2, 0.5)
         assert client.ttls == [0, 60]
         assert expired not in sim.leader.machine.leases
+        assert len(sim.leader.machine.leases) > 5
 
 
-@patch("kvstore.store.node.leases.deadlines.LEASE_EXPIRIES_PER_S", 0.1)
+@patch("kvstore.store.node.leases.expiry.LEASE_EXPIRY_WINDOW", 1)
 def test_a_renewal_does_not_wait_for_the_revocation_of_another_lease_in_its_batch() -> None:
     with directed(3) as sim:
         follower = next(each for each in sim.members if each is not sim.leader)

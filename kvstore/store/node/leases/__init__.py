@@ -10,7 +10,9 @@ them immediately (`try_renew`).
 
 - `calls`: the request, and its route to the leader.
 - `pending`: renewals that wait for a permission check, or for a stalled member.
-- `deadlines`: the leader's deadlines, and expiry.
+- `deadlines`: the leader's deadlines.
+- `expiry`: the entries that revoke expired leases, and their pace.
 - `stalls`: the leader's delays, by which deadlines are postponed.
 - `checkpoints`: the remaining time of idle leases, in the log.
+- `countdown`: what is left of those checkpoints, on every member.
 """

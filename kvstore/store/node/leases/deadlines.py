@@ -4,7 +4,8 @@ A lease's existence is replicated in the state machine, but its remaining time i
 counts it down and proposes the expiry when it runs out. A renewal only updates the deadline in
 memory. A new leader does not know when leases were last renewed, so it resets each to its full TTL
 plus one election timeout, which covers renewals that the old leader confirmed just before it
-stepped down. If a lease has a checkpoint (see `checkpoints`), that replaces the full TTL.
+stepped down. If a lease has a checkpoint (see `checkpoints`), what is left of that replaces the
+full TTL.
 
 An overlay (the service registry) may hold leases. A held lease does not expire and can be renewed
 as long as `holds_lease` returns True. `mark_expiring` ends the hold, when the overlay is about to
@@ -18,7 +19,8 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -27,11 +29,9 @@ from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
 from kvstore.store.node.callbacks import Done, converted
 from kvstore.store.node.leases.stalls import StallHistory
 from kvstore.store.node.limits import (
-    LEASE_EXPIRIES_PER_S,
     LEASE_EXPIRY_RETRY_S,
     LEASE_HOLD_CHECK_S,
-    MAX_LEASE_BATCH,
-    MAX_LEASES_PER_TICK,
+    MAX_LEASES_EXAMINED,
     MAX_RENEWALS_PER_CALL,
 )
 
@@ -72,7 +72,7 @@ class Lessor:
         self._expiring: dict[int, float] = {}
         self._waiting: dict[int, list[Done[int]]] = {}
         """The renewals that wait for a log entry about their lease."""
-        self._urgent: list[int] = []
+        self._urgent: deque[int] = deque()
         """Expired leases that a renewal waits for, and whose expiry is not proposed yet."""
         self._checkpointed: set[int] = set()
         """The leases for which the log may hold a checkpoint that is not cleared."""
@@ -80,8 +80,9 @@ class Lessor:
         """The leases whose renewal arrived while `awaits_checkpoints` was set."""
         self.awaits_checkpoints = False
         """Whether entries of earlier terms are unapplied, which may write or clear checkpoints."""
-        self._allowance = 0.0
-        self._last_due = 0.0
+        self._promoted_at = 0.0
+        self.wake_at = math.inf
+        """When the member should next look for expiries and checkpoints to propose."""
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
         """Called with the renewed lease IDs and the time."""
         self.holds_lease: Callable[[int], bool] | None = None
@@ -93,18 +94,22 @@ class Lessor:
         timeout."""
         self.demote()
         self.primary = self.awaits_checkpoints = True
-        self._last_due = now
+        self._promoted_at = now
         for lease_id, ttl_s in leases:
             self._ttls[lease_id] = ttl_s
             self._deadlines[lease_id] = now + ttl_s + self._extension_s
         self._rebuild()
 
-    def restore(self, checkpoints: Iterable[tuple[int, int]], now: float) -> None:
-        """Shortens leases to their (lease ID, remaining seconds), plus an election timeout."""
+    def restore(self, checkpoints: Iterable[tuple[int, float]], now: float) -> None:
+        """Shortens leases to their (lease ID, remaining seconds), plus an election timeout.
+
+        Even an overdue lease gets half an election timeout, for a renewal that waited on the
+        previous leader to arrive here.
+        """
         for lease_id, remaining_s in checkpoints:
             self._checkpointed.add(lease_id)
             if lease_id not in self._renewed_early:
-                deadline = now + remaining_s + self._extension_s
+                deadline = now + max(remaining_s + self._extension_s, self._extension_s / 2)
                 self._deadlines[lease_id] = min(deadline, self._deadlines[lease_id])
         if self._checkpointed:
             self._rebuild()
@@ -113,7 +118,7 @@ class Lessor:
 
     def begin_checkpoint(self, lease_id: int) -> bool:
         """Returns whether a lease may get a checkpoint. If so, its next renewal must clear it."""
-        if self._is_held(lease_id):
+        if lease_id in self._waiting or lease_id in self._expiring:
             return False
         self._checkpointed.add(lease_id)
         return True
@@ -127,9 +132,14 @@ class Lessor:
         """Completes the renewals of leases whose checkpoints have been cleared."""
         for lease_id in lease_ids:
             self._checkpointed.discard(lease_id)
-            self.received((lease_id,), now)
+            self._extend((lease_id,), now)
             for done in self._waiting.pop(lease_id, ()):
                 self.renew((lease_id,), now, converted(lambda ttls: ttls[0], done))
+
+    def wake(self) -> None:
+        """Has the member look for expiries and checkpoints to propose in its next turn."""
+        if self.primary:
+            self.wake_at = -math.inf
 
     def _rebuild(self) -> None:
         """Rebuilds the heap without the records of revoked leases."""
@@ -139,6 +149,7 @@ class Lessor:
     def demote(self) -> None:
         """Stops tracking deadlines, and fails the pending renewals."""
         self.primary = self.awaits_checkpoints = False
+        self.wake_at = math.inf
         waiting, self._waiting = self._waiting, {}
         self._ttls.clear()
         self._deadlines.clear()
@@ -180,12 +191,20 @@ class Lessor:
         elif lease_id not in self._expiring:
             self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S
             self._urgent.append(lease_id)
+        self.wake()
         return self._waiting.setdefault(lease_id, [])
+
+    def _renewable_ttl_s(self, lease_id: int) -> int:
+        """Returns the TTL to which a renewal resets a lease, or 0 if the renewal is refused.
+
+        Every kind of renewal asks here first.
+        """
+        return self._ttls.get(lease_id, 0) if self._exists(lease_id) else 0
 
     def try_renew(self, lease_id: int, now: float) -> int:
         """Resets a lease to its full TTL and returns the TTL, or 0 if it needs `renew`."""
-        ttl_s = self._ttls.get(lease_id)
-        if ttl_s is None or not self._exists(lease_id) or self._needs_entry(lease_id, now):
+        ttl_s = self._renewable_ttl_s(lease_id)
+        if not ttl_s or self._needs_entry(lease_id, now):
             return 0
         self._deadlines[lease_id] = now + ttl_s
         if self.on_renewed is not None:
@@ -197,14 +216,21 @@ class Lessor:
 
         Extending a lease is always safe; only confirming it to the client needs a quorum.
         """
-        ttls = self._ttls
-        live = [each for each in lease_ids if each in ttls and not self._is_over(each, now)]
-        for lease_id in live:
-            self._deadlines[lease_id] = max(self._deadlines[lease_id], now + ttls[lease_id])
+        live = self._extend(lease_ids, now)
         if self.awaits_checkpoints:
             self._renewed_early.update(live)
         if live and self.on_renewed is not None:
             self.on_renewed(live, now)
+
+    def _extend(self, lease_ids: Iterable[int], now: float) -> list[int]:
+        """Gives the leases that can still be renewed at least their full TTL, and returns them."""
+        live: list[int] = []
+        for lease_id in lease_ids:
+            ttl_s = self._renewable_ttl_s(lease_id)
+            if ttl_s and not self._is_over(lease_id, now):
+                self._deadlines[lease_id] = max(self._deadlines[lease_id], now + ttl_s)
+                live.append(lease_id)
+        return live
 
     def renew(
         self, lease_ids: Sequence[int], now: float, done: Done[list[int]], *, wait: bool = True
@@ -221,10 +247,10 @@ class Lessor:
         ttls = [0] * len(lease_ids)
         renewed: list[int] = []
         deferred: list[int] = []
-        table, deadlines = self._ttls, self._deadlines
+        deadlines = self._deadlines
         for position, lease_id in enumerate(lease_ids):
-            ttl_s = table.get(lease_id)
-            if ttl_s is None or not self._exists(lease_id):
+            ttl_s = self._renewable_ttl_s(lease_id)
+            if not ttl_s:
                 continue
             if self._needs_entry(lease_id, now):
                 ttls[position] = DEFERRED
@@ -288,27 +314,38 @@ class Lessor:
             return None
         return max(0.0, self._expires_at(lease_id, now) - now)
 
-    def due(self, now: float) -> list[int]:
-        """Returns the leases whose expiry should be proposed now. Called on every tick.
+    def renewed_at(self, lease_id: int) -> float:
+        """Returns the time from which a lease's TTL counts, or infinity if the lease is unknown.
 
-        Expiry is limited to LEASE_EXPIRIES_PER_S and MAX_LEASE_BATCH per call, so that a mass
-        expiry does not starve other writes. Leases that a renewal waits for come first and are
-        exempt from the rate. An expiry that is not applied is retried.
+        For an election timeout after a leader change, that can be in the future.
         """
-        elapsed = now - self._last_due
-        self._last_due = now
-        self._allowance = min(
-            float(MAX_LEASE_BATCH), self._allowance + elapsed * LEASE_EXPIRIES_PER_S
-        )
-        urgent = [each for each in self._urgent[:MAX_LEASE_BATCH] if each in self._expiring]
-        del self._urgent[:MAX_LEASE_BATCH]
-        batch: list[int] = []
-        batch_max = min(int(self._allowance), MAX_LEASE_BATCH - len(urgent))
-        examined = 0
-        while self._heap and self._heap[0][0] <= now and len(batch) < batch_max:
-            if examined == MAX_LEASES_PER_TICK:
-                break
-            examined += 1
+        return self._deadlines.get(lease_id, math.inf) - self._ttls.get(lease_id, 0)
+
+    def is_inherited(self, lease_id: int) -> bool:
+        """Returns whether a lease still has the deadline that `promote` gave it."""
+        ttl_s = self._ttls.get(lease_id, 0)
+        return self._deadlines.get(lease_id) == self._promoted_at + ttl_s + self._extension_s
+
+    @property
+    def next_due_at(self) -> float:
+        """The time before which `due` yields nothing."""
+        if self._urgent:
+            return -math.inf
+        return self._heap[0][0] if self._heap else math.inf
+
+    def due(self, now: float) -> Iterator[int]:
+        """Yields expired leases. The caller proposes the expiry of each one that it takes.
+
+        Leases that a renewal waits for come first. An expiry that is not applied is retried.
+        """
+        while self._urgent:
+            lease_id = self._urgent.popleft()
+            if lease_id in self._expiring:
+                self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S
+                yield lease_id
+        for _ in range(MAX_LEASES_EXAMINED):
+            if not self._heap or self._heap[0][0] > now:
+                return
             _, lease_id = heapq.heappop(self._heap)
             if lease_id not in self._deadlines:
                 continue
@@ -324,6 +361,4 @@ class Lessor:
                 continue
             self._expiring[lease_id] = now + LEASE_EXPIRY_RETRY_S
             heapq.heappush(self._heap, (now + LEASE_EXPIRY_RETRY_S, lease_id))
-            batch.append(lease_id)
-        self._allowance -= len(batch)
-        return urgent + batch
+            yield lease_id

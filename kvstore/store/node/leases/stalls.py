@@ -29,9 +29,8 @@ class StallHistory:
         """The (time, commit index) of each tick whose commit index is not applied yet."""
         self._applied_at = 0.0
         """The latest time for which all entries committed by then are applied."""
-        self._processed_at = 0.0
+        self._processed_at = float("inf")
         """The latest time for which all renewals received by then could be processed."""
-        self._last_tick = float("inf")
         self._ends: list[float] = []
         self._lengths: list[float] = []
         """The stalls that no later one matches in length, oldest and longest first. Lengths differ
@@ -42,7 +41,7 @@ class StallHistory:
         self._backlog.clear()
         self._ends.clear()
         self._lengths.clear()
-        self._applied_at = self._processed_at = self._last_tick = now
+        self._applied_at = self._processed_at = now
 
     def tick(self, now: float, commit: int, applied: int, waiting_since: float) -> None:
         """Samples the leader's progress.
@@ -58,7 +57,6 @@ class StallHistory:
         while backlog and backlog[0][1] <= applied:
             self._applied_at = backlog.pop(0)[0]
         self._processed_at = min(self._applied_at, waiting_since)
-        self._last_tick = now
 
     def _record(self, end: float, length_s: float) -> None:
         if length_s <= self._ignored_s:
@@ -74,8 +72,8 @@ class StallHistory:
     def longest_since(self, since: float, now: float) -> float:
         """Returns the length of the longest stall, counting only its part after `since`."""
         longest_s = 0.0
-        if now - self._last_tick > self._ignored_s:
-            # The process was paused, and the next tick has not recorded that yet.
+        if now - self._processed_at > self._ignored_s:
+            # A stall may be in progress, and only the next tick records it.
             longest_s = max(0.0, now - max(self._processed_at, since))
         ends, lengths = self._ends, self._lengths
         for position in range(bisect_right(ends, since), len(ends)):

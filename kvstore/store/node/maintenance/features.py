@@ -31,8 +31,8 @@ _METHOD: Final = "features"
 _WARNING_INTERVAL_S: Final = 60.0
 _RETRY_S: Final = 1.0
 _QUERY_ATTEMPTS: Final = 5
-_FIRST_WARNING_S: Final = 5.0
-"""The time that the other members get to start."""
+_CHECKPOINT_ATTEMPTS: Final = 3
+"""The number of queries after which lease checkpoints are enabled despite a silent member."""
 
 
 class FeatureNegotiator:
@@ -43,6 +43,8 @@ class FeatureNegotiator:
         self._warned_at: float | None = None
         self.has_instances: Callable[[], bool] = lambda: False
         """Set by the registry, whose catalog is also readable while the store is swapped."""
+        self.needs_checkpoints = asyncio.Event()
+        """Set when this member has a lease checkpoint to write, but the feature is not enabled."""
         node.cluster.register_rpc(_METHOD, self._list_supported)
 
     async def _list_supported(self, _request: Any) -> list[str]:
@@ -67,19 +69,47 @@ class FeatureNegotiator:
         await self._enable(candidates, members)
 
     async def enable_checkpoints(self) -> None:
-        """Has the leader enable lease checkpoints once all members support them."""
+        """Enables lease checkpoints when this member, as the leader, first needs to write one.
+
+        Leaders change most often while a member is down, so this does not wait long for one that
+        does not respond. Every release supports the feature, and only development builds lack it.
+        """
         loop = asyncio.get_running_loop()
-        warn_at = loop.time() + _FIRST_WARNING_S
+        warn_at, attempts = 0.0, 0
+        supports: dict[int, bool] = {}
         while LEASE_CHECKPOINTS not in self._node.machine.features:
-            await asyncio.sleep(_RETRY_S)
-            try:
-                if self._node.is_leader:
-                    await self.demand(LEASE_CHECKPOINTS)
-            except EtcdError as error:
-                detach(error)
+            await self.needs_checkpoints.wait()
+            self.needs_checkpoints.clear()
+            members = sorted(self._node.machine.members)
+            reports = await asyncio.gather(*map(self._supports_checkpoints, members))
+            answers = zip(members, reports, strict=True)
+            supports |= {each: report for each, report in answers if report is not None}
+            attempts += 1
+            if outdated := [each for each in members if supports.get(each) is False]:
                 if loop.time() >= warn_at:
                     warn_at = loop.time() + _WARNING_INTERVAL_S
-                    _LOG.warning("the feature gate LeaseCheckpoint has no effect yet: %s", error)
+                    _LOG.warning(
+                        "the feature gate LeaseCheckpoint has no effect yet, because member %x "
+                        "does not support it; upgrade that member to kvstore %s or later",
+                        outdated[0],
+                        KNOWN[LEASE_CHECKPOINTS],
+                    )
+            elif None not in reports or attempts >= _CHECKPOINT_ATTEMPTS:
+                try:
+                    await self._enable({LEASE_CHECKPOINTS: KNOWN[LEASE_CHECKPOINTS]}, members)
+                except EtcdError as error:
+                    detach(error)
+                    _LOG.info("cannot enable lease checkpoints: %s; retrying", error)
+            await asyncio.sleep(_RETRY_S)
+
+    async def _supports_checkpoints(self, member_id: int) -> bool | None:
+        """Returns whether a member supports lease checkpoints, or None if it does not respond."""
+        try:
+            supported = await self._node.peer_rpc.call(member_id, _METHOD, None, _RETRY_S)
+        except EtcdError as error:
+            detach(error)
+            return False if error.code is Code.UNIMPLEMENTED else None
+        return type(supported) is list and LEASE_CHECKPOINTS in supported
 
     def _needs_reserve(self) -> bool:
         """Returns whether the store holds instances and has used 90% of its quota.

@@ -106,6 +106,7 @@ class Maintenance:
         self.hashes = HistoryHashes(node)
         self.corruption_checker = CorruptionChecker(node, self.raise_alarm)
         self.features = FeatureNegotiator(node)
+        runtime.core.checkpointer.on_needs_feature = self.features.needs_checkpoints.set
         self.join_checker = JoinChecker(node, runtime)
         self.relay = LearnerRelay(node, runtime)
         self.staleness = LearnerStaleness(node)

@@ -7,9 +7,11 @@ are sent without delay:
 
 - notices after an isolated write,
 - notices to a follower that has recently forwarded a read, because its next read needs them (a
-  follower whose watchers receive changes forwards reads for that purpose), and
-- notices to a follower whose client is waiting for a forwarded write. They even precede the
-  leader's own apply.
+  follower whose watchers receive changes forwards reads for that purpose),
+- notices to a follower whose client is waiting for a forwarded write, and
+- notices while leases are expiring, because any follower may have watchers of their keys.
+
+The last two even precede the leader's own apply.
 
 Without the delay, `etcd-update-1` takes about 1.06 times the CPU time on a two-core host.
 """
@@ -40,6 +42,8 @@ class CommitNotifier:
         self._loop = loop
         self._send = send
         self._forwarded_index = forwarded_index
+        self.is_urgent = False
+        """Whether all followers are waiting for the entries in flight."""
         self._waiting: dict[int, CommitNotice] = {}
         self._appended: dict[int, tuple[float, float]] = {}
         """The times of the last two appends sent to each follower."""
@@ -82,8 +86,9 @@ class CommitNotifier:
         return last - before <= NOTICE_DELAY_S
 
     def awaits_commit(self, peer_id: int) -> bool:
-        """Returns whether this follower has yet to learn that its forwarded write is committed."""
-        return self._forwarded_index(peer_id) > self._sent_commit.get(peer_id, 0)
+        """Returns whether this follower has yet to learn that its forwarded write, or an urgent
+        entry, is committed."""
+        return self.is_urgent or self._forwarded_index(peer_id) > self._sent_commit.get(peer_id, 0)
 
     def has_clients(self, peer_id: int) -> bool:
         """Returns whether delaying a message to this follower would delay one of its clients."""

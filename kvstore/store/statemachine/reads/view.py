@@ -39,7 +39,7 @@ from kvstore.store.statemachine.hashing import (
     hash_state,
 )
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.leases import attached_keys
+from kvstore.store.statemachine.leases import attached_keys, revocation_work
 from kvstore.store.statemachine.limits import SLICE_VALUES, SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
 from kvstore.store.statemachine.meta import load_corrections
 from kvstore.store.statemachine.mvcc import (
@@ -195,6 +195,10 @@ class StateView:
     def lease_keys(self, lease_id: int) -> Job[list[bytes]]:
         """Returns the keys attached to a lease, in key order; empty for an unknown lease."""
         return attached_keys(self._txn, lease_id)
+
+    def revocation_work(self, lease_id: int, limit: int) -> int:
+        """Returns the work of revoking a lease, in deleted records. Stops counting at `limit`."""
+        return revocation_work(self._txn, lease_id, limit)
 
     def previous(self, key: bytes, revision: int) -> bytes | None:
         """Returns the encoded KeyValue of `key` at `revision`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
@@ -10,8 +11,7 @@ from kvstore.store.node.leases.deadlines import DEFERRED, Lessor, minimum_ttl_s
 from kvstore.store.node.limits import (
     LEASE_EXPIRY_RETRY_S,
     LEASE_HOLD_CHECK_S,
-    MAX_LEASE_BATCH,
-    MAX_LEASES_PER_TICK,
+    MAX_LEASES_EXAMINED,
 )
 
 
@@ -27,6 +27,10 @@ def lessor_with(leases: dict[int, int], now: float = 0.0) -> tuple[Lessor, dict[
     lessor = Lessor(lambda lease_id: lease_id in leases, election_timeout_s=1.0)
     lessor.promote(leases.items(), now)
     return lessor, leases
+
+
+def due(lessor: Lessor, now: float) -> list[int]:
+    return list(lessor.due(now))
 
 
 def renewed(lessor: Lessor, lease_id: int, now: float) -> Any:
@@ -46,7 +50,7 @@ def test_only_the_leader_tracks_deadlines() -> None:
     lessor.demote()
     lessor.granted(1, 5, 0.0)
     assert len(lessor._deadlines) == 0
-    assert lessor.due(100.0) == []
+    assert due(lessor, 100.0) == []
     assert renewed(lessor, 1, 0.0) == [(None, NOT_PRIMARY_LESSOR)]
 
 
@@ -55,50 +59,45 @@ def test_a_renewal_moves_the_deadline_without_a_second_heap_record() -> None:
     lessor, _ = lessor_with(leases)
     for second in range(1, 2000):
         assert renewed(lessor, 1, float(second)) == [(10, None)]
-        assert lessor.due(float(second)) == []
+        assert due(lessor, float(second)) == []
     assert len(lessor._heap) == 1
     assert lessor.remaining_s(1, 1999.0) == 10.0
-    assert lessor.due(2010.0) == [1]
+    assert due(lessor, 2010.0) == [1]
 
 
 def test_unapplied_expiry_is_proposed_again() -> None:
     lessor, leases = lessor_with({1: 2})
-    assert lessor.due(3.0) == [1]
-    assert lessor.due(3.1) == []
-    assert lessor.due(3.0 + LEASE_EXPIRY_RETRY_S) == [1]
+    assert due(lessor, 3.0) == [1]
+    assert due(lessor, 3.1) == []
+    assert due(lessor, 3.0 + LEASE_EXPIRY_RETRY_S) == [1]
     del leases[1]
     lessor.revoked(1)
-    assert lessor.due(100.0) == []
+    assert due(lessor, 100.0) == []
 
 
 def test_expiry_of_a_revoked_lease_is_not_proposed() -> None:
     lessor, leases = lessor_with({1: 2, 2: 2})
     del leases[1]
-    assert lessor.due(4.0) == [2]
+    assert due(lessor, 4.0) == [2]
     assert len(lessor._deadlines) == 1
 
 
 def test_losing_leadership_fails_pending_renewals() -> None:
     lessor, _ = lessor_with({1: 2})
-    lessor.due(3.5)
+    due(lessor, 3.5)
     results = Results()
     lessor.renew([1], 3.6, results)
     lessor.demote()
     assert results.all == [(None, NOT_PRIMARY_LESSOR)]
 
 
-def test_a_mass_expiry_is_spread_over_time() -> None:
-    leases = dict.fromkeys(range(5000), 2)
-    lessor, _ = lessor_with(leases)
-    assert lessor.due(2.9) == []
-    proposed: list[int] = []
-    for tick in range(1, 11):
-        batch = lessor.due(3.0 + tick * 0.1)
-        assert len(batch) <= MAX_LEASE_BATCH
-        proposed += batch
-    # The burst allowance accumulated while idle, plus one second's worth.
-    assert 1000 <= len(proposed) <= 1000 + MAX_LEASE_BATCH + 100
-    assert len(set(proposed)) == len(proposed)
+def test_leases_that_the_caller_does_not_take_stay_due() -> None:
+    lessor, _ = lessor_with(dict.fromkeys(range(1, 6), 2))
+    assert lessor.next_due_at == 3.0
+    assert list(islice(lessor.due(3.0), 2)) == [1, 2]
+    assert renewed(lessor, 5, 3.0) == []
+    assert list(lessor.due(3.0)) == [5, 3, 4]
+    assert lessor.next_due_at == 3.0 + LEASE_EXPIRY_RETRY_S
 
 
 def test_repeated_grant_and_revoke_of_one_id_keeps_the_heap_small() -> None:
@@ -116,7 +115,7 @@ def test_shorter_lease_with_a_reused_id_expires_at_its_own_deadline() -> None:
     lessor.revoked(1)
     lessor.granted(1, 5, 10.0)
     assert leases
-    assert lessor.due(15.5) == [1]
+    assert due(lessor, 15.5) == [1]
 
 
 def test_renewal_callback_reports_only_successful_renewals() -> None:
@@ -138,7 +137,7 @@ def test_renewal_callback_reports_only_successful_renewals() -> None:
 
 def test_batch_renewal_waits_for_in_flight_expiries() -> None:
     lessor, leases = lessor_with({1: 2, 2: 60})
-    assert lessor.due(3.5) == [1]
+    assert due(lessor, 3.5) == [1]
     results = Results()
     lessor.renew([2, 1], 3.6, results)
     assert results.all == []
@@ -149,7 +148,7 @@ def test_batch_renewal_waits_for_in_flight_expiries() -> None:
 
 def test_batch_renewal_fails_when_leadership_is_lost() -> None:
     lessor, _ = lessor_with({1: 2, 2: 60})
-    lessor.due(3.5)
+    due(lessor, 3.5)
     results = Results()
     lessor.renew([2, 1], 3.6, results)
     lessor.demote()
@@ -167,23 +166,23 @@ def test_held_lease_does_not_expire_until_released() -> None:
         return lease_id in held
 
     lessor.holds_lease = is_held
-    assert lessor.due(2.9) == []
+    assert due(lessor, 2.9) == []
     assert checked == []
-    assert lessor.due(3.0) == [2]
-    assert lessor.due(3.5) == []
+    assert due(lessor, 3.0) == [2]
+    assert due(lessor, 3.5) == []
     held.clear()
-    assert lessor.due(3.9) == []
-    assert lessor.due(3.0 + LEASE_HOLD_CHECK_S) == [1]
+    assert due(lessor, 3.9) == []
+    assert due(lessor, 3.0 + LEASE_HOLD_CHECK_S) == [1]
 
 
 def test_held_lease_can_be_renewed_after_its_deadline() -> None:
     lessor, _ = lessor_with({1: 2})
     lessor.holds_lease = lambda _lease_id: True
-    assert lessor.due(10.0) == []
+    assert due(lessor, 10.0) == []
     assert renewed(lessor, 1, 10.5) == [(2, None)]
     lessor.holds_lease = None
-    assert lessor.due(12.4) == []
-    assert lessor.due(12.5) == [1]
+    assert due(lessor, 12.4) == []
+    assert due(lessor, 12.5) == [1]
 
 
 def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
@@ -191,21 +190,21 @@ def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
     lessor.holds_lease = lambda _lease_id: True
     lessor.mark_expiring([1, 404], 5.0)
     assert renewed(lessor, 1, 5.1) == []
-    assert lessor.due(5.2) == []
+    assert due(lessor, 5.2) == []
     del leases[1]
     lessor.revoked(1)
     assert len(lessor._deadlines) == 0
 
 
-def test_number_of_held_leases_checked_per_tick_is_limited() -> None:
-    lessor, _ = lessor_with(dict.fromkeys(range(12_000), 2))
+def test_number_of_held_leases_checked_at_a_time_is_limited() -> None:
+    lessor, _ = lessor_with(dict.fromkeys(range(6_000), 2))
     checked: list[int] = []
     lessor.holds_lease = lambda lease_id: not checked.append(lease_id)  # type: ignore[func-returns-value]
-    assert lessor.due(100.0) == []
-    assert len(checked) == MAX_LEASES_PER_TICK
-    lessor.due(100.1)
-    lessor.due(100.2)
-    assert sorted(checked) == list(range(12_000))
+    assert due(lessor, 100.0) == []
+    assert len(checked) == MAX_LEASES_EXAMINED
+    due(lessor, 100.1)
+    due(lessor, 100.2)
+    assert sorted(checked) == list(range(6_000))
 
 
 def test_a_renewal_that_waits_for_its_checkpoint_keeps_the_lease_alive() -> None:
@@ -215,17 +214,17 @@ def test_a_renewal_that_waits_for_its_checkpoint_keeps_the_lease_alive() -> None
     results = renewed(lessor, 1, 2.0)
     assert (results, lessor.renewed_checkpoints()) == ([], [1])
     assert not lessor.begin_checkpoint(1)
-    assert lessor.due(60.0) == []
+    assert due(lessor, 60.0) == []
     lessor.cleared([1], 60.0)
     assert results == [(10, None)]
-    assert (lessor.due(69.0), lessor.due(71.0)) == ([], [1])
+    assert (due(lessor, 69.0), due(lessor, 71.0)) == ([], [1])
 
 
 def test_a_checkpoint_does_not_shorten_a_lease_whose_renewal_has_arrived() -> None:
     lessor, _ = lessor_with({1: 10, 2: 10})
     lessor.received([1], 0.5)
     lessor.restore([(1, 3), (2, 3)], 1.0)
-    assert lessor.due(6.0) == [2]
+    assert due(lessor, 6.0) == [2]
 
 
 def test_a_batch_that_does_not_wait_defers_only_the_leases_that_need_an_entry() -> None:
@@ -234,4 +233,23 @@ def test_a_batch_that_does_not_wait_defers_only_the_leases_that_need_an_entry() 
     results = Results()
     lessor.renew([1, 2, 3, 4], 5.0, results, wait=False)
     assert results.all == [([DEFERRED, 10, DEFERRED, 0], None)]
-    assert (lessor.due(5.0), lessor.renewed_checkpoints()) == ([1], [3])
+    assert (due(lessor, 5.0), lessor.renewed_checkpoints()) == ([1], [3])
+
+
+def test_an_overdue_checkpoint_leaves_time_for_a_forwarded_renewal() -> None:
+    lessor, _ = lessor_with({1: 10, 2: 10})
+    lessor.restore([(1, -30.0), (2, -30.0)], 0.0)
+    assert due(lessor, 0.4) == []
+    assert renewed(lessor, 1, 0.4) == []
+    assert due(lessor, 0.5) == [2]
+
+
+def test_clearing_a_checkpoint_is_not_reported_as_another_renewal() -> None:
+    """The request may have been an extension, which must not revive an instance."""
+    lessor, _ = lessor_with({1: 10})
+    lessor.restore([(1, 3)], 0.0)
+    lessor.renew([1], 1.0, Results(), wait=False)
+    notifications: list[float] = []
+    lessor.on_renewed = lambda _lease_ids, now: notifications.append(now)
+    lessor.cleared([1], 2.0)
+    assert (notifications, lessor.remaining_s(1, 2.0)) == ([], 10.0)

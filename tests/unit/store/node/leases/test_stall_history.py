@@ -48,6 +48,11 @@ def test_a_stall_in_progress_grows_with_time():
     assert history(lambda tick: min(tick, 20)).longest_since(0, 10) == about(8)
 
 
+def test_a_stall_in_progress_also_grows_between_ticks():
+    stalls = history(lambda tick: min(tick, 20))
+    assert stalls.longest_since(0, 10.09) == pytest.approx(stalls.longest_since(0, 10) + 0.09)
+
+
 def test_waiting_for_a_quorum_is_a_stall():
     stalls = history(lambda tick: tick, lambda tick: 2.0 if 20 < tick < 60 else math.inf)
     assert stalls.longest_since(0, 10) == about(4)
