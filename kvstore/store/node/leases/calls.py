@@ -121,10 +121,9 @@ class LeaseCalls:
         """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
         self._core.lessor.mark_expiring(lease_ids, self._core.clock())
 
-    def renewed_at(self, lease_id: int) -> float:
-        """Returns the `Node.clock` time from which this leader counts a lease's TTL, or the current
-        time if that is earlier. With a checkpoint, it can precede this leader's election."""
-        return min(self._core.lessor.renewed_at(lease_id), self._core.clock())
+    def remaining_s(self, lease_id: int) -> float | None:
+        """Returns a lease's remaining seconds on this leader, or None if it is unknown."""
+        return self._core.lessor.remaining_s(lease_id, self._core.clock())
 
     def longest_stall_s(self, since: float, now: float) -> float:
         """Returns this leader's longest stall between two `Node.clock` times (see `stalls`)."""

@@ -68,6 +68,8 @@ class Lessor:
         """Whether this member is tracking the deadlines."""
         self._ttls: dict[int, int] = {}
         self._deadlines: dict[int, float] = {}
+        self._inherited: dict[int, float] = {}
+        """The first deadline of each lease that an earlier leader granted."""
         self._heap: list[tuple[float, int]] = []
         self._expiring: dict[int, float] = {}
         self._waiting: dict[int, list[Done[int]]] = {}
@@ -80,7 +82,6 @@ class Lessor:
         """The leases whose renewal arrived while `awaits_checkpoints` was set."""
         self.awaits_checkpoints = False
         """Whether entries of earlier terms are unapplied, which may write or clear checkpoints."""
-        self._promoted_at = 0.0
         self.wake_at = math.inf
         """When the member should next look for expiries and checkpoints to propose."""
         self.on_renewed: Callable[[Sequence[int], float], None] | None = None
@@ -94,10 +95,10 @@ class Lessor:
         timeout."""
         self.demote()
         self.primary = self.awaits_checkpoints = True
-        self._promoted_at = now
         for lease_id, ttl_s in leases:
             self._ttls[lease_id] = ttl_s
             self._deadlines[lease_id] = now + ttl_s + self._extension_s
+        self._inherited = dict(self._deadlines)
         self._rebuild()
 
     def restore(self, checkpoints: Iterable[tuple[int, float]], now: float) -> None:
@@ -153,6 +154,7 @@ class Lessor:
         waiting, self._waiting = self._waiting, {}
         self._ttls.clear()
         self._deadlines.clear()
+        self._inherited.clear()
         self._heap.clear()
         self._expiring.clear()
         self._urgent.clear()
@@ -170,6 +172,8 @@ class Lessor:
         deadline = now + ttl_s + (self._extension_s if inherited else 0.0)
         self._ttls[lease_id] = ttl_s
         self._deadlines[lease_id] = deadline
+        if inherited:
+            self._inherited[lease_id] = deadline
         if not tracked:
             heapq.heappush(self._heap, (deadline, lease_id))
             if len(self._heap) > 2 * len(self._deadlines) + _HEAP_SLACK:
@@ -179,6 +183,7 @@ class Lessor:
         """Stops tracking a revoked lease, and completes its pending renewals with TTL 0."""
         self._ttls.pop(lease_id, None)
         self._deadlines.pop(lease_id, None)
+        self._inherited.pop(lease_id, None)
         self._expiring.pop(lease_id, None)
         self._checkpointed.discard(lease_id)
         for done in self._waiting.pop(lease_id, ()):
@@ -322,9 +327,9 @@ class Lessor:
         return self._deadlines.get(lease_id, math.inf) - self._ttls.get(lease_id, 0)
 
     def is_inherited(self, lease_id: int) -> bool:
-        """Returns whether a lease still has the deadline that `promote` gave it."""
-        ttl_s = self._ttls.get(lease_id, 0)
-        return self._deadlines.get(lease_id) == self._promoted_at + ttl_s + self._extension_s
+        """Returns whether an earlier leader granted a lease, and its deadline has not moved."""
+        deadline = self._inherited.get(lease_id)
+        return deadline is not None and deadline == self._deadlines[lease_id]
 
     @property
     def next_due_at(self) -> float:
