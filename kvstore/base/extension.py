@@ -86,6 +86,8 @@ class Extension(NamedTuple):
     """The `InstanceRules` for instances that have `extra[name]`, even if the component is off."""
     health_fields: tuple[str, ...] = ()
     """The fields of `Instance.extra[name]` that change with the status, even in a full store."""
+    self_preservation: bool = False
+    """Whether self-preservation applies by default to the instances that have `extra[name]`."""
     routes: str = ""
     """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
     api_handlers: str = ""

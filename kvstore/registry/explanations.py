@@ -160,6 +160,8 @@ def _self_preservation(instance: Instance, context: ExplainContext) -> RuleResul
     if (record := context.self_preservation) is None:
         return RuleResult("guard", True, "self-preservation is not active")
     held = "including this one" if instance.stale else "but not this one"
+    if instance.silent:
+        held = "but this one stays DOWN until it sends a heartbeat"
     text = (
         f"self-preservation is holding {record.get('silent')} of {record.get('of')} "
         f"instances, {held}"

@@ -176,14 +176,14 @@ def after_heartbeat_state(instance: Instance, state: HeartbeatState, now_ms: int
         reason = Reason("recovered", "heartbeats resumed")
         return instance.changed(reason, now_ms, silent=False, stale=False)
     if state is HeartbeatState.HELD:
-        if instance.stale:
+        if instance.stale or instance.silent:  # Only a heartbeat brings back one that is DOWN.
             return instance
         reason = Reason(
             "stale",
             f"no heartbeat for {instance.ttl_s} s; self-preservation is holding its status "
             "because too many instances of the service missed their heartbeats together",
         )
-        return instance.changed(reason, now_ms, silent=False, stale=True)
+        return instance.changed(reason, now_ms, stale=True)
     if instance.silent:
         return instance
     if state is HeartbeatState.CONFIRMED:

@@ -27,6 +27,11 @@ SELF_PRESERVATION_HOLD_MAX_S: Final = 600.0
 service's instances miss their heartbeats within the window, they are held for at most this long."""
 HOLD_AGAIN_S: Final = 60.0
 """For how long after its window and hold a new hold includes an instance that is not DOWN yet."""
+HOLD_REVIEW_S: Final = 50e-6
+"""Minimum time between two reviews of a service's held instances, per instance of the service. A
+review takes about a tenth of that."""
+LATE_HEARTBEAT_SHARE: Final = 0.5
+"""The share of its TTL after which an instance's heartbeat is late. Clients use a third."""
 CONFIRMED_REMOVAL_DELAY_S: Final = 2.0
 """How long an instance confirmed as gone stays DOWN before removal, so that watchers see the
 status."""
@@ -37,7 +42,12 @@ REMOVAL_RETRY_S: Final = 2.0
 """Delay before retrying a removal."""
 
 EXPIRY_TICK_S: Final = 0.1
-"""Interval at which the leader checks deadlines."""
+"""Interval at which the leader checks self-preservation and retries writes. It also wakes at each
+deadline."""
+EXPIRY_WAKE_S: Final = 0.003
+"""Time for which the leader collects new and recovered instances before it processes them."""
+EXPIRY_SLEEP_MIN_S: Final = 0.001
+"""The resolution of the event loop's timers."""
 STANDSTILL_S: Final = 1.0
 """Unused; retained for backward compatibility. A paused process counts as a stall."""
 EXPIRY_RETRY_S: Final = 0.5
@@ -55,8 +65,12 @@ REBUILD_SLICE_INSTANCES: Final = 1_000
 """Keys that the catalog loads per event loop iteration."""
 REBUILD_RETRY_S: Final = 0.05
 """Delay before retrying a catalog reload."""
-HEARTBEAT_MARGIN_S: Final = 0.2
-"""Margin added to the TTL for the time that a received heartbeat takes to be processed."""
+HEARTBEAT_MARGIN_S: Final = 0.005
+"""Margin added to the TTL for the time that a received heartbeat takes to be processed. A heartbeat
+counts when it reaches the leader, before it is confirmed."""
+TAKEOVER_MARGIN_S: Final = 0.5
+"""The least time that a new leader gives an instance, for a heartbeat that was waiting on the
+previous leader to arrive."""
 HISTORY_SLICE_RECORDS: Final = 1_000
 """Journal records scanned per event loop iteration."""
 

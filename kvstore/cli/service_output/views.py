@@ -309,8 +309,13 @@ def explanation(result: Explanation, now_ms: int) -> Iterator[Cell]:
 
 def settings(values: Settings, *, stored: bool) -> TableView:
     """Returns a table of a service's settings. Unset values use the server's default."""
+    covered = {
+        None: "covers only instances registered through Eureka",
+        True: "covers all instances",
+        False: "covers no instances",
+    }
     rows: list[list[Cell | str]] = [
-        ["self-preservation", _setting(values.guard_enabled), "whether it is enabled"],
+        ["self-preservation", _setting(values.guard_enabled), covered[values.guard_enabled]],
         ["percent", _setting(values.guard_percent), "activates above this percentage of instances"],
         ["min-instances", _setting(values.guard_at_least), "minimum number of instances"],
         ["window", _setting(values.guard_window_s, "s"), "window for counting missed heartbeats"],

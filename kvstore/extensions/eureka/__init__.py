@@ -28,6 +28,7 @@ EXTENSION = Extension(
     local_port=LocalPort("Eureka", 8761),
     component="component:configure_eureka",
     health_fields=("lastDirtyTimestamp",),
+    self_preservation=True,
     audit_rules="component:AUDIT_RULES",
     import_source="importer:EurekaSourceKind",
 )

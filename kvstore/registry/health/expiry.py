@@ -9,14 +9,17 @@ Invariants:
 1. The manager reconciles desired and actual state. It writes each difference conditionally and
    compares again after a conflict, so a decision is never lost or applied twice.
 2. Only instances with a lease granted by the registry are tracked.
-3. A batch is valid only in the term in which it was built. A new leader gives every instance its
-   full TTL again. Active self-preservation continues, because its record is in the store.
-4. Mass expiry is written in many small entries with a delay after each, so other writes wait behind
-   at most one of them. All due instances are collected before the first is written.
+3. A batch is valid only in the term in which it was built. A new leader gives an instance its full
+   TTL again, unless its lease has a checkpoint. Active self-preservation continues, because its
+   record is in the store.
+4. The manager wakes at each deadline. Mass expiry is written in many small entries, each when the
+   one before it has been applied, so it runs as fast as the cluster can apply it and other writes
+   wait behind at most one entry. All due instances are collected before the first is written.
 5. Before an instance is removed, the lessor stops renewing its lease, so a successful renewal is
    never followed by that removal.
 6. Like a lease, an instance outlives its deadlines by the leader's longest stall since its last
    heartbeat.
+7. Only a heartbeat makes an instance routable again (see `held_instances`).
 
 An operator ends self-preservation through its record: deleting it lifts the hold, and setting
 "state": "confirmed" confirms that the instances are gone.
@@ -27,13 +30,14 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.errors import EtcdError
-from kvstore.model.instances import Status, ValidationError, encode
+from kvstore.model.instances import Instance, Status, ValidationError, encode
 from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
 from kvstore.model.names import (
     SELF_PRESERVATION_PREFIX,
@@ -46,9 +50,15 @@ from kvstore.model.names import (
 from kvstore.model.times import milliseconds, rfc3339
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
+from kvstore.registry.health.held_instances import HeldInstances
 from kvstore.registry.health.liveness import Liveness, TrackedLease
 from kvstore.registry.health.reserve import submit_health
-from kvstore.registry.health.self_preservation import Decision, DecisionKind, SelfPreservation
+from kvstore.registry.health.self_preservation import (
+    Decision,
+    DecisionKind,
+    SelfPreservation,
+    is_covered_by_default,
+)
 from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
 from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.maintenance.cleanup import median_clock_ms
@@ -76,11 +86,29 @@ _HOLDING: Final = "holding"
 class _TrackedService:
     """The leader's tracking state for one service."""
 
-    __slots__ = ("self_preservation", "total")
+    __slots__ = ("covered_by_default", "held", "review_at", "self_preservation", "total")
 
     def __init__(self, self_preservation: SelfPreservation) -> None:
         self.self_preservation = self_preservation
         self.total = 0
+        """The number of tracked instances."""
+        self.covered_by_default: set[int] = set()
+        self.held = HeldInstances()
+        self.review_at = 0.0
+        """The earliest time for the next review of `held`."""
+
+    @property
+    def covered(self) -> int:
+        """The number of instances that self-preservation covers."""
+        enabled = self.self_preservation.settings.enabled
+        if enabled is None:
+            return len(self.covered_by_default)
+        return self.total if enabled else 0
+
+    def covers(self, lease: int) -> bool:
+        """Returns whether self-preservation covers a tracked instance."""
+        enabled = self.self_preservation.settings.enabled
+        return lease in self.covered_by_default if enabled is None else enabled
 
 
 class ExpiryManager:
@@ -101,17 +129,25 @@ class ExpiryManager:
         """New or changed instances that have not been processed yet, each with its previous
         entries."""
         self._confirmed: set[int] = set()
-        self._todo: dict[int, None] = {}
+        self._todo: OrderedDict[int, None] = OrderedDict()
         """Leases of instances that may need a write."""
-        self._overdue: dict[int, None] = {}
+        self._overdue: OrderedDict[int, None] = OrderedDict()
         self._in_flight: set[int] = set()
         """Leases of the instances in the batch that is being written."""
+        self._new_states: dict[int, tuple[bytes, Instance]] = {}
+        """The value that this batch gives each instance, and the state that it encodes."""
         self._deferred: set[int] = set()
         """Leases in the latest batch that were extended while it was being written."""
         self._dirty_records: dict[ServiceName, None] = {}
         """Services whose self-preservation record may need a write."""
         self._written: dict[ServiceName, bytes] = {}
         """The records that this leader has written."""
+        self._unreviewed: dict[ServiceName, None] = {}
+        """Services whose held instances may need a review."""
+        self._next_check = 0.0
+        """When the services in `_active` are checked next."""
+        self._has_work = asyncio.Event()
+        """Set when there is work that no deadline announces."""
         self._preparing = False
         self._stopped = False
         self._task: asyncio.Task[None] | None = None
@@ -146,11 +182,8 @@ class ExpiryManager:
             self._todo[lease] = None
             self._overdue.pop(lease, None)
             self._confirmed.discard(lease)
-            service = self._names[lease].of
-            tracked = self._services[service]
-            self._apply_decision(
-                service, tracked.self_preservation.discard((lease,), tracked.total)
-            )
+            self._discard(self._names[lease].of, (lease,))
+            self._has_work.set()
 
     def _defer(self, lease: int, now: float) -> bool:
         """Postpones the removal of an instance that is marked as silent, or else returns False.
@@ -177,9 +210,13 @@ class ExpiryManager:
         """Returns whether this manager, rather than the lessor, is responsible for expiring the
         lease.
 
-        Leases that are not tracked yet are safe, because a new leader resets every lease's TTL.
+        A checkpoint can leave a lease less time than a new leader needs to track all instances.
         """
-        return lease in self._liveness
+        if lease in self._liveness:
+            return True
+        return self._preparing and (
+            not self._catalog.ready or self._catalog.on_lease(lease) is not None
+        )
 
     # ---- tracking ------------------------------------------------------------------------
 
@@ -188,6 +225,7 @@ class ExpiryManager:
         tables: tuple[dict[Any, Any] | set[int], ...] = (
             *(self._names, self._services, self._active, self._todo, self._overdue),
             *(self._pending, self._dirty_records, self._written, self._confirmed),
+            *(self._unreviewed, self._new_states),
         )
         for table in tables:
             table.clear()
@@ -213,16 +251,36 @@ class ExpiryManager:
             return
         instance = entry.valid_instance
         lease = entry.lease
+        silent = instance.silent or instance.stale
+        idle_s = 0.0
         if lease not in self._liveness:
+            lifetime_s = instance.ttl_s + (instance.grace_s if silent else 0)
+            idle_s = min(self._inherited_idle_s(lease), lifetime_s - limits.TAKEOVER_MARGIN_S)
             self._names[lease] = entry.name
             self._tracked(entry.name.of).total += 1
-        silent = instance.silent or instance.stale
+        covered_by_default = self._services[self._names[lease].of].covered_by_default
+        if is_covered_by_default(instance):
+            covered_by_default.add(lease)
+        else:
+            covered_by_default.discard(lease)
         self._liveness.track(
-            TrackedLease(lease, instance.ttl_s, instance.grace_s, silent), self._node.clock()
+            TrackedLease(lease, instance.ttl_s, instance.grace_s, silent, idle_s),
+            self._node.clock(),
         )
         if silent or self._liveness.is_silent(lease):
             # Other instances need no write.
             self._todo[lease] = None
+
+    def _inherited_idle_s(self, lease: int) -> float:
+        """Returns for how long earlier leaders received no heartbeat, if a checkpoint shows that.
+
+        A heartbeat is acknowledged only after the checkpoint has been cleared.
+        """
+        stored = self._node.machine.leases.get(lease) if self._preparing else None
+        if stored is None or not stored.remaining_s:
+            return 0.0
+        remaining_s = self._node.leases.remaining_s(lease)
+        return 0.0 if remaining_s is None else max(0.0, stored.ttl_s - remaining_s)
 
     def _handle_reregistration(self, states: Sequence[CatalogEntry]) -> None:
         """Treats re-registration as a heartbeat for an instance that is tracked as having missed
@@ -248,8 +306,32 @@ class ExpiryManager:
         self._confirmed.discard(lease)
         tracked = self._services[name.of]
         tracked.total -= 1
-        self._apply_decision(name.of, tracked.self_preservation.discard((lease,), tracked.total))
+        tracked.covered_by_default.discard(lease)
+        self._discard(name.of, (lease,))
         self._drop_if_idle(name.of)
+
+    def _discard(self, service: ServiceName, leases: Sequence[int]) -> None:
+        """Stops counting instances toward self-preservation, which may end it."""
+        tracked = self._services[service]
+        if not tracked.self_preservation.idle:
+            tracked.held.discard(leases)
+            self._apply_decision(
+                service, tracked.self_preservation.discard(leases, tracked.covered)
+            )
+
+    def _update_settings(self, service: ServiceName) -> None:
+        """Adopts a service's current settings, and releases instances that they do not cover."""
+        tracked, settings = self._services[service], self._catalog.settings(service)
+        if settings is not tracked.self_preservation.settings:
+            tracked.self_preservation.settings = settings
+            self._release_uncovered(service)
+
+    def _release_uncovered(self, service: ServiceName) -> None:
+        tracked = self._services[service]
+        uncovered = [each for each in tracked.self_preservation.missed if not tracked.covers(each)]
+        self._todo.update(dict.fromkeys(uncovered))
+        self._liveness.release(uncovered, self._node.clock(), removed=False)
+        self._discard(service, uncovered)
 
     def _drop_if_idle(self, service: ServiceName) -> None:
         tracked = self._services[service]
@@ -268,27 +350,30 @@ class ExpiryManager:
 
     def _resume(self, service: ServiceName, record_fields: Any) -> None:
         """Resumes self-preservation that the previous leader activated."""
+        tracked = self._tracked(service)
+        self._update_settings(service)
+        until_ms = _time_ms(record_fields.get("until"))
+        # The hold includes the instances that were marked DOWN in the window that started it.
+        window_ms = int(tracked.self_preservation.settings.window_s * 1000)
+        first_ms = _time_ms(record_fields.get("since")) - window_ms
         held = [
             entry.lease
             for entry in self._catalog.entries(service)
-            if entry.owned and entry.instance is not None and entry.instance.stale
+            if self._names.get(entry.lease) == entry.name
+            and (instance := entry.instance) is not None
+            and (instance.stale or (instance.silent and instance.changed_ms >= first_ms))
         ]
-        try:
-            until_ms = milliseconds(str(record_fields.get("until", "")))
-        except ValidationError:
-            until_ms = 0
-        tracked = self._tracked(service)
         # The deadline is on the previous leader's clock. The local clock may be ahead of it,
         # whereas log time tends to lag.
         now_ms = min(self._node.wall_ms(), self._node.machine.clock_ms)
         left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.SELF_PRESERVATION_HOLD_MAX_S)
         tracked.self_preservation.resume(held, self._node.clock() + left_s)
-        self._liveness.hold(held)
+        self._hold(service, held)
         self._active[service] = None
         self._written[service] = b""
         if record_fields.get("state") == CONFIRMED:
             self._apply_decision(service, tracked.self_preservation.confirm())
-        self._apply_decision(service, tracked.self_preservation.discard((), tracked.total))
+        self._release_uncovered(service)
 
     def _changed(self, deltas: Sequence[Delta] | None) -> None:
         """Handles catalog changes."""
@@ -300,21 +385,37 @@ class ExpiryManager:
                 if entry is None or entry.lease != lease:
                     self._untrack(lease, name)
             self._preparing = True
+            self._has_work.set()
+            for service in self._active:
+                self._request_review(service)
             return
         for delta in deltas:
             before, after = delta.before, delta.after
+            if self._active:
+                self._request_review(delta.name.of)
             if before is not None and (after is None or after.lease != before.lease):
                 self._untrack(before.lease, before.name)
-            if after is not None:
+            if after is not None and not self._is_own_write(after):
                 previous_entries = self._pending.setdefault(after.name, [])
                 if before is not None:
                     previous_entries.append(before)
+                if after.lease and (before is None or after.lease != before.lease):
+                    self._has_work.set()
+
+    def _is_own_write(self, entry: CatalogEntry) -> bool:
+        """Returns whether an entry comes from the batch that is being written, and if so spares it
+        the parsing. It needs no processing, because whatever has happened since is in `_todo`."""
+        new_state = self._new_states.pop(entry.lease, None)
+        if new_state is None or new_state[0] != entry.value:
+            return False
+        entry.set_instance(new_state[1])
+        return True
 
     async def _process_pending(self) -> None:
         """Processes new and changed instances, yielding to the event loop periodically.
 
         Parsing is deferred to this point because thousands can be committed together. Their
-        deadlines start here instead of at the commit, which adds at most one tick.
+        deadlines start here instead of at the commit, which adds about `EXPIRY_WAKE_S`.
         """
         for number, name in enumerate(list(self._pending), 1):
             previous_entries = self._pending.pop(name, [])
@@ -336,16 +437,23 @@ class ExpiryManager:
             self._todo[lease] = None
             missed.setdefault(self._names[lease].of, []).append(lease)
         for service, leases in missed.items():
+            self._update_settings(service)
             tracked = self._services[service]
-            if not tracked.self_preservation.engaged:
-                tracked.self_preservation.settings = self._catalog.settings(service)
-            self._active[service] = None
-            self._apply_decision(
-                service, tracked.self_preservation.record_missed(leases, now, tracked.total)
-            )
+            if covered := [lease for lease in leases if tracked.covers(lease)]:
+                self._active[service] = None
+                self._apply_decision(
+                    service, tracked.self_preservation.record_missed(covered, now, tracked.covered)
+                )
         self._overdue.update(dict.fromkeys(due.overdue))
+        if now >= self._next_check:
+            self._next_check = now + limits.EXPIRY_TICK_S
+            self._check_services(now)
+
+    def _check_services(self, now: float) -> None:
+        """Applies settings, operators' decisions and timeouts to self-preservation."""
         for service in list(self._active):
             alerted = self._services[service]
+            self._update_settings(service)
             self._apply_operator_action(service, alerted.self_preservation)
             self._apply_decision(service, alerted.self_preservation.tick(now))
             self._drop_if_idle(service)
@@ -378,8 +486,9 @@ class ExpiryManager:
         self._dirty_records[service] = None
         if kind is DecisionKind.ENGAGED:
             leases += self._hold_unwritten(service)
-        self._todo.update(dict.fromkeys(leases))
         if kind.ends:
+            self._todo.update(dict.fromkeys(leases))
+            self._services[service].held = HeldInstances()
             _LOG.warning(
                 "self-preservation ended for service %s (%s); released %d held instances",
                 service,
@@ -397,11 +506,40 @@ class ExpiryManager:
                     "missed their heartbeats together",
                     service,
                     len(leases),
-                    self._services[service].total,
+                    self._services[service].covered,
                 )
-            self._liveness.hold(leases)
-            for lease in leases:
-                self._overdue.pop(lease, None)
+            self._hold(service, leases)
+
+    def _hold(self, service: ServiceName, leases: Sequence[int]) -> None:
+        """Suspends the removal of instances. The next review decides how they are marked."""
+        self._liveness.hold(leases)
+        for lease in leases:
+            self._overdue.pop(lease, None)
+        self._services[service].held.add(leases, self._node.clock())
+        self._request_review(service)
+
+    def _request_review(self, service: ServiceName) -> None:
+        if self._is_engaged(service):
+            self._services[service].held.needs_review = True
+            self._unreviewed[service] = None
+
+    def _review_held(self) -> None:
+        """Queues the writes that mark held instances as stale or DOWN."""
+        now = self._node.clock()
+        for service in list(self._unreviewed):
+            tracked = self._services.get(service)
+            if tracked is None or not tracked.held.needs_review:
+                del self._unreviewed[service]
+            elif now >= tracked.review_at:
+                entries = self._catalog.entries(service)
+                tracked.review_at = now + len(entries) * limits.HOLD_REVIEW_S
+                healthy = (
+                    (entry.lease, entry.instance)
+                    for entry in entries
+                    if entry.instance is not None and entry.instance.routable
+                )
+                writable = tracked.held.review(healthy, self._liveness.is_late)
+                self._todo.update(dict.fromkeys(writable))
 
     def _hold_unwritten(self, service: ServiceName) -> tuple[int, ...]:
         """Also holds the instances that missed their heartbeats earlier but are not DOWN yet.
@@ -410,7 +548,8 @@ class ExpiryManager:
         them go DOWN while self-preservation is active. The exception is an instance whose writes
         keep failing, because repeated holds could otherwise postpone its removal forever.
         """
-        self_preservation = self._services[service].self_preservation
+        tracked = self._services[service]
+        self_preservation = tracked.self_preservation
         settings = self_preservation.settings
         since = self._node.clock() - settings.window_s - settings.hold_s - limits.HOLD_AGAIN_S
         unwritten = tuple(
@@ -418,6 +557,7 @@ class ExpiryManager:
             for entry in self._catalog.entries(service)
             if self._liveness.missed_after(entry.lease, since)
             and self._names[entry.lease] == entry.name
+            and tracked.covers(entry.lease)
             and self._heartbeat_state(entry.lease) is HeartbeatState.SILENT
             and entry.instance is not None
             and not entry.instance.silent
@@ -452,27 +592,39 @@ class ExpiryManager:
     async def _run(self) -> None:
         """Runs the reconciliation loop until this member loses leadership."""
         while True:
-            delay_s = limits.EXPIRY_RETRY_S
             try:
-                if self._preparing:
-                    await self._prepare()
-                await self._process_pending()
-                # Collect all due instances first, because self-preservation depends on their
-                # number.
-                self._tick()
-                while self._liveness.has_due(self._node.clock()):
-                    await asyncio.sleep(0)
-                    self._tick()
-                started = self._node.clock()
-                more = await self._write()
-                # Leave half of the time for other writes, which queue behind each batch.
-                took_s = self._node.clock() - started if more else limits.EXPIRY_TICK_S
-                delay_s = min(took_s, limits.EXPIRY_TICK_S)
+                if not await self._reconcile():
+                    await self._wait_for_work()
+                continue
             except EtcdError as error:
                 _LOG.info("cannot expire instances: %s; retrying", error)
             except Exception:
                 _LOG.exception("instance expiry failed; retrying")
-            await asyncio.sleep(delay_s)
+            await asyncio.sleep(limits.EXPIRY_RETRY_S)
+
+    async def _reconcile(self) -> bool:
+        """Processes changes and deadlines, and writes some results. Returns True if there may be
+        more to write."""
+        self._has_work.clear()
+        if self._preparing:
+            await self._prepare()
+        await self._process_pending()
+        # Collect all due instances first, because self-preservation depends on their number.
+        self._tick()
+        while self._liveness.has_due(self._node.clock()):
+            await asyncio.sleep(0)
+            self._tick()
+        self._review_held()
+        return await self._write()
+
+    async def _wait_for_work(self) -> None:
+        """Waits for the next deadline, a new or recovered instance, or the next tick."""
+        now = self._node.clock()
+        wake_at = self._liveness.next_due(
+            now + limits.EXPIRY_TICK_S, limits.DEADLINES_PER_ITERATION
+        )
+        if await wait_event(self._has_work, max(wake_at - now, limits.EXPIRY_SLEEP_MIN_S)):
+            await asyncio.sleep(limits.EXPIRY_WAKE_S)
 
     async def _write(self) -> bool:
         """Proposes pending writes. Returns True if there may be more.
@@ -515,6 +667,7 @@ class ExpiryManager:
             raise
         finally:
             in_flight.clear()
+            self._new_states.clear()
         for lease, item, outcome in zip(leases, items, response.outcomes, strict=True):
             if outcome.failure is not BatchFailure.NONE:
                 self._requeue(lease, item)
@@ -548,11 +701,10 @@ class ExpiryManager:
                     )
         # An instance confirmed as gone becomes DOWN first, unless an alarm could reject that write.
         down_first = self._confirmed if not self._node.machine.alarms else ()
-        for lease in list(self._overdue):
+        for lease in _dequeue(self._overdue):
             if (lease in self._todo and lease in down_first) or self._has_stale_record(lease):
-                continue
-            if lease in self._overdue:
-                del self._overdue[lease]
+                self._overdue[lease] = None
+            else:
                 yield lease, self._removal_item(lease)
 
     def _puts(self) -> Iterator[tuple[int, BatchItem | None]]:
@@ -562,9 +714,10 @@ class ExpiryManager:
             if self._is_engaged(service):
                 del self._dirty_records[service]
                 yield 0, self._record_item(service, now_ms)
-        for lease in list(self._todo):
-            if lease in self._todo and not self._has_stale_record(lease):
-                del self._todo[lease]
+        for lease in _dequeue(self._todo):
+            if self._has_stale_record(lease):
+                self._todo[lease] = None
+            else:
                 yield lease, self._heartbeat_item(lease, now_ms)
 
     def _is_engaged(self, service: ServiceName) -> bool:
@@ -574,7 +727,7 @@ class ExpiryManager:
     def _has_stale_record(self, lease: int) -> bool:
         """Returns whether self-preservation has ended but its record, which must be deleted first,
         still exists."""
-        name = self._names.get(lease)
+        name = self._names.get(lease) if self._dirty_records else None
         return (
             name is not None
             and name.of in self._dirty_records
@@ -586,14 +739,23 @@ class ExpiryManager:
         entry = self._processed_entry(lease)
         if entry is None or entry.instance is None:
             return None
-        after = after_heartbeat_state(entry.instance, self._heartbeat_state(lease), now_ms)
+        state = self._heartbeat_state(lease)
+        if state is HeartbeatState.HELD:
+            held = self._services[entry.name.of].held
+            if held.is_unmarked(lease):
+                return None
+            if held.is_down(lease):
+                state = HeartbeatState.SILENT
+        after = after_heartbeat_state(entry.instance, state, now_ms)
         if after is entry.instance:
             return None
+        value = encode(after, VALUE_BYTES_MAX + HEARTBEAT_STATE_BYTES)
+        self._new_states[lease] = (value, after)
         return BatchItem(
             instance_key(entry.name),
             entry.revision,
             BatchAction.PUT_KEEP,
-            encode(after, VALUE_BYTES_MAX + HEARTBEAT_STATE_BYTES),
+            value,
             reason=after.reason.line,
         )
 
@@ -638,8 +800,8 @@ class ExpiryManager:
         record_fields = {
             "since": before.get("since") or rfc3339(now_ms),
             "until": before.get("until") or rfc3339(now_ms + left_ms),
-            "silent": len(self_preservation.held),
-            "of": tracked.total,
+            "silent": self_preservation.held_count,
+            "of": tracked.covered,
             "held_by": self._node.config.name,
             "state": _HOLDING,
         }
@@ -648,6 +810,22 @@ class ExpiryManager:
             return None
         expected = record.revision if record is not None else ABSENT
         return BatchItem(self_preservation_key(service), expected, BatchAction.PUT_KEEP, value)
+
+
+def _dequeue(queue: OrderedDict[int, None]) -> Iterator[int]:
+    """Removes and yields the leases that are queued now. The queue may change in between."""
+    for _ in range(len(queue)):
+        if not queue:
+            return
+        yield queue.popitem(last=False)[0]
+
+
+def _time_ms(field: object) -> int:
+    """Parses a time in a self-preservation record, or returns 0 if it is invalid."""
+    try:
+        return milliseconds(str(field))
+    except ValidationError:
+        return 0
 
 
 def _is_silent(entry: CatalogEntry) -> bool:

@@ -2,7 +2,7 @@
 
 Each instance has two deadlines, measured from its last heartbeat. After its TTL it has missed its
 heartbeat, and after TTL plus grace period it is overdue for removal. A heartbeat only updates a
-timestamp. The heap record then fires early and is reinserted with the real deadline.
+timestamp. The heap record then reaches the top early and is reinserted with the real deadline.
 
 Instances are identified by their lease IDs.
 """
@@ -13,7 +13,7 @@ import heapq
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, REMOVAL_RETRY_S
+from kvstore.registry.limits import CONFIRMED_REMOVAL_DELAY_S, LATE_HEARTBEAT_SHARE, REMOVAL_RETRY_S
 
 _HEAP_SLACK = 1_024
 """Number of outdated heap records tolerated before a rebuild."""
@@ -27,6 +27,8 @@ class TrackedLease(NamedTuple):
     grace_s: float
     silent: bool
     """Whether this or an earlier leader has already recorded a missed heartbeat."""
+    idle_s: float = 0.0
+    """For how long it is known to have sent no heartbeat before it is first tracked."""
 
 
 class DueLeases(NamedTuple):
@@ -50,11 +52,11 @@ class _LeaseState:
         self.grace_s = tracked.grace_s
         self.silent = tracked.silent
         self.held = False
-        self.last = now
+        self.last = now - tracked.idle_s
         """The time of the last heartbeat, or of the last decision to postpone the removal."""
         self.missed = now
         """When this leader learned of the latest missed heartbeat."""
-        self.remove_at = now + tracked.ttl_s + tracked.grace_s
+        self.remove_at = self.last + tracked.ttl_s + tracked.grace_s
         """Meaningful only after a missed heartbeat."""
         self.at = 0.0
         """The time of the lease's valid heap record, or 0 if it has none."""
@@ -110,6 +112,13 @@ class Liveness:
         state = self._states.get(lease)
         return state is not None and state.silent
 
+    def is_late(self, lease: int, at: float) -> bool:
+        """Returns whether a heartbeat was late at a time, and has not arrived since."""
+        state = self._states.get(lease)
+        return state is not None and (
+            state.silent or state.last + state.ttl_s * LATE_HEARTBEAT_SHARE < at
+        )
+
     def missed_after(self, lease: int, since: float) -> bool:
         """Like `is_silent`, but only if the lease missed its heartbeat after a given time."""
         state = self._states.get(lease)
@@ -163,6 +172,27 @@ class Liveness:
     def has_due(self, now: float) -> bool:
         """Returns whether any heap record is due."""
         return bool(self._heap) and self._heap[0][0] <= now
+
+    def next_due(self, horizon: float, at_most: int) -> float:
+        """Returns when `due` must be called next, which is `horizon` at the latest.
+
+        First moves up to `at_most` outdated heap records out of the way, so that instances that
+        send their heartbeats do not wake the caller.
+        """
+        while self._heap and self._heap[0][0] < horizon:
+            at, lease = self._heap[0]
+            state = self._states.get(lease)
+            if not at_most:
+                return at
+            at_most -= 1
+            if state is None or state.at != at:
+                heapq.heappop(self._heap)
+            elif (deadline := state.deadline(self._margin_s)) > at:
+                state.at = deadline
+                heapq.heapreplace(self._heap, (deadline, lease))
+            else:
+                return at
+        return horizon
 
     def due(self, now: float, at_most: int) -> DueLeases:
         """Returns the leases whose deadlines have passed, examining at most `at_most` heap

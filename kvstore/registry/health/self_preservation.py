@@ -1,11 +1,15 @@
 """Self-preservation for one service. Performs no I/O.
 
-When many instances miss their heartbeats together, the fault is more likely on the registry's side.
-Self-preservation *engages* if more than a percentage of a service's instances, and at least a
-minimum number, miss them within a time window. Those instances are then *held*: they retain their
-last status, are marked stale and are not removed. It ends in one of these cases:
+When many instances miss their heartbeats together, the cause may be the network. A service can
+choose to assume so, at the price of sending traffic to instances that have really crashed. Unless
+its settings say otherwise, only the instances of extensions that declare it are *covered*.
 
-- RECOVERED: enough instances came back to fall below the threshold.
+Self-preservation *engages* if more than a percentage of a service's covered instances, and at least
+a minimum number, miss their heartbeats within a time window. Those instances are then *held*: they
+are not removed, and those that are not DOWN yet retain their status and are marked stale. It ends
+in one of these cases:
+
+- RECOVERED: the held instances fell below the threshold, usually because enough came back.
 - TIMED_OUT: the hold time elapsed.
 - LIFTED: an operator ended it, and the instances get their grace period again.
 - CONFIRMED: an operator confirmed that the instances are gone.
@@ -15,11 +19,14 @@ The instances still held are then released and become DOWN. The same outage neve
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
+from kvstore.base.extension import installed
+from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
 from kvstore.registry import limits
 
@@ -36,7 +43,9 @@ _SETTING_TYPES: Final[Mapping[str, tuple[type, ...]]] = {
 class SelfPreservationSettings:
     """Thresholds and duration of a service's self-preservation."""
 
-    enabled: bool = True
+    enabled: bool | None = None
+    """Whether it covers all of the service's instances or none. None leaves that to
+    `is_covered_by_default`."""
     percent: int = limits.SELF_PRESERVATION_PERCENT
     """More than this percentage of the instances must miss their heartbeats."""
     at_least: int = limits.SELF_PRESERVATION_AT_LEAST
@@ -71,10 +80,16 @@ class SelfPreservationSettings:
         return settings
 
 
+def is_covered_by_default(instance: Instance) -> bool:
+    """Returns whether an instance belongs to an API whose clients expect self-preservation."""
+    extra = instance.extra
+    return bool(extra) and any(it.self_preservation and it.name in extra for it in installed())
+
+
 def too_many(silent: int, total: int, settings: SelfPreservationSettings) -> bool:
-    """Returns whether `silent` of `total` instances exceeds the threshold."""
+    """Returns whether `silent` of `total` covered instances exceeds the threshold."""
     enough = silent >= settings.at_least
-    return settings.enabled and enough and 100 * silent > settings.percent * total
+    return settings.enabled is not False and enough and 100 * silent > settings.percent * total
 
 
 class DecisionKind(Enum):
@@ -105,12 +120,12 @@ class SelfPreservation:
     """One service's self-preservation state machine. Instances are lease IDs, and times are in
     seconds.
 
-    `total` is the number of the service's instances that are expected to send heartbeats.
+    It is told only about covered instances, and `total` is their number.
     """
 
     def __init__(self, settings: SelfPreservationSettings | None = None) -> None:
         self.settings = settings or SelfPreservationSettings()
-        self._recent: dict[int, float] = {}
+        self._recent: OrderedDict[int, float] = OrderedDict()
         """Time of each recently missed heartbeat by instance, oldest first."""
         self._held: dict[int, None] = {}
         self.engaged = False
@@ -126,6 +141,16 @@ class SelfPreservation:
     def held(self) -> tuple[int, ...]:
         """The held instances."""
         return tuple(self._held)
+
+    @property
+    def held_count(self) -> int:
+        """The number of held instances."""
+        return len(self._held)
+
+    @property
+    def missed(self) -> tuple[int, ...]:
+        """The instances that count toward the threshold."""
+        return (*self._held, *self._recent)
 
     def __contains__(self, instance: int) -> bool:
         return instance in self._held

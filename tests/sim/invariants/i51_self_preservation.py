@@ -1,7 +1,8 @@
 """I51 (Eureka's self-preservation): protected instances do not expire.
 
-While self-preservation holds a service, no instance that was not already DOWN is marked DOWN or
-removed. Only instances with registry-granted leases are ever marked stale, marked DOWN or removed
+While self-preservation holds a service, no instance that was not already DOWN is removed, and none
+is marked DOWN unless it has been on standby. Self-preservation never brings back an instance that
+is DOWN. Only instances with registry-granted leases are ever marked stale, marked DOWN or removed
 by expiry.
 """
 
@@ -58,6 +59,11 @@ class SelfPreservationHolds(Invariant):
                 f"{step.name} uses client lease {before.lease}, but the expiry manager wrote "
                 f"{step.reason} at revision {step.revision}"
             )
+        if before.silent and after is not None and not after.silent:
+            raise self.violated(
+                f"{step.name} was DOWN, but the expiry manager brought it back without a "
+                f"heartbeat at revision {step.revision}: {step.reason}"
+            )
         # Self-preservation does not protect instances that were already DOWN.
         expires = not before.silent and (after is None or after.silent)
         state = self._history.self_preservation_at(step.service, step.revision - 1)
@@ -65,8 +71,24 @@ class SelfPreservationHolds(Invariant):
             expires
             and state == _HOLDS
             and self._history.self_preservation_at(step.service, step.revision) == _HOLDS
+            and (after is None or not self._was_on_standby(step))
         ):
             raise self.violated(
                 f"self-preservation is active for {step.service}, but at revision {step.revision} "
                 f"the expiry manager changed {step.name}: {step.reason}"
             )
+
+    def _was_on_standby(self, step: InstanceChange) -> bool:
+        """Returns whether live instances had half of the weight while this one was stale."""
+        for revision in range(step.revision - 1, 0, -1):
+            states = self._history.at(step.service, revision)
+            if step.name not in states or not states[step.name].stale:
+                return False
+            healthy = [each for each in states.values() if each.routable]
+            weights = [each.weight for each in healthy]
+            if not any(weights):
+                weights = [1] * len(healthy)
+            live = sum(it for it, each in zip(weights, healthy, strict=True) if not each.stale)
+            if states[step.name].routable and 2 * live >= sum(weights):
+                return True
+        return False

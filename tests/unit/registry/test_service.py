@@ -361,7 +361,7 @@ async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> Non
         with pytest.raises(EtcdError, match="there is no namespace"):
             await service.instances(ServiceName("team", "payment"))
         settings = await service.set_settings(PAYMENT, {"percent": 80})
-        assert (settings.percent, settings.enabled) == (80, True)
+        assert (settings.percent, settings.enabled) == (80, None)
         assert service.catalog.settings(PAYMENT).percent == 80
         assert service.catalog.has_settings(PAYMENT)
         with pytest.raises(ValidationError, match="percent must be between 0 and 100"):

@@ -72,9 +72,12 @@ def _delete(session: Session, /, name: str) -> None:
 def self_preservation() -> None:
     """Show or end self-preservation, which suspends mass expiry.
 
-    When many instances miss their heartbeats at the same time, a network failure is the likely
-    cause. The registry then holds them for a few minutes: they keep their status, are marked stale,
-    and are not removed. Use `confirm` if they really are gone, or `lift` to resume normal expiry.
+    When many instances miss their heartbeats at the same time, self-preservation assumes a network
+    failure and holds them for a few minutes: they keep their status, are marked stale, and are not
+    removed. Use `confirm` if they really are gone, or `lift` to resume normal expiry.
+
+    It covers instances registered through Eureka, and all instances of a service that has enabled
+    it with `kvstore service settings set`.
     """
 
 
@@ -140,7 +143,7 @@ def _end_self_preservation(session: Session, name: ServiceName, *, confirm: bool
     cls=ClientGroup,
     examples=(
         "kvstore service settings get payment",
-        "kvstore service settings set payment --percent 50 --hold 5m",
+        "kvstore service settings set payment --self-preservation on --hold 5m",
     ),
 )
 def settings() -> None:
@@ -160,8 +163,8 @@ def _get(session: Session, /, service: str, namespace: str) -> None:
 @settings.command(
     "set",
     examples=(
+        "kvstore service settings set payment --self-preservation on",
         "kvstore service settings set payment --percent 50 --min-instances 5",
-        "kvstore service settings set payment --self-preservation off",
         "kvstore service settings set payment --reset    # restore the defaults",
     ),
 )
@@ -172,7 +175,8 @@ def _get(session: Session, /, service: str, namespace: str) -> None:
     type=click.Choice(("on", "off")),
     cls=RenamedOption,
     old_name="--guard",
-    help="Enable or disable self-preservation.",
+    help="Enable or disable self-preservation for all instances. By default, it covers only those "
+    "registered through Eureka.",
 )
 @click.option(
     "--percent",
@@ -235,8 +239,15 @@ def _set(
 
 
 def _print_settings(session: Session, service_settings: Settings, *, stored: bool) -> None:
+    remarks = []
+    if service_settings.guard_enabled is None and stored and service_settings != Settings():
+        remarks.append(
+            "these settings apply only to instances registered through Eureka; to apply them to "
+            "all instances, set --self-preservation on"
+        )
     print_result(
         session,
         json_output.settings(service_settings, stored=stored),
         views.settings(service_settings, stored=stored),
+        *remarks,
     )

@@ -17,13 +17,13 @@ from kvstore.model.instances import Instance, Reason, Status, encode
 from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import (
     InstanceName,
-    ServiceName,
     instance_key,
     self_preservation_key,
     settings_key,
 )
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog
+from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import SimulatedLoop, on_loop
 from tests.support.sizes import nightly
@@ -48,6 +48,10 @@ def instance(catalog: Catalog, id_: str) -> Instance:
     assert entry is not None
     assert entry.instance is not None, entry.problem
     return entry.instance
+
+
+async def opt_in(registry: Registry, **thresholds: float) -> None:
+    await registry.service.set_settings(PAYMENT, {"enabled": True, **thresholds})
 
 
 def statuses(catalog: Catalog) -> dict[str, Status]:
@@ -140,8 +144,6 @@ async def test_handwritten_instance_is_invalid_unless_it_can_be_marked_down(
 async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", max_request_bytes=500) as cluster:
         registry = cluster.registries["a"]
-        off = {"guard": {"enabled": False}}
-        await put(registry.node, settings_key(PAYMENT), json.dumps(off).encode())
         # One instance was registered through a member with a higher limit.
         large = payment(1, grace_s=20, service="web", extra={"x": "y" * 600})
         await register(registry.node, large, *(payment(n, grace_s=20) for n in range(9)))
@@ -183,15 +185,34 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_heartbeat_within_margin_counts(tmp_path: Path) -> None:
+async def test_heartbeat_at_the_deadline_counts(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         node, seen = registry.node, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
         for _ in range(3):
-            await asyncio.sleep(1.05)
+            await asyncio.sleep(1)
             await beat(node, [lease])
         assert seen.events() == ["registered"]
+
+
+@pytest.mark.parametrize("phase_s", [0.0, 0.023, 0.051, 0.087])
+@pytest.mark.parametrize("sends_heartbeat", [False, True])
+@on_loop
+async def test_leader_wakes_at_each_deadline(
+    tmp_path: Path, phase_s: float, sends_heartbeat: bool
+) -> None:
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+        leader, seen = await cluster.leader(), Observer(await cluster.follower())
+        await asyncio.sleep(1 + phase_s)
+        leases = await register(leader.node, payment(1, ttl_s=2, grace_s=1))
+        if sends_heartbeat:
+            await asyncio.sleep(0.73)
+            await beat(leader.node, leases)
+        last = asyncio.get_running_loop().time()
+        await until_async(lambda: seen.when("expired", "payment-1"))
+        assert 0 <= seen.when("unhealthy", "payment-1") - (last + 2) < 0.025
+        assert 0 <= seen.when("expired", "payment-1") - (last + 3) < 0.025
 
 
 @on_loop
@@ -295,6 +316,7 @@ def _all_stale(catalog: Catalog, count: int) -> bool:
 @on_loop
 async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b") as cluster:
+        await opt_in(await cluster.leader())
         leader, follower = await cluster.leader(), await cluster.follower()
         leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
         async with beating(follower.node, leases[5:]):
@@ -328,6 +350,7 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
     tmp_path: Path,
 ) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
+        await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
@@ -359,6 +382,7 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
 async def test_removal_names_the_confirmation_after_a_later_change(tmp_path: Path) -> None:
     """An override replaces the instance's reason, but no grace period has passed."""
     async with registry_cluster(tmp_path, "a") as cluster:
+        await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen, name = Observer(registry), InstanceName(*PAYMENT, "payment-0")
         await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
@@ -375,6 +399,7 @@ async def test_removal_names_the_confirmation_after_a_later_change(tmp_path: Pat
 @on_loop
 async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
+        await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen = Observer(registry)
         leases = await register(registry.node, *(payment(n, grace_s=5) for n in range(4)))
@@ -391,6 +416,7 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
     tmp_path: Path,
 ) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
+        await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen = Observer(registry)
         await register(registry.node, *(payment(n, grace_s=1) for n in range(3)))
@@ -409,6 +435,7 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
 @on_loop
 async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b") as cluster:
+        await opt_in(await cluster.leader())
         old, heir = await cluster.leader(), await cluster.follower()
         await register(old.node, *(payment(n, grace_s=0) for n in range(3)))
         await until_async(lambda: _all_stale(heir.catalog, 3))
@@ -441,12 +468,13 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
 ) -> None:
     """No write succeeded in between, so readers see one uninterrupted hold."""
     async with registry_cluster(tmp_path, "a") as cluster:
+        await opt_in(await cluster.leader())
         registry = await cluster.leader()
         node, seen = registry.node, Observer(registry)
         leases = await register(node, *(payment(n, grace_s=1) for n in range(6)))
         with ExitStack() as meanwhile:
-            async with beating(node, leases[3:]):
-                await until_async(lambda: _all_stale(registry.catalog, 3))
+            async with beating(node, leases[4:]):
+                await until_async(lambda: _all_stale(registry.catalog, 4))
                 await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
                 self_preservation = registry._expiry._services[PAYMENT].self_preservation
 
@@ -454,7 +482,7 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
                     raise TIMEOUT
 
                 meanwhile.enter_context(patch.object(node.kv, "write_batch_async", rejected))
-                async with beating(node, leases[2:3]):
+                async with beating(node, leases[2:4]):
                     await until_async(lambda: not self_preservation.engaged)
                     await asyncio.sleep(1.5)  # The other two instances' grace period elapses.
             await until_async(lambda: self_preservation.engaged)
@@ -472,7 +500,7 @@ async def test_self_preservation_holds_instances_whose_down_write_is_pending(
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, catalog = registry.node, registry.catalog
-        await put(node, settings_key(PAYMENT), b'{"guard": {"window_s": 0.3}}')
+        await opt_in(registry, window_s=0.3)
         leases = await register(node, *(payment(n, grace_s=60) for n in range(5)))
         down, pending = (payment(n).id for n in range(2))
         with ExitStack() as meanwhile:
@@ -499,7 +527,7 @@ async def test_repeated_holds_do_not_keep_a_dead_instance_forever(tmp_path: Path
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, seen, loop = registry.node, Observer(registry), asyncio.get_running_loop()
-        await put(node, settings_key(PAYMENT), b'{"guard": {"window_s": 5, "hold_s": 5}}')
+        await opt_in(registry, window_s=5, hold_s=5)
         leases = await register(node, *(payment(n, grace_s=4) for n in range(4)))
         write = node.kv.write_batch_async
 
@@ -577,7 +605,7 @@ async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         await put(registry.node, settings_key(PAYMENT), b'{"guard":{"enabled":false}}')
-        await register(registry.node, *(payment(n, grace_s=1) for n in range(5)))
+        await register(registry.node, *(payment(n, extra={"eureka": {}}) for n in range(5)))
         await until_async(lambda: set(statuses(registry.catalog).values()) == {Status.DOWN})
         await until_async(lambda: registry.catalog.instances == 0)
 
@@ -585,6 +613,7 @@ async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
 @on_loop
 async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
+        await opt_in(await cluster.leader())
         registry = await cluster.leader()
         leases = await register(registry.node, *(payment(n, grace_s=1) for n in range(10)))
         async with beating(registry.node, leases[2:]):
@@ -611,8 +640,6 @@ async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> No
 async def test_many_instances_expire_in_full_batches(count: int, tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        service = ServiceName("default", "many")
-        await put(registry.node, settings_key(service), b'{"guard":{"enabled":false}}')
         many = [payment(n, ttl_s=2, grace_s=3, service="many") for n in range(count)]
         for at in range(0, count, 1_000):
             await register(registry.node, *many[at : at + 1_000])
@@ -628,6 +655,7 @@ async def test_many_instances_expire_in_full_batches(count: int, tmp_path: Path)
 @on_loop
 async def test_self_preservation_counts_all_due_instances_before_writing(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
+        await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen = Observer(registry)
         # Evaluating 1% of them at a time would never reach the threshold.

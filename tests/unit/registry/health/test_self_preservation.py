@@ -96,7 +96,7 @@ def test_settings_disable_or_change_thresholds() -> None:
     strict = SelfPreservationSettings.of_json(
         {"guard": {"percent": 50, "at_least": 1, "window_s": 5}}
     )
-    assert strict == SelfPreservationSettings(True, 50, 1, 5, 600.0)
+    assert strict == SelfPreservationSettings(None, 50, 1, 5, 600.0)
     assert SelfPreservation(strict).record_missed([1], 0.0, 2) is None
     assert SelfPreservation(strict).record_missed([1], 0.0, 1) == (DecisionKind.ENGAGED, (1,))
     assert SelfPreservationSettings.of_json({"other": 1}) == SelfPreservationSettings()
