@@ -64,7 +64,7 @@ COMPILED = {
     "kvstore/model": "foreign_names instances names registration times",
     "kvstore/registry": "catalog catalog_entries changes lifecycle lookups response_cache "
     "selection service write_path",
-    "kvstore/registry/health": "expiry self_preservation heartbeats liveness",
+    "kvstore/registry/health": "expiry self_preservation heartbeats held_instances liveness",
     "kvstore/registry/watch": "feeds",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",

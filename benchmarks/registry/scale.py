@@ -173,21 +173,24 @@ async def _held(
 ) -> tuple[float, float]:
     """Checks the responses during self-preservation, then confirms the removal."""
     silent_at = time.monotonic()
-    all_stale = await watcher.until(lambda: _stale(watcher) == fleet.size, fleet.ttl_s + 30)
+    all_held = await watcher.until(
+        lambda: _stale(watcher) + watcher.count("unhealthy") == fleet.size, fleet.ttl_s + 30
+    )
     took = time.monotonic() - silent_at - fleet.ttl_s
-    notes.check(f"{name}: reported as stale", _stale(watcher), all_stale, "all")
+    notes.check(f"{name}: reported as stale", _stale(watcher), all_held, "all not DOWN")
+    # Instances that expire well before the threshold is reached stay DOWN.
+    held_up = fleet.size - watcher.count("unhealthy")
     notes.record(f"{name}: last reported after the TTL, s", round(took, 2))
     await asyncio.sleep(max(0.0, silent_at + fleet.ttl_s + fleet.grace_s + 5 - time.monotonic()))
     response = await api("GetInstances", pb.GetInstancesRequest(service=_MANY))
     stale = sum(each.stale and each.routable for each in response.instances)
     later = f"{name}: 5 s past TTL and grace"
-    notes.check(f"{later}, healthy and stale", stale, stale == fleet.size, "all")
+    notes.check(f"{later}, healthy and stale", stale, stale == held_up, "all not DOWN")
     guard = response.guard
     longest_s = (guard.until_ms - guard.since_ms) / 1000
     held = f"{guard.state}: {guard.held} of {guard.total}, for {longest_s:.0f} s at most"
     notes.record(f"{name}: self-preservation state", held)
-    # Instances that expire before the threshold is reached are DOWN until self-preservation starts.
-    notes.record(f"{name}: briefly marked DOWN first", watcher.count("unhealthy"))
+    notes.record(f"{name}: marked DOWN first", fleet.size - held_up)
     bad = watcher.count("expired")
     notes.check(f"{name}: removed during self-preservation", bad, not bad, "none")
     began = time.monotonic()
@@ -198,7 +201,7 @@ async def _held(
         watcher.first(each, "unhealthy", "confirmed") is not None for each in watcher.events_by_id
     )
     took = time.monotonic() - began
-    notes.check(f"{name}: confirmed, DOWN first", down, down == fleet.size, "all")
+    notes.check(f"{name}: confirmed, DOWN first", down, down == held_up, "all not DOWN")
     notes.check(f"{name}: confirmed, then removed", gone, gone == fleet.size, "all")
     notes.check_at_most(f"{name}: last removed after confirming, s", round(took, 2), 10)
     return began, time.monotonic()

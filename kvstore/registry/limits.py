@@ -25,6 +25,9 @@ SELF_PRESERVATION_WINDOW_S: Final = 60.0
 SELF_PRESERVATION_HOLD_MAX_S: Final = 600.0
 """Self-preservation defaults: if more than this percentage, and at least this number, of a
 service's instances miss their heartbeats within the window, they are held for at most this long."""
+SELF_PRESERVATION_LOOKAHEAD_S: Final = 0.5
+"""An instance is not marked DOWN if the deadlines within this time would start self-preservation,
+because instances that fail together rarely have exactly the same deadline."""
 HOLD_AGAIN_S: Final = 60.0
 """For how long after its window and hold a new hold includes an instance that is not DOWN yet."""
 HOLD_REVIEW_S: Final = 50e-6

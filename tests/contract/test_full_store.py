@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import Client, NoSpaceError, PermissionDeniedError
-from kvstore.client.registry import Check, Health, Selection, TcpCheck
+from kvstore.client.registry import Check, Health, Selection, Settings, TcpCheck
 from kvstore.pb import rpc_pb2
 from tests.contract.drivers import DeniedError, Driver, RequestError, each_driver, new_name
 from tests.contract.members import Member, single_member
@@ -189,6 +189,7 @@ def test_a_lapsed_consul_service_registers_again(member: Member) -> None:
 @pytest.mark.slow
 def test_self_preservation_holds_instances(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
+        client.registry.set_settings("payment", Settings(guard_enabled=True))
         registrations = [
             client.registry.register("payment", port=8000 + number, ttl=2, grace=300)
             for number in range(10)

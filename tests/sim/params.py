@@ -650,10 +650,12 @@ def enable_low_disk_space(params: Params, rng: Prng) -> None:
 
 
 def _self_preservation_overrides(params: Params) -> list[tuple[str, Any]]:
-    """Returns overrides that shorten self-preservation from ten minutes to seconds."""
+    """Returns overrides that enable self-preservation, and shorten it to seconds."""
     if not params.registrants:
         return []
-    settings = SelfPreservationSettings(window_s=params.guard_window_s, hold_s=params.guard_hold_s)
+    settings = SelfPreservationSettings(
+        enabled=True, window_s=params.guard_window_s, hold_s=params.guard_hold_s
+    )
     return [
         ("kvstore.registry.catalog._DEFAULTS", settings),
         ("kvstore.registry.limits.SELF_PRESERVATION_HOLD_MAX_S", float(params.guard_hold_s)),

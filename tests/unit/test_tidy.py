@@ -462,7 +462,7 @@ PURE_MODULES = {
     "kvstore/model": "instances limits names times foreign_names",
     "kvstore/model/checks": "limits spec thresholds",
     "kvstore/registry": "lifecycle",
-    "kvstore/registry/health": "liveness self_preservation",
+    "kvstore/registry/health": "held_instances liveness self_preservation",
     "kvstore/frontends/dns": "answers limits records settings wire",
     "kvstore/extensions/zookeeper": "jute messages",
     "kvstore/extensions/eureka": "model",

@@ -84,6 +84,8 @@ class Settings:
     """The self-preservation settings of a service. None selects the server's default."""
 
     guard_enabled: bool | None = None
+    """Whether self-preservation covers all instances or none. By default, it covers only those
+    registered through Eureka."""
     guard_percent: int | None = None
     """The percentage of instances that missed heartbeats must exceed to trigger
     self-preservation."""

@@ -58,6 +58,7 @@ from kvstore.registry.health.self_preservation import (
     DecisionKind,
     SelfPreservation,
     is_covered_by_default,
+    too_many,
 )
 from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
 from kvstore.store.node.callbacks import awaited
@@ -86,7 +87,15 @@ _HOLDING: Final = "holding"
 class _TrackedService:
     """The leader's tracking state for one service."""
 
-    __slots__ = ("covered_by_default", "held", "review_at", "self_preservation", "total")
+    __slots__ = (
+        "covered_by_default",
+        "expects_hold",
+        "held",
+        "lookahead_until",
+        "review_at",
+        "self_preservation",
+        "total",
+    )
 
     def __init__(self, self_preservation: SelfPreservation) -> None:
         self.self_preservation = self_preservation
@@ -96,6 +105,9 @@ class _TrackedService:
         self.held = HeldInstances()
         self.review_at = 0.0
         """The earliest time for the next review of `held`."""
+        self.lookahead_until = 0.0
+        self.expects_hold = False
+        """Whether the deadlines up to `lookahead_until` would start self-preservation."""
 
     @property
     def covered(self) -> int:
@@ -444,10 +456,41 @@ class ExpiryManager:
                 self._apply_decision(
                     service, tracked.self_preservation.record_missed(covered, now, tracked.covered)
                 )
+                if not tracked.self_preservation.engaged and now >= tracked.lookahead_until:
+                    self._look_ahead(service, now + limits.SELF_PRESERVATION_LOOKAHEAD_S)
         self._overdue.update(dict.fromkeys(due.overdue))
         if now >= self._next_check:
             self._next_check = now + limits.EXPIRY_TICK_S
             self._check_services(now)
+
+    def _look_ahead(self, service: ServiceName, until: float) -> None:
+        """Determines whether enough instances are about to miss their heartbeats to be held."""
+        tracked = self._services[service]
+        missing = len(tracked.self_preservation.missed)
+        for entry in self._catalog.entries(service):
+            if tracked.covers(entry.lease) and self._liveness.will_miss(entry.lease, until):
+                missing += 1
+        tracked.lookahead_until = until
+        tracked.expects_hold = too_many(
+            missing, tracked.covered, tracked.self_preservation.settings
+        )
+
+    def _awaits_hold(self, lease: int) -> bool:
+        """Returns whether an instance that missed its heartbeat is probably about to be held."""
+        name = self._names.get(lease) if self._active else None
+        if name is None:
+            return False
+        tracked = self._services[name.of]
+        return (
+            tracked.expects_hold
+            and self._node.clock() < tracked.lookahead_until
+            and tracked.covers(lease)
+            and self._liveness.is_silent(lease)
+        )
+
+    def _must_wait(self, lease: int) -> bool:
+        """Returns whether an instance's write must stay in its queue for now."""
+        return self._awaits_hold(lease) or self._has_stale_record(lease)
 
     def _check_services(self, now: float) -> None:
         """Applies settings, operators' decisions and timeouts to self-preservation."""
@@ -485,6 +528,7 @@ class ExpiryManager:
         kind, leases = decision
         self._dirty_records[service] = None
         if kind is DecisionKind.ENGAGED:
+            self._services[service].expects_hold = False
             leases += self._hold_unwritten(service)
         if kind.ends:
             self._todo.update(dict.fromkeys(leases))
@@ -702,7 +746,7 @@ class ExpiryManager:
         # An instance confirmed as gone becomes DOWN first, unless an alarm could reject that write.
         down_first = self._confirmed if not self._node.machine.alarms else ()
         for lease in _dequeue(self._overdue):
-            if (lease in self._todo and lease in down_first) or self._has_stale_record(lease):
+            if (lease in self._todo and lease in down_first) or self._must_wait(lease):
                 self._overdue[lease] = None
             else:
                 yield lease, self._removal_item(lease)
@@ -715,7 +759,7 @@ class ExpiryManager:
                 del self._dirty_records[service]
                 yield 0, self._record_item(service, now_ms)
         for lease in _dequeue(self._todo):
-            if self._has_stale_record(lease):
+            if self._must_wait(lease):
                 self._todo[lease] = None
             else:
                 yield lease, self._heartbeat_item(lease, now_ms)

@@ -119,6 +119,11 @@ class Liveness:
             state.silent or state.last + state.ttl_s * LATE_HEARTBEAT_SHARE < at
         )
 
+    def will_miss(self, lease: int, by: float) -> bool:
+        """Returns whether a lease misses its heartbeat between now and a time, unless one comes."""
+        state = self._states.get(lease)
+        return state is not None and not state.silent and state.deadline(self._margin_s) <= by
+
     def missed_after(self, lease: int, since: float) -> bool:
         """Like `is_silent`, but only if the lease missed its heartbeat after a given time."""
         state = self._states.get(lease)

@@ -254,6 +254,7 @@ def test_backup_destination_fails(tmp_path: Path) -> None:
 def test_instances_miss_their_heartbeats_together(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster, prometheus(tmp_path, cluster) as monitor:
         assert_quiet(monitor)
+        run(cluster, "service settings set payment --self-preservation on")
         for port in range(8000, 8004):
             run(cluster, f"service register payment --port {port} --ttl 10s")
         monitor.fires("KvstoreSelfPreservationActive")

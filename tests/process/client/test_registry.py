@@ -118,7 +118,6 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 def test_killed_instance_goes_down_and_then_expires(cluster: Cluster) -> None:
     with cluster.client() as client:
-        client.registry.set_settings("mortal", Settings(guard_enabled=False))
         everyone = Selection(health=Health.ALL)
         with client.registry.watch("mortal", selection=everyone) as watch:
             subprocess.run(

@@ -269,6 +269,12 @@ def test_namespaces_and_settings(shell: Shell) -> None:
 @pytest.mark.no_pauses("the instances must miss their heartbeats together")
 def test_self_preservation_is_reported_and_can_be_released(shell: Shell) -> None:
     ports = {"main": 1}
+    assert "only to instances registered through Eureka" in (
+        shell.run("settings", "set", "many", "--hold", "5m").stderr
+    )
+    shell.run("settings", "set", "many", "--percent", "40")
+    assert shell.json("settings", "get", "many")["guard_enabled"] is None
+    shell.run("settings", "set", "many", "--self-preservation", "on")
     with Client(shell.endpoints) as client:
         for number in range(4):
             client.registry.register_instance(

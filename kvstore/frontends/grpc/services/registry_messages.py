@@ -396,7 +396,7 @@ def acknowledged_message(acknowledged: AckResult | None) -> Any:
 
 
 def settings_message(settings: SelfPreservationSettings) -> Any:
-    """Returns a Settings message with every field set."""
+    """Returns a Settings message with all thresholds. `guard_enabled` is set if it was chosen."""
     return pb.Settings(
         guard_enabled=settings.enabled,
         guard_percent=settings.percent,

@@ -121,6 +121,10 @@ class LeaseCalls:
         """Marks leases that their holder is about to revoke, so that they cannot be renewed."""
         self._core.lessor.mark_expiring(lease_ids, self._core.clock())
 
+    def remaining_s(self, lease_id: int) -> float | None:
+        """Returns a lease's remaining seconds on this leader, or None if it is unknown."""
+        return self._core.lessor.remaining_s(lease_id, self._core.clock())
+
     def longest_stall_s(self, since: float, now: float) -> float:
         """Returns this leader's longest stall between two `Node.clock` times (see `stalls`)."""
         return self._core.stalls.longest_since(since, now)

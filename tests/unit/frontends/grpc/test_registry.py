@@ -383,6 +383,7 @@ async def test_settings_checks_and_results_round_trip(tmp_path: Path) -> None:
         assert settings.stored
         assert (settings.settings.guard_percent, settings.settings.guard_hold_s) == (50, 9)
         assert settings.settings.guard_at_least == 3
+        assert not settings.settings.HasField("guard_enabled")
         assert (await call("EndGuard", service=PAYMENT)).held == 0
 
 

@@ -202,8 +202,37 @@ async def test_outage_of_all_instances_keeps_the_held_ones_routable(
             await asyncio.sleep(3 / count)
         traffic = Traffic(registry)
         await asyncio.sleep(15)
-        below_threshold = max(2, 30 * count // 100)
+        down = len(numbers(registry, status=Status.DOWN))
+        assert 0 < down <= max(2, 30 * count // 100)
         assert not traffic.returned
-        assert numbers(registry, status=Status.DOWN) == set(range(below_threshold))
-        assert numbers(registry, stale=True) == set(range(below_threshold, count))
-        assert len(traffic.now) == count - below_threshold
+        assert numbers(registry, stale=True) == set(range(down, count))
+        assert len(traffic.now) == count - down
+
+
+@pytest.mark.parametrize("recovers", [False, True])
+@on_loop
+async def test_deadlines_that_are_close_together_count_as_one(
+    tmp_path: Path, recovers: bool
+) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        for number in range(3):
+            await asyncio.sleep(0.1)
+            leases = await register(registry.node, eureka(number, ttl_s=2, grace_s=9))
+        await asyncio.sleep(1.95)
+        assert not numbers(registry, status=Status.DOWN)
+        if recovers:
+            await beat(registry.node, leases)
+        await asyncio.sleep(0.5)
+        assert numbers(registry, status=Status.DOWN) == ({0, 1} if recovers else set())
+        assert numbers(registry, stale=True) == (set() if recovers else {0, 1, 2})
+
+
+@on_loop
+async def test_single_covered_instance_is_marked_down_at_its_deadline(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        leases = await register(registry.node, *(eureka(number, ttl_s=2) for number in range(4)))
+        async with beating(registry.node, leases[1:]):
+            await asyncio.sleep(2.025)
+            assert numbers(registry, status=Status.DOWN) == {0}
