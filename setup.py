@@ -65,7 +65,7 @@ COMPILED = {
     "kvstore/registry": "catalog catalog_entries changes lifecycle lookups response_cache "
     "selection service write_path",
     "kvstore/registry/health": "expiry self_preservation heartbeats liveness",
-    "kvstore/registry/watch": "feeds",
+    "kvstore/registry/watch": "events feeds",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",
     "kvstore/extensions/zookeeper": "connection jute pipeline reads session watches",

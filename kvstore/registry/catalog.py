@@ -42,10 +42,10 @@ from kvstore.registry.catalog_entries import (
     SelfPreservationRecord,
     Service,
     Subscription,
+    recorded_reason,
 )
 from kvstore.registry.catalog_tables import KeyTable, TableCallback, TableSpec
 from kvstore.registry.health.self_preservation import SelfPreservationSettings
-from kvstore.registry.lifecycle import reason_of
 from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
 from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, ResponseCache
 from kvstore.registry.vacant_services import VacantServices
@@ -320,11 +320,12 @@ class Catalog:
         view: StateView | None = None
         try:
             for change in changes:
-                removal_reason: Reason | None = None
-                if change.kind == DELETE and change.key.startswith(names.SERVICES_PREFIX):
+                recorded: Reason | None = None
+                # A new key's value has its reason, which saves registrations the lookup.
+                if not change.created and change.key.startswith(names.SERVICES_PREFIX):
                     view = view or self._node.machine.peek()
-                    removal_reason = _removal_reason(view, change)
-                delta = self._content.take(change, removal_reason)
+                    recorded = recorded_reason(view.journal_at(change.revision, change.sub))
+                delta = self._content.take(change, recorded)
                 if self.responses.size:
                     self._invalidate(change.key, delta)
                 if delta is None:
@@ -397,7 +398,7 @@ class Catalog:
         for change in buffer:
             if change.revision > content.revision:
                 # The reason is irrelevant, because all subscribers reload after this.
-                self._content.take(change, Reason("deregistered"))
+                self._content.take(change, None)
         content.revision = max(content.revision, self._node.revision)
         self._in_sync.set()
         if self._node.cluster.joined:
@@ -434,21 +435,21 @@ class _Content:
         self.tables: dict[bytes, KeyTable] = {spec.prefix: KeyTable(spec) for spec in specs}
         self.invalid_keys: dict[bytes, str] = {}
 
-    def take(self, change: Change, removal_reason: Reason | None) -> Delta | None:
+    def take(self, change: Change, recorded: Reason | None) -> Delta | None:
         """Applies a change and returns the resulting instance delta, if any."""
         deleted = change.kind == DELETE
         kv = None if deleted else KeyValue.FromString(change.kv)
-        return self.put(change.key, kv, change.revision, removal_reason)
+        return self.put(change.key, kv, change.revision, recorded)
 
     def put(
-        self, key: bytes, kv: Any, revision: int, removal_reason: Reason | None = None
+        self, key: bytes, kv: Any, revision: int, recorded: Reason | None = None
     ) -> Delta | None:
         """Applies a key's current state. `kv` is None if the key was deleted."""
         if self.invalid_keys:
             self.invalid_keys.pop(key, None)
         try:
             if key.startswith(names.SERVICES_PREFIX):
-                return self._instance(names.split_key(key), kv, revision, removal_reason)
+                return self._instance(names.split_key(key), kv, revision, recorded)
             if key.startswith(names.SETTINGS_PREFIX):
                 self._settings(names.service_of_key(key, names.SETTINGS_PREFIX), kv)
             elif key.startswith(names.SELF_PRESERVATION_PREFIX):
@@ -469,7 +470,7 @@ class _Content:
         return None
 
     def _instance(
-        self, name: InstanceName, kv: Any, revision: int, removal_reason: Reason | None
+        self, name: InstanceName, kv: Any, revision: int, recorded: Reason | None
     ) -> Delta | None:
         of = name.of
         service = self.services.get(of)
@@ -503,7 +504,7 @@ class _Content:
             if not listed:
                 del self.by_namespace[of.namespace]
             self.floor = max(self.floor, revision)
-        return Delta(revision, before, after, removal_reason if kv is None else None)
+        return Delta(revision, before, after, recorded)
 
     def _index(self, before: CatalogEntry | None, after: CatalogEntry | None) -> None:
         if before is not None and self.by_lease.get(before.lease) is before:
@@ -566,9 +567,3 @@ def _read_everything(specs: list[TableSpec], view: StateView) -> Job[_Content]:
             if excluded and start.startswith(excluded):
                 start = excluded[:-1] + b"0"
         yield
-
-
-def _removal_reason(view: StateView, change: Change) -> Reason:
-    """Looks up the reason for a deletion in the journal."""
-    record = view.journal_at(change.revision, change.sub)
-    return Reason("deregistered") if record is None else reason_of(record)

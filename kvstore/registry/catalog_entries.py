@@ -12,11 +12,15 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.model.instances import Instance, Reason, ValidationError, decode, encode
+from kvstore.model.instances import REGISTERED, Instance, Reason, ValidationError, decode, encode
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.model.times import milliseconds
-from kvstore.registry.lifecycle import WRITTEN_BY_CLIENT, event_of
+from kvstore.registry.lifecycle import WRITTEN_BY_CLIENT, deregistered, event_of, reason_of
 from kvstore.registry.limits import TEMPLATE_BYTES_MAX, TEMPLATES_MAX
+from kvstore.store.statemachine import DELETE, ChangeCause, JournalRecord
+
+FINAL_EVENTS: Final = ("deregistered", "expired")
+"""The event types of a removal."""
 
 _HEAD: Final = re.compile(
     rb'\{"address":"([0-9A-Za-z.:-]{1,253})","changed_at":"([^"\\]{24})",'
@@ -174,14 +178,15 @@ class SelfPreservationRecord(NamedTuple):
 
 
 class Delta(NamedTuple):
-    """A change to one instance."""
+    """A change to one instance. Watches and the history both take its name from here."""
 
     revision: int
     before: CatalogEntry | None
     after: CatalogEntry | None
     """None if the instance was removed."""
-    removal_reason: Reason | None
-    """The reason for the removal."""
+    recorded: Reason | None
+    """The result of `recorded_reason`. If it is set, the name of a put does not depend on
+    `before`."""
 
     @property
     def name(self) -> InstanceName:
@@ -193,21 +198,44 @@ class Delta(NamedTuple):
     @property
     def reason(self) -> Reason:
         """The reason for the change. A direct put by a client may not give one."""
-        if self.removal_reason is not None:
-            return self.removal_reason
-        assert self.after is not None
+        if self.recorded is not None:
+            return self.recorded
+        if self.after is None:
+            return deregistered()
         now = self.after.instance
         if now is None:
             return Reason("updated", self.after.problem)
         then = self.before.instance if self.before is not None else None
-        if then is not None and (then.reason, then.changed_ms) == (now.reason, now.changed_ms):
-            return WRITTEN_BY_CLIENT
-        return now.reason
+        if then is None:
+            return now.reason
+        is_unchanged = (then.reason, then.changed_ms) == (now.reason, now.changed_ms)
+        is_default = now.reason == REGISTERED and not now.changed_ms
+        return WRITTEN_BY_CLIENT if is_unchanged or is_default else now.reason
 
     @property
     def event(self) -> str:
-        """The event type reported to watchers."""
-        return "registered" if self.before is None else event_of(self.reason)
+        """The event type. It is one of `FINAL_EVENTS` if and only if the instance was removed."""
+        event = event_of(self.reason)
+        if self.after is None:
+            return event if event in FINAL_EVENTS else "deregistered"
+        if self.recorded is None and _is_valid(self.after) and not _is_valid(self.before):
+            return "registered"
+        return "updated" if event in FINAL_EVENTS else event
+
+
+def _is_valid(entry: CatalogEntry | None) -> bool:
+    return entry is not None and entry.instance is not None
+
+
+def recorded_reason(record: JournalRecord | None) -> Reason | None:
+    """Returns the reason that the journal has for a change, or None if only the values tell it.
+
+    That is the case for a put through etcd's API, which Consul transactions and imports also use.
+    """
+    if record is None or (record.op != DELETE and record.cause is not ChangeCause.REGISTRY):
+        return None
+    reason = reason_of(record)
+    return reason if reason.code else None
 
 
 DeltaCallback = Callable[[Sequence[Delta] | None], None]

@@ -64,6 +64,21 @@ def no_instance(name: InstanceName) -> EtcdError:
     return EtcdError(Code.NOT_FOUND, f"registry: no instance {name} is registered")
 
 
+def outdated_copy(name: InstanceName, revision: int, current: int) -> EtcdError:
+    """Returns the error for a registration that is based on an earlier state of its instance.
+    `current` is 0 if the instance does not exist."""
+    cause = f"it has changed at revision {current}" if current else "it is not registered"
+    remedy = (
+        "read it again, or omit the revision to replace it"
+        if current
+        else "omit the revision to create it"
+    )
+    return EtcdError(
+        Code.FAILED_PRECONDITION,
+        f"registry: cannot register {name} from a copy of revision {revision}: {cause}; {remedy}",
+    )
+
+
 def not_written(error: EtcdError) -> EtcdError:
     """Rewords a failed write for users, explaining a missing leader or quorum."""
     if error == TOO_MANY_REQUESTS:

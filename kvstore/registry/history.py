@@ -11,11 +11,11 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.errors import Code, EtcdError
-from kvstore.model.instances import Instance, Reason, ValidationError, decode
+from kvstore.model.instances import REGISTERED, Instance, Reason, ValidationError, decode
 from kvstore.model.names import (
     SERVICES_PREFIX,
     InstanceName,
@@ -25,8 +25,9 @@ from kvstore.model.names import (
     split_key,
 )
 from kvstore.model.times import rfc3339
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
-from kvstore.registry.lifecycle import event_of, reason_of
+from kvstore.registry.catalog_entries import CatalogEntry, Delta, recorded_reason
 from kvstore.registry.limits import CLOCK_STEP_S, HISTORY_SLICE_RECORDS
 from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS
@@ -38,6 +39,10 @@ if TYPE_CHECKING:
 HistoryScope = ServiceName | InstanceName | str | None
 _SPAN_REVISIONS: Final = 16
 _INDEXED_PER_QUERY: Final = 65_536
+_REMOVALS_MAX: Final = 100_000
+"""The maximum number of results of `History.removals`."""
+_DECODED_SLICE_RECORDS: Final = 250
+"""The number of records that are parsed, or looked up in the store, per event loop iteration."""
 
 
 class HistoryEvent(NamedTuple):
@@ -53,6 +58,14 @@ class HistoryEvent(NamedTuple):
     instance: Instance | None
     """The instance after the event, or its last state if it was removed. None if the value is
     invalid."""
+
+
+class Removal(NamedTuple):
+    """The removal of an instance that existed at an earlier revision."""
+
+    delta: Delta
+    earlier: CatalogEntry | None
+    """The instance at that revision, or None if the revision is compacted."""
 
 
 class PastInstance(NamedTuple):
@@ -165,25 +178,112 @@ class History:
         def reading(view: StateView) -> Job[list[HistoryEvent]]:
             if revision:
                 _check_retained(view, revision)
-            found: list[HistoryEvent] = []
-            prefix = _prefix(of)
-            records = view.journal_of(prefix, revision, until, newest_first=newest_first)
-            if isinstance(of, ServiceName | InstanceName):
-                yield from self._index.extend(view)
-                stop = view.revision + 1 if until is None else until
-                records = self._index.search(view, prefix, revision, stop, newest_first)
+            found: list[JournalRecord] = []
+            records = yield from self._records(view, of, revision, until, newest_first)
             for at, record in enumerate(records, 1):
-                if record is not None and _is_of(record.key, prefix, of):
-                    event = _to_event(record)
-                    if event is not None:
-                        found.append(event)
+                if record is not None and _instance_name(record.key) is not None:
+                    found.append(record)
                 if len(found) == limit:
                     break
                 if at % HISTORY_SLICE_RECORDS == 0:
                     yield
-            return found
+            replaced = yield from self._replaced_values(view, of, found)
+            events: list[HistoryEvent] = []
+            for at, each in enumerate(found, 1):
+                events.append(_to_event(each, replaced.get((each.revision, each.sub))))
+                if at % _DECODED_SLICE_RECORDS == 0:
+                    yield
+            return events
 
         return await self._node.kv.read_async(reading, linearizable=False)
+
+    async def removals(self, of: HistoryScope, after: int, until: int) -> list[Removal]:
+        """Returns the removals up to revision `until` of the instances that existed at revision
+        `after`, oldest first, as far as the journal still has them.
+
+        If `after` is compacted, the result can include instances that clients put after it.
+        """
+
+        def reading(view: StateView) -> Job[list[Removal]]:
+            found: dict[bytes, Removal] = {}
+            registered_later: set[bytes] = set()
+            prefix = _prefix(of)
+            # Gaps are short, and many watches resume at once. Building the index would cost more.
+            for at, record in enumerate(view.journal_of(prefix, after + 1, until + 1), 1):
+                if at % _DECODED_SLICE_RECORDS == 0:
+                    yield
+                if record is None or record.key in found or not _is_of(record.key, prefix, of):
+                    continue
+                if record.op != DELETE:
+                    if after < view.compact_revision and recorded_reason(record) == REGISTERED:
+                        registered_later.add(record.key)
+                elif record.key in registered_later:
+                    registered_later.remove(record.key)
+                elif (removal := _to_removal(view, record, after)) is not None:
+                    found[record.key] = removal
+                    if len(found) == _REMOVALS_MAX:
+                        break
+            return list(found.values())
+
+        return await self._node.kv.read_async(reading, linearizable=False)
+
+    def _records(
+        self, view: StateView, of: HistoryScope, start: int, stop: int | None, newest_first: bool
+    ) -> Job[Iterator[JournalRecord | None]]:
+        """Returns an iterator over a scope's records with `start` <= revision < `stop`. It yields
+        None for each record that it skips, so that the caller can divide the work."""
+        prefix = _prefix(of)
+        if isinstance(of, ServiceName | InstanceName):
+            yield from self._index.extend(view)
+            end = view.revision + 1 if stop is None else stop
+            records = self._index.search(view, prefix, start, end, newest_first)
+        else:
+            records = view.journal_of(prefix, start, stop, newest_first=newest_first)
+        return (
+            each if each is not None and _is_of(each.key, prefix, of) else None for each in records
+        )
+
+    def _replaced_values(
+        self, view: StateView, of: HistoryScope, records: Sequence[JournalRecord]
+    ) -> Job[dict[tuple[int, int], bytes]]:
+        """Returns the values that the puts without a recorded reason replaced, by (revision, sub).
+        A put that created its key has none.
+
+        The store has them until it is compacted. Then the key's preceding record has the value.
+        """
+        values: dict[tuple[int, int], bytes] = {}
+        compacted: set[tuple[int, int]] = set()
+        for at, put in enumerate(records, 1):
+            if put.op != DELETE and recorded_reason(put) is None:
+                if put.revision <= view.compact_revision:
+                    compacted.add((put.revision, put.sub))
+                elif (stored := view.previous(put.key, put.revision - 1)) is not None:
+                    values[put.revision, put.sub] = KeyValue.FromString(stored).value
+            if at % _DECODED_SLICE_RECORDS == 0:
+                yield
+        if not compacted:
+            return values
+
+        waiting: dict[bytes, JournalRecord] = {}  # the puts whose preceding record comes next
+        earlier = yield from self._records(view, of, 0, max(compacted)[0] + 1, True)
+        for at, record in enumerate(earlier, 1):
+            if record is not None:
+                later = waiting.pop(record.key, None)
+                if later is not None and record.op != DELETE:
+                    values[later.revision, later.sub] = record.value
+                if (record.revision, record.sub) in compacted:
+                    compacted.remove((record.revision, record.sub))
+                    waiting[record.key] = record
+            if not (compacted or waiting):
+                break
+            if at % HISTORY_SLICE_RECORDS == 0:
+                yield
+        for at, put in enumerate(waiting.values(), 1):
+            if _replaced_unknown_value(view, put):
+                values[put.revision, put.sub] = put.value  # which makes it a plain update
+            if at % _DECODED_SLICE_RECORDS == 0:
+                yield
+        return values
 
     async def at(
         self,
@@ -372,10 +472,63 @@ def _past_instance(key: bytes, value: bytes | None) -> PastInstance:
         return PastInstance(name, None, str(error))
 
 
-def _to_event(record: JournalRecord) -> HistoryEvent | None:
-    """Converts a journal record to an event. Returns None if its key is not an instance key."""
-    name, instance, _ = _past_instance(record.key, record.value)
-    if not name.service:
+def _instance_name(key: bytes) -> InstanceName | None:
+    """Returns None if the key is not an instance key."""
+    try:
+        return split_key(key)
+    except ValidationError:
         return None
-    reason = reason_of(record)
-    return HistoryEvent(record.revision, record.time_ms, name, event_of(reason), reason, instance)
+
+
+def _replaced_unknown_value(view: StateView, put: JournalRecord) -> bool:
+    """Returns whether a key's oldest record is known to have changed a key that already existed."""
+    stored = view.previous(put.key, view.compact_revision)
+    created: int = 0 if stored is None else KeyValue.FromString(stored).create_revision
+    if 0 < created <= put.revision:
+        return created < put.revision
+    instance = _past_instance(put.key, put.value).instance
+    return instance is not None and 0 < instance.registered_ms < instance.changed_ms
+
+
+def _to_delta(record: JournalRecord, replaced: bytes | None) -> Delta:
+    """Converts a journal record of an instance key, given the value that it replaced."""
+    name = split_key(record.key)
+    entry = CatalogEntry(name, record.value, record.revision, 0)
+    if record.op == DELETE:
+        return Delta(record.revision, entry, None, recorded_reason(record))
+    before = None if replaced is None else CatalogEntry(name, replaced, 0, 0)
+    return Delta(record.revision, before, entry, recorded_reason(record))
+
+
+def _to_event(record: JournalRecord, replaced: bytes | None) -> HistoryEvent:
+    """Converts a journal record of an instance key to an event."""
+    delta = _to_delta(record, replaced)
+    entry = delta.after or delta.before
+    assert entry is not None
+    return HistoryEvent(
+        record.revision, record.time_ms, delta.name, delta.event, delta.reason, entry.instance
+    )
+
+
+def _to_removal(view: StateView, record: JournalRecord, after: int) -> Removal | None:
+    """Converts the record of a deletion. Returns None if the key was no instance at `after`."""
+    name = _instance_name(record.key)
+    if name is None:
+        return None
+    if after < view.compact_revision:
+        return Removal(_to_delta(record, None), None)
+    earlier = _stored_entry(view, name, after)
+    if earlier is None:
+        return None
+    # Unlike the journal, the store has the lease and the revisions of the last state.
+    last = _stored_entry(view, name, record.revision - 1)
+    return Removal(Delta(record.revision, last or earlier, None, recorded_reason(record)), earlier)
+
+
+def _stored_entry(view: StateView, name: InstanceName, revision: int) -> CatalogEntry | None:
+    """Returns an instance's entry at a revision that is not compacted, or None if it had none."""
+    stored = view.previous(instance_key(name), revision)
+    if stored is None:
+        return None
+    kv = KeyValue.FromString(stored)
+    return CatalogEntry(name, kv.value, kv.mod_revision, kv.lease, kv.create_revision)

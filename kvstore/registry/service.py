@@ -40,7 +40,13 @@ from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord
 from kvstore.registry.changes import InstanceUpdate, Writer
-from kvstore.registry.errors import NO_CHECKERS, NO_EXTENDED_CHECKERS, NO_TLS_CHECKERS, no_namespace
+from kvstore.registry.errors import (
+    NO_CHECKERS,
+    NO_EXTENDED_CHECKERS,
+    NO_TLS_CHECKERS,
+    no_namespace,
+    outdated_copy,
+)
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
 from kvstore.registry.health.expiry import CONFIRMED
 from kvstore.registry.health.heartbeats import HeartbeatCallback, Heartbeats
@@ -73,7 +79,7 @@ class RegistryService:
         self.node = node
         self.catalog = catalog
         self.history = history
-        self.watching = WatchManager(node, catalog)
+        self.watching = WatchManager(node, catalog, history)
         self.subscribers = AckTracker(node, catalog, self.watching)
         self._writer = Writer(node, catalog)
         self.batcher = self._writer.batcher
@@ -154,6 +160,42 @@ class RegistryService:
         # The client sends no heartbeat while it waits for the response.
         with self.keeping_alive((), (name,), PRINCIPAL.get(), requested.reported is Status.UP):
             return await self.writes.run((key,), attempt)
+
+    async def register_copy(
+        self,
+        requested: Instance,
+        revision: int,
+        *,
+        persistent: bool = False,
+        portless: bool = False,
+        owner: Owner | None = None,
+    ) -> RegisterResult:
+        """Like `register`, for an instance that the client has read at `revision` and may have
+        edited. Raises FAILED_PRECONDITION if it has been changed or removed since."""
+        name = requested.name
+        check_service(name.namespace, name.service)
+        if not name.id:
+            raise ValidationError("an instance with a revision needs its ID; omit the revision")
+        check_instance_id(name.id)
+
+        async def attempt() -> RegisterResult:
+            current = self.catalog.revision_of(name)
+            if current != revision:
+                raise outdated_copy(name, revision, current)
+            return await self.register(
+                requested,
+                persistent=persistent,
+                portless=portless,
+                owner=owner,
+                caught_up=True,
+                only_at=revision,
+            )
+
+        # A request that may still be rejected must not make the instance routable again.
+        with self.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
+            await self.catch_up()
+            permit_key(self.node, instance_key(name))
+            return await self.writes.run((instance_key(name),), attempt)
 
     async def _require_checkers(self, checks: Sequence[Check]) -> None:
         """Raises if no member would run these checks, in which case the instance would expire."""

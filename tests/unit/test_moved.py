@@ -41,6 +41,7 @@ GONE = {
     "kvstore.mesh.envoy.guards": "request_rules",
     "kvstore.mesh.limits": "REGEX_REPEAT_MAX",
     "kvstore.node.streams": "snapshot_chunks",
+    "kvstore.registry.feeds": "plain_events",
     "kvstore.serving.transports": "Transport choose_transport load_transport",
     "kvstore.storage.memory_store": "MemoryReadTxn MemoryStore MemoryWriteTxn",
     "kvstore.storage.snapshot": "Frames framed_bytes",

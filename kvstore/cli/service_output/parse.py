@@ -81,6 +81,8 @@ def from_json(content: bytes, service: str, namespace: str) -> Instance:
                 from kvstore.cli.service_output.checks import of_json  # lazily, as above
 
                 fields["checks"] = of_json(value)
+        elif name == "revision":
+            fields["mod_revision"] = _read(name, _revision, value)
         elif name in _READERS:
             fields[name] = _read(name, _READERS[name], value)
         elif name not in _OUTPUT_FIELDS:
@@ -126,6 +128,13 @@ def _number(value: Any) -> int:
     return number
 
 
+def _revision(value: Any) -> int:
+    revision: int = 0 if value is None else _expect(int, value, "an integer")
+    if not 0 <= revision < 2**63:
+        raise ValueError(f"{revision} is out of range")
+    return revision
+
+
 def _ports(value: Any) -> dict[str, int]:
     parsed = _expect(dict, value, "an object with integer values")
     return {name: _number(number) for name, number in parsed.items()}
@@ -158,8 +167,8 @@ _READERS: Final = {
     **{each.name: _READERS_BY_KIND[each.kind] for each in FIELDS if each.kind in _READERS_BY_KIND},
     "ttl_s": _number,
 }
-_OUTPUT_FIELDS: Final = {*(each.name for each in FIELDS), "revision", "routable"}
-"""All fields that `get` prints. Read-only ones are ignored, so that its output is valid input."""
+_OUTPUT_FIELDS: Final = {*(each.name for each in FIELDS), "routable"}
+"""The other fields that `get` prints. Read-only ones are ignored, so its output is valid input."""
 
 
 def with_fields(instance: Instance, **values: Any) -> Instance:

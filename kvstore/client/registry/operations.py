@@ -78,8 +78,9 @@ def register_instance(
     """Registers or updates an instance without sending heartbeats; see also `register`.
 
     Args:
-        instance: The instance. Fields that the server sets (status, override, timestamps, lease and
-            revisions) are ignored.
+        instance: The instance. If it has a `mod_revision`, as one that was read does, it is
+            registered only if the stored instance still has that revision. The other fields that
+            the server sets (status, override, timestamps and lease) are ignored.
         owner: Identity of the registering process.
         extra: Additional JSON fields to store in the instance's record.
         timeout: Timeout in seconds. Defaults to the client's timeout.
@@ -90,16 +91,19 @@ def register_instance(
 
     Raises:
         InvalidRequestError: The instance is invalid.
-        PreconditionError: `owner` has a lease, and another process now holds the ID.
+        PreconditionError: The instance has been changed or removed since its `mod_revision`, or
+            `owner` has a lease and another process now holds the ID.
     """
     message = convert.instance_to_pb(instance)
+    message.mod_revision = instance.mod_revision
     if extra:
         import json
 
         message.extra = json.dumps(dict(extra), ensure_ascii=False)
     return Unary.of(
         pb.RegisterRequest(instance=message, owner=_owner(owner)),
-        Effect.REPEATABLE,
+        # A repeated conditional write would conflict with itself.
+        Effect.WRITE if instance.mod_revision else Effect.REPEATABLE,
         lambda m: results.RegisterResult(
             convert.header(m.header), convert.instance(m.instance), m.created
         ),

@@ -158,6 +158,7 @@ class Update:
     is_snapshot: bool = False
     snapshot: tuple[Instance, ...] = ()
     events: tuple[InstanceEvent, ...] = ()
+    """The changes, oldest first. A snapshot after a gap has the removals that were missed."""
     is_progress: bool = False
     """Whether this is a progress notification, which contains no changes."""
     guard: SelfPreservationState | None = None

@@ -78,6 +78,11 @@ class InstanceEvent:
     time_ms: int = 0
     """The time of the event in history results, or 0 if the server did not report it."""
 
+    @property
+    def is_final(self) -> bool:
+        """Whether the instance was removed: the event is `deregistered` or `expired`."""
+        return self.event in ("deregistered", "expired")
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:

@@ -61,6 +61,11 @@ class RegistrationHandlers(HandlerGroup):
         id_ = body.get("id") or ""
         if not isinstance(id_, str):
             reject("id must be a string")
+        revision = body.get("revision")
+        if revision is not None and (type(revision) is not int or revision < 0):
+            reject(f"invalid revision {revision!r:.60}: must be the number that was read")
+        if revision and not id_:
+            reject("an instance with a revision needs its id", "Remove `revision` to create one.")
         name = InstanceName(*service, check_instance_id(id_) if id_ else "")
         requested = read_instance(body, name)
         if id_ and _was_read(body):
@@ -160,19 +165,24 @@ def _conflict(name: InstanceName, cause: str, remedy: str) -> NoReturn:
 
 
 def _check_copy(requested: Instance, body: Mapping[str, Any], entry: CatalogEntry | None) -> None:
-    """Raises if replacing `entry` with a copy would lose stored data or an edit of the copy, or
-    revive an instance that has failed."""
+    """Raises if replacing `entry` with a copy would undo a later change, lose stored data or an
+    edit of the copy, or revive an instance that has failed."""
     name = requested.name
+    if entry is None:
+        _conflict(name, "it is not registered", "Remove `revision` to create it.")
+    if body["revision"] != entry.revision:
+        _conflict(
+            name,
+            f"the copy has revision {body['revision']}, but the instance has {entry.revision}",
+            "Read it again, or remove `revision` to replace it.",
+        )
     if requested.routable and (body.get("silent") or body.get("stale")):
         _conflict(
             name,
             "it had missed its heartbeats when it was read, and registering counts as one",
             "Read it again after it has recovered, or remove `revision` if it is running.",
         )
-    if entry is None or (stored := entry.instance) is None:
-        if body.get("check") and not requested.checks:
-            _conflict(name, "it is no longer registered", "Remove `revision` to create it.")
-        # A client may restore or clone an instance, or send its last response after a 404.
+    if (stored := entry.instance) is None:
         return
     if with_token(stored, "").extra or (entry.lease and not entry.owned):
         _conflict(
@@ -180,13 +190,12 @@ def _check_copy(requested: Instance, body: Mapping[str, Any], entry: CatalogEntr
             "it would lose the fields, checks or lease that it has from another API",
             "Change it through the API that registered it, or remove `revision` to replace it.",
         )
-    is_current = body["revision"] == entry.revision
     # The results of unchanged cluster-run checks take precedence over `reported`.
     is_checked = bool(stored.checks) and stored.checks == requested.checks
     revives = requested.routable and stored.reported not in ROUTABLE and not is_checked
-    if revives and not (is_current and "reported" in body):
-        _conflict(name, f"it now reports {stored.reported}", "Read it again, and send `reported`.")
-    if is_current and (
+    if revives and "reported" not in body:
+        _conflict(name, f"it reports {stored.reported}", "Send `reported` to keep or change that.")
+    if (
         body.get("status") not in (None, "", stored.status, requested.reported)
         or (body.get("override", stored.override) or None) != stored.override
     ):

@@ -128,7 +128,8 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
         "register",
         "POST",
         "/services/{service}/instances",
-        "Register or update an instance. It stays registered while it sends heartbeats.",
+        "Register or update an instance. It stays registered while it sends heartbeats. With a "
+        "`revision`, the request fails with 409 unless the stored instance still has it.",
         schemas.REGISTERED,
         (_NAMESPACE,),
         body=schemas.REGISTRATION,

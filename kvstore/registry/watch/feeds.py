@@ -11,18 +11,21 @@ Invariants:
 3. A feed retains one copy of its recent batches, and each subscriber is a position in them. A
    subscriber that falls further behind gets a new snapshot, so slow subscribers use no extra
    memory.
+4. A subscriber receives the removal of every instance that it was told of (see `events`). A
+   snapshot that follows a gap has the removals in that gap, which are read from the journal.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
 from kvstore.errors import STOPPED
-from kvstore.model.instances import Instance, Reason
+from kvstore.model.instances import Instance
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.model.routability import Capacity, StandbyRule
 from kvstore.registry import limits
@@ -33,28 +36,18 @@ from kvstore.registry.catalog import (
     SelfPreservationRecord,
     Subscription,
 )
+from kvstore.registry.history import History
 from kvstore.registry.lookups import chosen_entries, read_entries
 from kvstore.registry.selection import Selection
+from kvstore.registry.watch.events import EventBuilder, FeedEvent
 
 ALL_NAMESPACES: Final = "*"
 
 Scope = ServiceName | str
 """A service, a namespace or `ALL_NAMESPACES`."""
 
-_ENTERED: Final = Reason("updated", "selected because other instances changed")
-_LEFT: Final = Reason("updated", "no longer selected because other instances changed")
-
-
-class FeedEvent(NamedTuple):
-    """A change to the set of selected instances."""
-
-    event: str
-    reason: Reason
-    revision: int
-    entry: CatalogEntry
-    """The current entry, or the last one if the instance was removed."""
-    left: bool
-    """Whether the instance is no longer selected."""
+_VARIANTS_MAX: Final = 16
+"""The maximum number of cached variants of a batch or a snapshot."""
 
 
 class Batch:
@@ -62,6 +55,8 @@ class Batch:
     immutable."""
 
     __slots__ = (
+        "_left_at",
+        "_variants",
         "encoded",
         "encoding",
         "entries",
@@ -91,6 +86,25 @@ class Batch:
         self.encoded: bytes | None = None
         """The batch's protobuf encoding, cached by the front end for all subscribers."""
         self.encoding = asyncio.Lock()
+        self._left_at = sorted([event.left_at for event in events if event.left_at])
+        self._variants: dict[int, Batch] = {}
+        """Copies without some of the final events, by the number of omitted events."""
+
+    def for_watch(self, started_at: int) -> Batch | None:
+        """Returns the part of the batch that concerns a watch whose first snapshot had this
+        revision, or None. Watches that receive the same events share the result."""
+        if not self._left_at or started_at < self._left_at[0]:
+            return self
+        omitted = bisect_right(self._left_at, started_at)
+        if omitted == len(self.events):
+            return None
+        variant = self._variants.get(omitted)
+        if variant is None:
+            events = [event for event in self.events if event.concerns(started_at)]
+            variant = Batch(events[0].revision, self.revision, self.self_preservation, events)
+            if len(self._variants) < _VARIANTS_MAX:
+                self._variants[omitted] = variant
+        return variant
 
 
 class Progress(NamedTuple):
@@ -103,8 +117,13 @@ class Progress(NamedTuple):
 class Subscriber:
     """One watch stream. Call `next` until it is closed."""
 
-    def __init__(self, feed: Feed, id_: str) -> None:
+    def __init__(self, feed: Feed, id_: str, after_revision: int = 0) -> None:
         self.feed = feed
+        self.revision = after_revision
+        """The revision of the last message, on this stream or the one that it resumes, or 0."""
+        self.started_at = 0
+        """The revision of the watch's first snapshot. It is 0 until that is sent, and for a resumed
+        watch, which may have started at any time."""
         self.id = id_
         """The subscriber ID, or "" if it does not send acknowledgments."""
         self.acked = 0
@@ -128,8 +147,13 @@ class Subscriber:
             if message is None:
                 await self._woken.wait()
                 continue
+            previous, self.revision = self.revision, message.revision
             if isinstance(message, Batch) and message.is_snapshot:
+                if not previous:
+                    self.started_at = message.revision
                 message = await self.feed.filter_snapshot(message)
+                if 0 < previous < message.revision:
+                    message = await self.feed.add_removals(message, previous)
             self.sent_at = asyncio.get_running_loop().time()
             return message
         raise STOPPED
@@ -137,8 +161,8 @@ class Subscriber:
     def _take(self) -> Batch | Progress | None:
         feed = self.feed
         if self.resumed is not None:
-            batch, self.resumed = self.resumed, None
-            return batch
+            resumed, self.resumed = self.resumed, None
+            return resumed
         if self.needs_snapshot or self.position < feed.oldest:
             self.needs_snapshot = False
             feed.flush()
@@ -146,16 +170,22 @@ class Subscriber:
             self.position = feed.end
             self.expect_ack(snapshot)
             return snapshot
-        if self.position < feed.end:
-            batch = feed.batch(self.position)
+        while self.position < feed.end:
+            batch = feed.batch(self.position).for_watch(self.started_at)
             self.position += 1
-            return batch
+            if batch is not None:
+                return batch
         if self.progress_due:
             self.progress_due = False
             feed.flush()
             # Do not report progress past changes that are committed but not yet sent.
             return feed.progress() if self.position == feed.end else self._take()
         return None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the subscriber has taken everything that the feed has published."""
+        return self.position == self.feed.end and not self.needs_snapshot and self.resumed is None
 
     def wake(self) -> None:
         """Signals that a message may be available."""
@@ -196,18 +226,28 @@ _UNACKED_MAX: Final = 256
 """Maximum number of unacknowledged batches tracked individually per subscriber."""
 
 
+class _Gap:
+    """The snapshot that ends a gap. The first subscriber that needs it builds it."""
+
+    def __init__(self) -> None:
+        self.building = asyncio.Lock()
+        self.snapshot: Batch | None = None
+
+
 class Feed:
     """The change feed for one scope and selection."""
 
     def __init__(
         self,
         catalog: Catalog,
+        history: History,
         scope: Scope,
         selection: Selection,
         on_leave: Callable[[Feed, Subscriber], None],
     ) -> None:
         """`on_leave` is called with each subscriber that leaves."""
         self._catalog = catalog
+        self._history = history
         self._on_leave = on_leave
         self.scope = scope
         self.selection = selection
@@ -224,6 +264,9 @@ class Feed:
         self._waking: Iterator[Subscriber] | None = None
         self._wake_again = False
         self._snapshot: Batch | None = None
+        self._gaps: dict[tuple[int, int], _Gap] = {}
+        """Recent gaps, by the revisions before and after them."""
+        self._builder = EventBuilder(selection, catalog.revision)
         self._selected: dict[ServiceName, dict[str, CatalogEntry]] = {}
         """The selected entries of each changed service, if the selection is not `is_plain`."""
         self._standby = StandbyTracker(catalog, selection)
@@ -275,28 +318,39 @@ class Feed:
     def flush(self) -> None:
         """Publishes a batch if the pending changes affect the selected instances."""
         if self._needs_snapshot:
-            self._needs_snapshot = False
-            self._pending.clear()
-            self._selected.clear()
-            self._standby.clear()
-            for subscriber in self.subscribers:
-                subscriber.needs_snapshot = True
-                subscriber.resumed = None
-            self._wake()
+            self._restart()
             return
         if not self._pending:
             return
         deltas, self._pending = self._pending, []
         self.flushes += 1
         events = (
-            self._plain(deltas, self._standby)
+            self._plain(deltas, self._standby, self._builder)
             if self.selection.is_plain
             else self._diff_events(deltas)
         )
-        if events:
-            self._publish(
-                Batch(events[0].revision, deltas[-1].revision, self.self_preservation(), events)
-            )
+        if not events:
+            return
+        batch = Batch(events[0].revision, deltas[-1].revision, self.self_preservation(), events)
+        if any(batch.for_watch(each.started_at) is not None for each in self.subscribers):
+            self._publish(batch)
+
+    def _restart(self) -> None:
+        """Sends every subscriber a snapshot after the catalog was reloaded."""
+        self._needs_snapshot = False
+        self._pending.clear()
+        self._selected.clear()
+        self._standby.clear()
+        self._builder = EventBuilder(self.selection, self._catalog.revision)
+        # These subscribers are equally up to date. With the same gap, they share one message.
+        current = [each for each in self.subscribers if each.is_current]
+        newest = max([each.revision for each in current], default=0)
+        for subscriber in current:
+            subscriber.revision = newest
+        for subscriber in self.subscribers:
+            subscriber.needs_snapshot = True
+            subscriber.resumed = None
+        self._wake()
 
     def had_standby(self, deltas: Sequence[Delta]) -> bool:
         """Returns whether a single-service watch omitted standby instances before these changes."""
@@ -304,13 +358,29 @@ class Feed:
             return False
         return any(StandbyTracker(self._catalog, self.selection).advance(self.scope, deltas).before)
 
-    def replay(self, deltas: Sequence[Delta]) -> list[FeedEvent]:
+    def replay(self, deltas: Sequence[Delta], after: int) -> list[FeedEvent]:
         """Returns the events for all changes since a revision. The selection must be `is_plain`."""
-        return self._plain(deltas, StandbyTracker(self._catalog, self.selection))
+        standby = StandbyTracker(self._catalog, self.selection)
+        return self._plain(deltas, standby, EventBuilder(self.selection, after))
 
-    def _plain(self, deltas: Sequence[Delta], standby: StandbyTracker) -> list[FeedEvent]:
-        if not self.selection.omits_standby:
-            return plain_events(deltas, self.selection)
+    def _plain(
+        self, deltas: Sequence[Delta], standby: StandbyTracker, builder: EventBuilder
+    ) -> list[FeedEvent]:
+        """Returns the events for a selection that evaluates each instance independently."""
+        if self.selection.omits_standby:
+            return self._plain_without_standby(deltas, standby, builder)
+        events: list[FeedEvent] = []
+        for delta in deltas:
+            was = _taken(self.selection, delta.before) is not None
+            now = _taken(self.selection, delta.after) is not None
+            event = builder.changed(delta, was=was, now=now)
+            if event is not None:
+                events.append(event)
+        return events
+
+    def _plain_without_standby(
+        self, deltas: Sequence[Delta], standby: StandbyTracker, builder: EventBuilder
+    ) -> list[FeedEvent]:
         touched = _by_service(deltas)
         rules = {
             name: standby.advance(name, service_deltas) for name, service_deltas in touched.items()
@@ -325,8 +395,9 @@ class Feed:
             changed.add(delta.name)
             was = old is not None and not previous.excludes(old)
             now = new is not None and not after.excludes(new)
-            if was or now:
-                events.append(_event(delta, left=not now))
+            event = builder.changed(delta, was=was, now=now)
+            if event is not None:
+                events.append(event)
         for name, (before, after) in rules.items():
             if before == after:
                 continue
@@ -337,9 +408,7 @@ class Feed:
                     continue
                 left = after.excludes(instance)
                 if left != before.excludes(instance):
-                    events.append(
-                        FeedEvent("updated", _LEFT if left else _ENTERED, revision, entry, left)
-                    )
+                    events.append(builder.moved(entry, revision, left=left))
         events.sort(key=lambda event: event.revision)
         return events
 
@@ -349,7 +418,9 @@ class Feed:
         while self._events > limits.SUBSCRIBER_EVENTS_MAX and len(self._batches) > 1:
             self._drop_oldest()
         for subscriber in self.subscribers:
-            subscriber.expect_ack(batch)
+            received = batch.for_watch(subscriber.started_at)
+            if received is not None:
+                subscriber.expect_ack(received)
         self._wake()
 
     def _drop_oldest(self) -> None:
@@ -357,8 +428,9 @@ class Feed:
         self.oldest += 1
 
     def trim(self) -> None:
-        """Drops the batches that all subscribers have read, and the cached snapshot."""
+        """Drops the batches that all subscribers have read, and the cached snapshots."""
         self._snapshot = None
+        self._gaps.clear()
         slowest = min((each.position for each in self.subscribers), default=self.end)
         while self.oldest < slowest:
             self._drop_oldest()
@@ -402,18 +474,22 @@ class Feed:
             after = self._choose(name)
             if after:
                 self._selected[name] = after
-            changed = {delta.name.id for delta in service_deltas}
+            changed: dict[str, bool] = {}  # whether the subscribers have each instance so far
             for delta in service_deltas:
                 id_ = delta.name.id
-                if id_ in before or id_ in after:
-                    events.append(_event(delta, left=id_ not in after))
+                was = changed.get(id_, id_ in before)
+                now = id_ in after and delta.after is not None and delta.after.instance is not None
+                changed[id_] = now
+                event = self._builder.changed(delta, was=was, now=now)
+                if event is not None:
+                    events.append(event)
             revision = service_deltas[-1].revision
             for id_, entry in after.items():
                 if id_ not in before and id_ not in changed:
-                    events.append(FeedEvent("updated", _ENTERED, revision, entry, left=False))
+                    events.append(self._builder.moved(entry, revision, left=False))
             for id_, entry in before.items():
                 if id_ not in after and id_ not in changed:
-                    events.append(FeedEvent("updated", _LEFT, revision, entry, left=True))
+                    events.append(self._builder.moved(entry, revision, left=True))
         events.sort(key=lambda event: event.revision)
         return events
 
@@ -447,6 +523,31 @@ class Feed:
         self._snapshot = Batch(0, snapshot.revision, snapshot.self_preservation, (), selected)
         return self._snapshot
 
+    async def add_removals(self, snapshot: Batch, after: int) -> Batch:
+        """Returns a filtered snapshot with the final events that a subscriber has missed since
+        revision `after`. Subscribers with the same gap share the result."""
+        gap = self._gaps.get((after, snapshot.revision))
+        if gap is None:
+            if len(self._gaps) >= _VARIANTS_MAX:
+                self._gaps.clear()
+            gap = self._gaps[after, snapshot.revision] = _Gap()
+        await gap.building.acquire()  # Compiled code cannot use `async with`.
+        try:
+            batch = gap.snapshot or await self._read_gap(snapshot, after)
+            gap.snapshot = batch
+        finally:
+            gap.building.release()
+        return batch
+
+    async def _read_gap(self, snapshot: Batch, after: int) -> Batch:
+        scope = None if self.scope == ALL_NAMESPACES else self.scope
+        removals = await self._history.removals(scope, after, snapshot.revision)
+        await read_entries([each.earlier for each in removals if each.earlier is not None])
+        events = self._builder.missed(removals, snapshot.entries)
+        if not events:
+            return snapshot
+        return Batch(0, snapshot.revision, snapshot.self_preservation, events, snapshot.entries)
+
     def progress(self) -> Progress:
         """Returns the progress notification for a subscriber that has read every batch."""
         return Progress(self._catalog.revision, self.self_preservation())
@@ -456,17 +557,6 @@ class Feed:
         if not isinstance(self.scope, ServiceName):
             return None
         return self._catalog.self_preservation.get(self.scope)
-
-
-def plain_events(deltas: Iterable[Delta], selection: Selection) -> list[FeedEvent]:
-    """Returns the events for a selection that evaluates each instance independently."""
-    events: list[FeedEvent] = []
-    for delta in deltas:
-        was = _taken(selection, delta.before) is not None
-        now = _taken(selection, delta.after) is not None
-        if was or now:
-            events.append(_event(delta, left=not now))
-    return events
 
 
 def _by_service(deltas: Sequence[Delta]) -> dict[ServiceName, list[Delta]]:
@@ -480,15 +570,6 @@ def _taken(selection: Selection, entry: CatalogEntry | None) -> Instance | None:
     """Returns the entry's instance if a plain selection includes it, ignoring standby."""
     instance = None if entry is None else entry.instance
     return instance if instance is not None and selection.takes(instance) else None
-
-
-def _event(delta: Delta, *, left: bool) -> FeedEvent:
-    entry = delta.after
-    if entry is None or entry.instance is None:
-        # Removed, or overwritten with an invalid value.
-        entry = delta.before
-    assert entry is not None
-    return FeedEvent(delta.event, delta.reason, delta.revision, entry, left)
 
 
 # ---- standby ------------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 `feeds` produces their messages. A subscriber that reconnects with a revision resumes from there if
 this member still has the changes since then and the selection evaluates each instance
-independently. Otherwise it gets a new snapshot.
+independently. Otherwise it gets a new snapshot, with the final events that it has missed.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from kvstore.model.names import ServiceName
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, Delta
 from kvstore.registry.errors import behind
+from kvstore.registry.history import History
 from kvstore.registry.lookups import read_entries
 from kvstore.registry.selection import Selection
 from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Feed, Scope, Subscriber
@@ -29,8 +30,9 @@ if TYPE_CHECKING:
 class WatchManager:
     """All service watches on one member."""
 
-    def __init__(self, node: Node, catalog: Catalog) -> None:
+    def __init__(self, node: Node, catalog: Catalog, history: History) -> None:
         self._node = node
+        self._history = history
         self.catalog = catalog
         self._feeds: dict[Scope, dict[Selection, Feed]] = {}
         self._recent: deque[Delta] = deque()
@@ -79,8 +81,9 @@ class WatchManager:
             await read_entries(self.catalog.entries(scope))
         feed = self._feeds.setdefault(scope, {}).get(selection)
         if feed is None:
-            feed = self._feeds[scope][selection] = Feed(self.catalog, scope, selection, self._left)
-        subscriber = Subscriber(feed, id_)
+            feed = Feed(self.catalog, self._history, scope, selection, self._left)
+            self._feeds[scope][selection] = feed
+        subscriber = Subscriber(feed, id_, after_revision)
         subscriber.sent_at = asyncio.get_running_loop().time()
         feed.flush()
         feed.subscribers[subscriber] = None
@@ -120,7 +123,7 @@ class WatchManager:
             return
         subscriber.needs_snapshot = False
         subscriber.acked = after
-        events = feed.replay(list(missed))
+        events = feed.replay(list(missed), after)
         if events:
             newest = missed[-1].revision
             subscriber.resumed = Batch(events[0].revision, newest, feed.self_preservation(), events)

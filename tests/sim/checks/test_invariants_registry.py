@@ -247,11 +247,23 @@ def test_i43_watcher_view_matches_the_registry() -> None:
     second = harness.change("updated", reported="DRAINING")
     _deliver(harness, watch, second, events=(_event(second, status="DRAINING"),))
     third = harness.remove("deregistered")
-    gone = _event(third, status="DRAINING", shown_at=second, left=True)
+    gone = _event(third, status="DRAINING", shown_at=second, left=True, event="deregistered")
     _deliver(harness, watch, third, events=(gone,))
     _deliver(harness, watch, third, is_progress=True)
     with expect_violation("I43"):
         _deliver(harness, watch, second, is_progress=True)
+
+
+def test_i43_missing_final_event_is_a_violation() -> None:
+    harness = Harness(AccurateRegistryWatches)
+    first = harness.register()
+    watch = _watch(healthy=True)
+    _deliver(harness, watch, first, is_snapshot=True, snapshot={ONE: Shown(first, "UP")})
+    second = harness.change("updated", reported="DRAINING")
+    _deliver(harness, watch, second, events=(_event(second, status="DRAINING", left=True),))
+    third = harness.remove("deregistered")
+    with expect_violation("I43"):
+        _deliver(harness, watch, third, is_progress=True)
 
 
 def test_i43_missing_event_is_a_violation() -> None:

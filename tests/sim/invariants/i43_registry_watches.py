@@ -1,11 +1,13 @@
 """I43 (Consul's index, consul #2671 and others): a watcher's view matches the registry.
 
 After each response, the view equals the registry's state at the response's revision. Revisions
-never decrease within or across streams, and there are no spurious notifications.
+never decrease within or across streams, and there are no spurious notifications. A watcher receives
+the removal of every instance that it was told of, on this stream or on one that it resumes.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 
 __all__ = ("AccurateRegistryWatches",)
 
+_FINAL_EVENTS = ("deregistered", "expired")
+
 
 class AccurateRegistryWatches(Invariant):
     """Tracks every watch stream, and the revisions in each member's responses."""
@@ -48,6 +52,8 @@ class AccurateRegistryWatches(Invariant):
         service)."""
         self._seen_revisions: list[tuple[int, int]] = [(0, 0)]
         """Ascending (response time, revision) pairs, the lower bounds for linearizable reads."""
+        self._reported: dict[int, set[str]] = {}
+        """The instances that each watcher was told of, until their final event."""
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         self._history.record_applied(p, entries, results)
@@ -64,6 +70,10 @@ class AccurateRegistryWatches(Invariant):
         if len(watch.responses) == 1 and not watch.after and not response.is_snapshot:
             raise self.violated(f"watcher {watch.client} started without a snapshot: {response}")
         state = watch.state
+        if not last:
+            self._reported[watch.client] = set()
+        reported = self._reported.setdefault(watch.client, set(state))
+        self._require_final_events(watch, response, last)
         if response.is_snapshot:
             state.clear()
             state.update(response.snapshot)
@@ -72,11 +82,28 @@ class AccurateRegistryWatches(Invariant):
                 f"watcher {watch.client} received a spurious notification: {response}"
             )
         self._apply_events(watch, response, last)
+        reported.update(response.snapshot)
         self._compare(watch, response)
+
+    def _require_final_events(
+        self, watch: RegistryWatch, response: RegistryWatchResponse, last: int
+    ) -> None:
+        delivered = {each.name for each in response.events if each.event in _FINAL_EVENTS}
+        steps = self._history.steps
+        for step in steps[bisect_right(steps, last, key=lambda each: each.revision) :]:
+            is_due = step.after is None and step.revision <= response.revision
+            if is_due and step.name in self._reported[watch.client] and step.name not in delivered:
+                raise self.violated(
+                    f"watcher {watch.client} at {watch.member} was not told that {step.name} was "
+                    f"removed at revision {step.revision}: {response}"
+                )
 
     def _apply_events(
         self, watch: RegistryWatch, response: RegistryWatchResponse, last: int
     ) -> None:
+        reported = self._reported[watch.client]
+        # After an interruption, the member cannot tell exactly what the watcher was told of.
+        is_interrupted = bool(watch.after) or any(each.is_snapshot for each in watch.responses[1:])
         for event in response.events:
             if not last < event.revision <= response.revision:
                 raise self.violated(
@@ -84,7 +111,13 @@ class AccurateRegistryWatches(Invariant):
                     f"to {response.revision}"
                 )
             before = watch.state.pop(event.name, None)
-            if event.left and before is None:
+            is_final = event.event in _FINAL_EVENTS
+            is_expected = is_final and (is_interrupted or event.name in reported)
+            if is_final:
+                reported.discard(event.name)
+            else:
+                reported.add(event.name)
+            if event.left and before is None and not is_expected:
                 raise self.violated(
                     f"watcher {watch.client} received the removal of an unknown instance: {event}"
                 )

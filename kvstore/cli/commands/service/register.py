@@ -91,12 +91,18 @@ def register(
 
     With --check, members started with --enable-agentless-checks run the health checks. The instance
     then needs no heartbeats and stays registered until it is deregistered.
+
+    JSON with a `revision`, as `get -w json` prints it, is registered only if the instance has not
+    been changed or removed since. That does not apply with another --id, which makes a new instance
+    from it, or with --heartbeat, which takes the instance over.
     """
     base = Instance(service=service, namespace=namespace)
     if source is not None:
         content = read_input() if source == "-" else Path(source).read_bytes()
         base = parse.from_json(content, service, namespace)
     instance = _split_address(_apply_flags(base, options))
+    if base.id and instance.id != base.id:
+        instance = parse.with_fields(instance, mod_revision=0)
     if not instance.ports:
         raise bad_args("no port specified; set one with --port, such as --port 8080")
     if not instance.ttl_s:

@@ -22,9 +22,17 @@ from kvstore.cli.service_output.columns import Style, sanitize
 from kvstore.cli.service_output.present import now_ms, print_notes, show_json
 from kvstore.cli.service_output.times import format_time
 from kvstore.client.registry.results import Update
-from kvstore.client.registry.values import Instance, InstanceEvent, InstanceName, Reason
+from kvstore.client.registry.values import (
+    Health,
+    Instance,
+    InstanceEvent,
+    InstanceName,
+    Reason,
+    Selection,
+)
 
-_GAP = Reason("gone", "removed while the watch was interrupted; see `history` for the cause")
+_GONE = Reason("gone", "removed while the watch was interrupted; see `history` for the cause")
+_LEFT = Reason("updated", "stopped matching the filter while the watch was interrupted")
 
 
 class Line(NamedTuple):
@@ -70,23 +78,25 @@ def watch(
     With -w json, each line is an object with the fields event, reason, revision and instance.
     Existing instances come first, as `registered` events with `"snapshot": true`. The event types
     are registered, updated, unhealthy, recovered, drained, deregistered and expired. An instance
-    that no longer matches the filter has `"left": true`.
+    that no longer matches the filter has `"left": true`. Its deregistered or expired event is still
+    printed.
 
     With --subscriber, `deregister --wait` and `drain --wait` block until this watch has printed the
     change.
     """
     session.reject_formats("table", "fields", "protobuf")
+    selected = selection(options)
     stream = session.client.registry.watch(
         service or "",
         namespace=namespace or ("default" if service else EVERY_NAMESPACE),
-        selection=selection(options),
+        selection=selected,
         after_revision=rev,
         subscriber=subscriber,
     )
     style = Style.for_stdout()
     single_service = service is not None
     with stream:
-        for line in lines(stream):
+        for line in lines(stream, filtered=_is_filter(selected)):
             if session.output_format == "json":
                 show_json(json_output.event(line.event, snapshot=line.snapshot))
             else:
@@ -94,27 +104,35 @@ def watch(
         print_notes("watch closed")
 
 
-def lines(updates: Iterable[Update]) -> Iterator[Line]:
+def _is_filter(selected: Selection) -> bool:
+    """Returns whether a selection can omit a registered instance."""
+    by_attributes = selected.tags or selected.version or selected.only_preferred
+    return selected.health is not Health.ALL or bool(by_attributes)
+
+
+def lines(updates: Iterable[Update], *, filtered: bool = False) -> Iterator[Line]:
     """Yields the events to print.
 
     The watch may start with a snapshot, and sends another if it missed changes. For those later
-    snapshots, only the differences are yielded.
+    snapshots, the missed removals and the remaining differences are yielded. With `filtered`, an
+    instance that a snapshot lacks may still be registered.
     """
     current: dict[InstanceName, Instance] = {}
     started = False
     for update in updates:
-        if update.is_snapshot:
-            latest = {each.name: each for each in update.snapshot}
-            yield from (
-                _after_gap(current, latest, update.revision) if started else _initial_lines(latest)
-            )
-            current = latest
         for event in update.events:
             if event.left:
                 current.pop(event.instance.name, None)
             else:
                 current[event.instance.name] = event.instance
             yield Line(event, snapshot=False)
+        if update.is_snapshot:
+            latest = {each.name: each for each in update.snapshot}
+            if started:
+                yield from _after_gap(current, latest, update.revision, filtered=filtered)
+            else:
+                yield from _initial_lines(latest)
+            current = latest
         started = True
 
 
@@ -124,12 +142,16 @@ def _initial_lines(latest: Mapping[InstanceName, Instance]) -> Iterator[Line]:
 
 
 def _after_gap(
-    current: Mapping[InstanceName, Instance], latest: Mapping[InstanceName, Instance], revision: int
+    current: Mapping[InstanceName, Instance],
+    latest: Mapping[InstanceName, Instance],
+    revision: int,
+    *,
+    filtered: bool,
 ) -> Iterator[Line]:
+    missing, reason = ("updated", _LEFT) if filtered else ("deregistered", _GONE)
     for name, each in current.items():
         if name not in latest:
-            removed = InstanceEvent("deregistered", _GAP, revision, each, left=True)
-            yield Line(removed, snapshot=False)
+            yield Line(InstanceEvent(missing, reason, revision, each, left=True), snapshot=False)
     for name, each in latest.items():
         before = current.get(name)
         if before is None or before.mod_revision != each.mod_revision:

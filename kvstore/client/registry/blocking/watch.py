@@ -7,6 +7,7 @@ from kvstore.client.blocking.connection import Connection
 from kvstore.client.blocking.updates import Updates
 from kvstore.client.errors import KvError
 from kvstore.client.registry.blocking.reader import Reader
+from kvstore.client.registry.reported import ReportedInstances
 from kvstore.client.registry.results import Update
 from kvstore.client.registry.stream import Cursor
 
@@ -17,12 +18,16 @@ class RegistryWatch(Updates[Update]):
     """An iterator over `Update` objects that resumes after connection failures.
 
     The first update, and the first after a gap, is a snapshot that replaces all earlier state.
+    Each instance that the watch has reported ends with a `deregistered` or `expired` event, even if
+    it had left the selection.
+
     Reading raises `KvError` if the server rejects the watch. The watch runs until it is canceled or
     the client is closed, so use it as a context manager.
     """
 
     def __init__(self, connection: Connection, cursor: Cursor, timeout: float | None) -> None:
         super().__init__(connection, timeout)
+        self._reported = ReportedInstances(resumes=cursor.revision > 0)
         self._reader: Reader = Reader(connection, cursor, self)
 
     def _start(self) -> None:
@@ -35,7 +40,7 @@ class RegistryWatch(Updates[Update]):
     def apply(self, update: Update) -> None:
         with self._changed:
             self._established = True
-            self._enqueue(update)
+            self._enqueue(self._reported.filter(update))
 
     def lost(self, error: KvError, refused: bool) -> bool:
         with self._changed:

@@ -119,12 +119,16 @@ class RegistryApi(GrpcService):
         if not request.HasField("instance"):
             raise ValidationError("the request has no instance")
         instance = messages.instance_of(request.instance)
-        done = await self._registry.register(
-            instance,
-            persistent=request.instance.lasting,
-            portless=any(rules.is_portless for rules in instance_rules(instance.extra)),
-            owner=_owner(request),
-        )
+        persistent, owner = request.instance.lasting, _owner(request)
+        portless = any(rules.is_portless for rules in instance_rules(instance.extra))
+        if revision := request.instance.mod_revision:
+            done = await self._registry.register_copy(
+                instance, revision, persistent=persistent, portless=portless, owner=owner
+            )
+        else:
+            done = await self._registry.register(
+                instance, persistent=persistent, portless=portless, owner=owner
+            )
         # The encoded instance is cached and reused for watchers and later responses.
         body = pb.RegisterResponse(header=self.header(), created=done.created)
         return serialize(body) + messages.encoded_instances(2, (done.entry,))
@@ -348,7 +352,9 @@ class RegistryApi(GrpcService):
             revision=batch.revision,
             guard=messages.self_preservation_message(batch.self_preservation),
         )
-        events = b"".join(messages.event_field(4, event) for event in batch.events)
+        events = await messages.in_slices(
+            lambda some: b"".join(messages.event_field(4, event) for event in some), batch.events
+        )
         return serialize(response) + await messages.encode_entries(batch.entries, 3) + events
 
     def _progress(self, progress: Progress) -> bytes:

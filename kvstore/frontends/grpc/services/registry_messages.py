@@ -31,11 +31,13 @@ from kvstore.model.times import milliseconds, rfc3339
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry import limits
 from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord
+from kvstore.registry.catalog_entries import FINAL_EVENTS
 from kvstore.registry.health.self_preservation import SelfPreservationSettings
 from kvstore.registry.history import HistoryEvent
 from kvstore.registry.lookups import Summary
 from kvstore.registry.selection import HealthFilter, Selection
-from kvstore.registry.watch.feeds import ALL_NAMESPACES, FeedEvent, Scope
+from kvstore.registry.watch.events import FeedEvent
+from kvstore.registry.watch.feeds import ALL_NAMESPACES, Scope
 from kvstore.registry.watch.subscribers import AckResult
 
 _NUMBERS: Final[Mapping[Status, int]] = {status: pb.Status.Value(status.name) for status in Status}
@@ -314,7 +316,7 @@ def past_event(record: HistoryEvent) -> Any:
         event=record.event,
         reason=_reason(record.reason),
         revision=record.revision,
-        left=record.event in ("deregistered", "expired"),
+        left=record.event in FINAL_EVENTS,
         time_ms=record.time_ms,
     )
     if record.instance is None:

@@ -192,8 +192,8 @@ async def test_instance_that_is_sent_back_keeps_its_lifetime(tmp_path: Path) -> 
         assert (await read(opened, "p1"))["tags"] == ["edited"]
 
         await fetch_json(opened, "DELETE", f"{PAYMENT}/instances/p1")
-        await register(opened, "p1", 400, **edited)
-        await register(opened, "p1", 201, **edited, lasting=True)
+        await register(opened, "p1", 400, **{**edited, "revision": 0})
+        await register(opened, "p1", 201, **{**edited, "revision": 0}, lasting=True)
 
 
 @on_loop
@@ -207,20 +207,22 @@ async def test_zero_values_do_not_mark_an_instance_as_sent_back(tmp_path: Path) 
 
 
 @on_loop
-async def test_only_a_copy_from_before_a_failure_revives_an_instance(tmp_path: Path) -> None:
+async def test_no_copy_revives_an_instance(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
         own = (await register(opened, "p1", ttl_s=2, grace_s=10))["instance"]
         await asyncio.sleep(5)
         error = await register(opened, "p1", 409, **await read(opened, "p1"))
         assert "missed its heartbeats" in error["message"]
+        await register(opened, "p1", 409, **own)
         await asyncio.sleep(0.5)
         assert (await read(opened, "p1"))["status"] == "DOWN"
-        assert (await register(opened, "p1", 200, **own))["instance"]["status"] == "UP"
+        anew = {**own, "revision": 0}
+        assert (await register(opened, "p1", 200, **anew))["instance"]["status"] == "UP"
 
         await asyncio.sleep(20)
         await fetch_json(opened, "PUT", f"{PAYMENT}/instances/p1/heartbeat", 404)
-        await register(opened, "p1", 409, **own, check={"results": {}})
-        await register(opened, "p1", 201, **own)
+        await register(opened, "p1", 409, **own)
+        await register(opened, "p1", 201, **anew)
 
 
 @on_loop
@@ -246,30 +248,49 @@ async def test_instance_that_is_sent_back_loses_no_status(tmp_path: Path) -> Non
         old = (await register(opened, "p1"))["instance"]
         for edit in ({"status": "OUT_OF_SERVICE"}, {"override": "DRAINING"}):
             await register(opened, "p1", 400, **{**old, **edit})
-        for _ in range(2):  # a retry has an old revision
-            await register(opened, "p1", 200, **{**old, "reported": "DOWN"})
-        assert "now reports DOWN" in (await register(opened, "p1", 409, **old))["message"]
+        await register(opened, "p1", 200, **{**old, "reported": "DOWN"})
+        await register(opened, "p1", 409, **old)
 
         path = f"{PAYMENT}/instances/p1/status"
         await fetch_json(opened, "POST", path, json={"status": "DRAINING"})
         drained = await read(opened, "p1")
         del drained["reported"]
-        await register(opened, "p1", 409, **drained)
+        assert "reports DOWN" in (await register(opened, "p1", 409, **drained))["message"]
         await register(opened, "p1", 400, **{**drained, "override": None}, reported="DOWN")
         instance = (await register(opened, "p1", 200, **drained, reported="UP"))["instance"]
         assert (instance["status"], instance["reported"]) == ("DRAINING", "UP")
 
 
 @on_loop
-async def test_old_copy_may_report_a_failure_but_not_undo_one(tmp_path: Path) -> None:
+async def test_outdated_copy_undoes_no_change(tmp_path: Path) -> None:
     async with site(tmp_path) as opened:
-        old = (await register(opened, "p1", reported="STARTING", ttl_s=2))["instance"]
-        for status in ("UP", "DEGRADED", "DOWN", "OUT_OF_SERVICE"):
-            body = await register(opened, "p1", 200, **{**old, "reported": status})
-            assert body["instance"]["status"] == status
-        for status in ("UP", "DEGRADED"):
-            await register(opened, "p1", 409, **{**old, "reported": status})
-        await register(opened, "p1", 200, **{**old, "reported": "DOWN", "silent": True})
+        old = {**(await register(opened, "p1", lasting=True))["instance"], "lasting": True}
+        await register(opened, "p1", 200, address="10.0.0.2:8080", lasting=True)
+        current = await read(opened, "p1")
+        error = await register(opened, "p1", 409, **{**old, "tags": ["edited"]})
+        assert f"the instance has {current['revision']}" in error["message"]
+        assert await read(opened, "p1") == current
+
+        await fetch_json(opened, "DELETE", f"{PAYMENT}/instances/p1")
+        assert "not registered" in (await register(opened, "p1", 409, **old))["message"]
+        await register(opened, "p1", 400, **{**old, "id": ""})
+        await register(opened, "p1", 400, **{**old, "revision": str(old["revision"])})
+        assert (await fetch_json(opened, "GET", "/api/v1/services"))["total"] == 0
+
+
+@on_loop
+async def test_one_of_several_concurrent_copies_is_stored(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        copy = (await register(opened, "p1"))["instance"]
+        responses = await asyncio.gather(
+            *(
+                opened.request("POST", f"{PAYMENT}/instances", json={**copy, "weight": weight})
+                for weight in range(2, 7)
+            )
+        )
+        statuses = [each.status for each in responses]
+        assert sorted(statuses) == [200, 409, 409, 409, 409]
+        assert (await read(opened, "p1"))["weight"] == statuses.index(200) + 2
 
 
 @on_loop

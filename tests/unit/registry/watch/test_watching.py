@@ -85,10 +85,11 @@ async def test_snapshot_then_changes_with_reasons(tmp_path: Path) -> None:
         message = await batch(subscriber)
         assert events(message) == [("drained", "payment-1", True)]
         assert message.events[0].reason == ("drained", "an upgrade")
-        # Changes to unselected instances produce no events.
+        # An instance that has left the selection produces only its final event.
         await service.report(ONE, Status.DEGRADED)
-        await service.deregister(ONE)
         assert await quiet(subscriber)
+        await service.deregister(ONE)
+        assert events(await batch(subscriber)) == [("deregistered", "payment-1", True)]
         await service.deregister(InstanceName(*PAYMENT, "payment-2"), "done")
         message = await batch(subscriber)
         assert events(message) == [("deregistered", "payment-2", True)]
