@@ -1,6 +1,7 @@
 """What an extension needs to define a command. It imports neither gRPC nor the server."""
 
 from kvstore.cli.context import Session, read_input, takes_one_argument
+from kvstore.cli.divergence import AppliedState, applied_state, divergences
 from kvstore.cli.exits import (
     BAD_CONNECTION,
     BAD_FEATURE,
@@ -30,6 +31,9 @@ from kvstore.cli.rows import Rows
 from kvstore.cli.top_common import LiveCommand, is_live, text_options
 
 __all__ = (
+    "AppliedState",
+    "applied_state",
+    "divergences",
     "BAD_CONNECTION",
     "BAD_FEATURE",
     "CleanUpCommand",

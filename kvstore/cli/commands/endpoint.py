@@ -11,6 +11,7 @@ import click
 
 from kvstore import client
 from kvstore.cli.context import Session, parse_member, takes_one_argument
+from kvstore.cli.divergence import AppliedState, applied_state, divergences
 from kvstore.cli.exits import ERROR, CliError, bad_args, describe_error
 from kvstore.cli.options import ClientCommand, ClientGroup, TextGroup
 from kvstore.errors import EtcdError
@@ -77,7 +78,10 @@ def status(session: Session, /, cluster: bool) -> None:
 @click.option("--rev", default=0, help="Maximum revision to hash (0 for the latest).")
 @click.pass_obj
 def hashkv(session: Session, /, cluster: bool, rev: int) -> None:
-    """Show the hash of each member's key-value history, to check consistency."""
+    """Show the hash of each member's key-value history, to check consistency.
+
+    Fails if members that have applied the same log entries have different revisions.
+    """
     _query_and_print(
         session,
         cluster,
@@ -85,6 +89,19 @@ def hashkv(session: Session, /, cluster: bool, rev: int) -> None:
         "Failed to get the hash of endpoint",
         lambda address: session.call(client.operations.hash_kv(revision=rev, endpoint=address)),
     )
+
+    def state_of(address: str) -> tuple[str, AppliedState | None]:
+        def read_status() -> Any:
+            return session.call(client.operations.status(endpoint=address))
+
+        try:
+            return address, applied_state(read_status(), read_status)
+        except EtcdError as error:
+            click.echo(f"Failed to get the status of endpoint {address} ({error})", err=True)
+            return address, None
+
+    for problem in divergences(dict(_for_each_endpoint(session, cluster, state_of))):
+        raise CliError(f"{problem}; replace the member that differs from the majority")
 
 
 def _query_and_print(

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from kvstore.cli.interface import AppliedState
+
 
 class MetricSamples:
     """One scrape of a member's metrics."""
@@ -94,6 +96,8 @@ class MemberObservation:
     serves_reads: bool | None = None
     """Whether a linearizable read succeeded, which requires a quorum."""
     revision: int | None = None
+    applied: AppliedState | None = None
+    """The applied index and its revision, unless they changed while they were read."""
     db_bytes: int | None = None
     db_in_use_bytes: int | None = None
     quota_bytes: int | None = None

@@ -11,7 +11,7 @@ from email.utils import parsedate_to_datetime
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.async_interface import connect, member_context
-from kvstore.cli.interface import Session, describe_error
+from kvstore.cli.interface import Session, applied_state, describe_error
 from kvstore.client import (
     DeadlineError,
     NoLeaderError,
@@ -84,6 +84,8 @@ class Probe:
             member.revision = status.header.revision
             member.db_bytes, member.db_in_use_bytes = status.dbSize, status.dbSizeInUse
             member.quota_bytes = status.dbSizeQuota or None
+            with self._source("applied state"):
+                member.applied = applied_state(status, lambda: self._call(rpc_pb2.StatusRequest()))
             with self._source("members"):
                 self.member_list = list(self._call(rpc_pb2.MemberListRequest()).members)
         if not member.responds:

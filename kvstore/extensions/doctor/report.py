@@ -69,6 +69,7 @@ def _member(member: MemberObservation) -> dict[str, Any]:
     fields = {name: value for name, value in vars(member).items() if not name.endswith("metrics")}
     if member.clients is not None:
         fields["clients"] = [each._asdict() for each in member.clients]
+    fields["applied"] = member.applied and member.applied._asdict()
     fields["backup"] = member.backup and member.backup._asdict()
     return {"responds": member.responds, **fields}
 

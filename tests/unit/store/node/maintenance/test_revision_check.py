@@ -1,0 +1,96 @@
+"""Members that have applied the same entries must have the same revision."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from kvstore.errors import EtcdError
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.node import Node
+from tests.support.event_loops import on_loop
+from tests.support.time_limits import until_async
+from tests.unit.store.node.maintenance.test_corruption_check import counted, filled
+from tests.unit.store.node.nodes import put, running
+
+
+def skip_revisions(node: Node, count: int = 1_000_000) -> None:
+    """Raises the revision without a change to the history, as a different restore would."""
+    machine = node.machine
+    machine.settle()
+    machine._state = machine._state._replace(revision=machine.revision + count)
+
+
+@asynccontextmanager
+async def writing(node: Node) -> AsyncIterator[None]:
+    async def write() -> None:
+        while True:
+            try:
+                await put(node, b"k")
+            except EtcdError:
+                return
+
+    tasks = [asyncio.ensure_future(write()) for _ in range(3)]
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+@pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
+@pytest.mark.parametrize("direction", ["lower", "higher"])
+@on_loop
+async def test_a_different_revision_raises_the_alarm(
+    tmp_path: Path, is_leader: bool, direction: str
+) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, others = await filled(nodes)
+        odd = leader if is_leader else others[0]
+        for node in nodes.by_name.values():
+            if (node is odd) == (direction == "higher"):
+                skip_revisions(node)
+        assert len(await odd.maintenance.corruption_checker.differing()) == 2
+        assert not await others[1].maintenance.corruption_checker.differing()
+        await leader.maintenance.corruption_checker.run()
+        assert leader.status.alarms() == [(odd.member_id, rpc_pb2.CORRUPT)]
+
+
+@pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
+@pytest.mark.parametrize("direction", ["lower", "higher"])
+@on_loop
+async def test_writes_do_not_hide_a_different_revision(
+    tmp_path: Path, is_leader: bool, direction: str
+) -> None:
+    async with running(tmp_path, "a", "b", "c", unsafe_no_fsync=True) as nodes:
+        leader, others = await filled(nodes)
+        odd = leader if is_leader else others[0]
+        for node in nodes.by_name.values():
+            if (node is odd) == (direction == "higher"):
+                skip_revisions(node)
+        await put(leader, b"k")
+        async with writing(leader):
+            await leader.maintenance.corruption_checker.run()
+        assert leader.status.alarms() == [(odd.member_id, rpc_pb2.CORRUPT)]
+
+
+@on_loop
+async def test_members_that_lag_or_apply_entries_raise_no_alarm(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c", unsafe_no_fsync=True) as nodes:
+        leader, others = await filled(nodes)
+        name = others[0].config.name
+        await others[0].stop()
+        for _ in range(50):
+            await put(leader, b"k")
+        late = await nodes.start(name, nodes.urls("a", "b", "c"), unsafe_no_fsync=True)
+        assert not await late.maintenance.corruption_checker.differing()
+        await until_async(lambda: len(leader.cluster.connected_members) == 2)
+        async with writing(leader):
+            for _ in range(3):
+                await leader.maintenance.corruption_checker.run()
+                assert not await late.maintenance.corruption_checker.differing()
+        assert not leader.status.alarms() and counted(leader) == (6, 0)
