@@ -3,7 +3,6 @@
 # The image is pure Python. `KVSTORE_COMPILE=1 docker compose up --build` uses the compiled build instead, which handles
 # 20 to 40% more key-value requests and registrations, but takes about seven minutes to compile on a slow two-core host.
 # Client ports are published on the loopback address only; data lives in named volumes.
-# Members discard the oldest history before it fills the quota. KVSTORE_COMPACTION_PERCENT=0 keeps all of it.
 # `docker compose --profile demo up --build` adds a service in three languages and a client that calls it
 # (examples/demo). Then, in another terminal:
 #   docker compose kill -s KILL greeting-perl       # `caller` fails over to the other instances
@@ -17,6 +16,8 @@ x-member: &member
   pull_policy: never                    # n1 builds it
   restart: unless-stopped
   networks: [cluster]
+  environment:
+    KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT: ${KVSTORE_COMPACTION_PERCENT:-}    # empty for the default
   stop_grace_period: 15s
 
 # A demo application. Its agent registers it, and deregisters it before stopping it.
@@ -52,7 +53,6 @@ services:
       - --initial-advertise-peer-urls=http://n1:2380
       - --initial-cluster=n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
       - --initial-cluster-token=kvstore-compose
-      - --auto-compaction-quota-percent=${KVSTORE_COMPACTION_PERCENT:-50}
       - --listen-dns=0.0.0.0:8600
     ports:
       - "127.0.0.1:2379:2379"
@@ -73,7 +73,6 @@ services:
       - --initial-advertise-peer-urls=http://n2:2380
       - --initial-cluster=n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
       - --initial-cluster-token=kvstore-compose
-      - --auto-compaction-quota-percent=${KVSTORE_COMPACTION_PERCENT:-50}
       - --listen-dns=0.0.0.0:8600
     ports: ["127.0.0.1:22379:2379", "127.0.0.1:22381:2381"]
     volumes: ["n2:/var/lib/kvstore"]
@@ -90,7 +89,6 @@ services:
       - --initial-advertise-peer-urls=http://n3:2380
       - --initial-cluster=n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
       - --initial-cluster-token=kvstore-compose
-      - --auto-compaction-quota-percent=${KVSTORE_COMPACTION_PERCENT:-50}
       - --listen-dns=0.0.0.0:8600
     ports: ["127.0.0.1:32379:2379", "127.0.0.1:32381:2381"]
     volumes: ["n3:/var/lib/kvstore"]

@@ -160,8 +160,8 @@ groups:
         annotations:
           summary: The store of {{ $labels.job }} has reached its quota.
           description: >-
-            All members reject puts and new leases. With --auto-compaction-quota-percent=50, the alarm
-            clears itself once the live data fits. Otherwise compact, defragment and disarm it.
+            All members reject puts and new leases. Delete keys or raise the quota. The alarm clears
+            itself once the live data fits, unless compaction by size is turned off.
           runbook_url: docs/how-to/troubleshooting.md#database-space-exceeded-nospace
 
       - alert: KvstoreClusterCorrupt

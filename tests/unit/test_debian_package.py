@@ -137,10 +137,8 @@ def test_purge_keeps_the_data_of_a_running_member(tmp_path: Path) -> None:
     assert {"rm", "userdel"} <= Host(tmp_path / "b", running=False).run("postrm", "purge")
 
 
-@pytest.mark.parametrize(
-    ("previous", "has_data", "percent"), [("", False, 50), ("1.0.0", False, 0), ("", True, 0)]
-)
-def test_only_a_new_installation_compacts_by_size(tmp_path, previous, has_data, percent) -> None:
+@pytest.mark.parametrize(("previous", "has_data"), [("", False), ("1.1.0", True), ("", True)])
+def test_every_installation_compacts_by_size(tmp_path, previous, has_data) -> None:
     host, file = Host(tmp_path), tmp_path / "etc/default/kvstore"
     if has_data:
         (tmp_path / "var/lib/kvstore/data").mkdir(parents=True)
@@ -148,7 +146,7 @@ def test_only_a_new_installation_compacts_by_size(tmp_path, previous, has_data, 
     lines = file.read_text().splitlines() if file.exists() else []
     variables = dict(line.split("=") for line in lines if not line.startswith("#"))
     settings = read_settings([f"--config-file={ROOT}/packaging/debian/kvstore.yaml"], variables)
-    assert build_config(settings).node.auto_compaction_quota_percent == percent
+    assert build_config(settings).node.auto_compaction_quota_percent == 100
     unit = (ROOT / "packaging/debian/kvstore.service").read_text()
     assert "\nEnvironmentFile=-/etc/default/kvstore\n" in unit
 

@@ -49,6 +49,7 @@ def clients(cluster: ClusterObservation) -> Findings:
 
 _PARTS: Final[Sequence[tuple[str, Check]]] = (
     ("quorum", Check(availability.quorum, cluster_wide=True)),
+    ("quorum", Check(storage.revisions)),
     ("versions", Check(availability.versions)),
     ("disks", Check(storage.disks)),
     ("links", Check(availability.links)),

@@ -1,12 +1,13 @@
-"""Checks of disks, quota, fragmentation and compaction."""
+"""Checks of disks, revisions, quota, fragmentation and compaction."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from kvstore.cli.interface import size
+from kvstore.cli.interface import divergences, size
 from kvstore.extensions.doctor.findings import Finding, Findings, Severity, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation, latency
+from kvstore.store.statemachine import WHEN_FULL_PERCENT
 
 _SLOW_FSYNC_S: Final = 0.016
 """The first histogram bound above the recommended 10 ms."""
@@ -19,7 +20,7 @@ _QUOTA_CRITICAL: Final = 0.95
 _FRAGMENTED_BYTES: Final = 100 * 1000**2
 _UNCOMPACTED_REVISIONS: Final = 10_000
 _RETAINED_REVISIONS: Final = 1_000_000
-_BY_SIZE: Final = "Start every member with --auto-compaction-quota-percent=50"
+_BY_SIZE: Final = "Start every member with kvstore 2.0 or later and the default compaction by size"
 _RECLAIM: Final = (
     f"{_BY_SIZE}, or run `kvstore compaction` and `kvstore defrag`, or raise --quota-backend-bytes."
 )
@@ -60,6 +61,13 @@ def disks(cluster: ClusterObservation) -> Findings:
             yield Finding("warning", name, message, "Put --data-dir or --wal-dir on its own SSD.")
 
 
+def revisions(cluster: ClusterObservation) -> Findings:
+    """Reports members that have applied the same entries with different results."""
+    for problem in divergences({each.name: each.applied for each in cluster.responding}):
+        remedy = "Replace the member that differs from the majority with `kvstore member replace`."
+        yield Finding("critical", "", problem, remedy)
+
+
 def quota(cluster: ClusterObservation) -> Findings:
     """Reports alarms, and databases that are close to their quota."""
     known = [each.alarms for each in cluster.responding if each.alarms is not None]
@@ -80,6 +88,10 @@ def quota(cluster: ClusterObservation) -> Findings:
         used = member.db_in_use_bytes if percent else member.db_bytes
         # Above 50 percent, history leaves less of the quota free by design.
         margin = min(1.0, (100 - percent) / 50)
+        if (charged := member.metrics.value("kvstore_quota_charged_bytes")) is not None:
+            used, margin = int(charged), 1.0
+        elif percent == WHEN_FULL_PERCENT:
+            used = None  # The size says nothing, because the history may fill the quota.
         if used is None or member.quota_bytes is None:
             yield not_checked(member, "the quota", "metrics")
         elif (share := used / member.quota_bytes) >= 1 - margin * (1 - _QUOTA_WARNING):

@@ -132,7 +132,7 @@ class MemberStats:
             "store_bytes": status.db_size,
             "store_in_use_bytes": status.db_in_use,
             "quota_bytes": status.quota,
-            "compacts_by_size": bool(self._node.config.auto_compaction_quota_percent),
+            "quota_charged_bytes": self._node.maintenance.quota.charged_bytes,
             "disk_free_bytes": self._node.maintenance.disk.free_bytes,
             "problems": status.errors,
             "requests": list(self._requests),

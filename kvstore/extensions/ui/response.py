@@ -120,8 +120,8 @@ def to_api_error(error: EtcdError) -> UiApiError:
     elif error == NO_SPACE:
         status, code = HTTPStatus.INSUFFICIENT_STORAGE, "no_space"
         do = (
-            "Delete keys or raise the quota. Unless the members run with "
-            "--auto-compaction-quota-percent=50, also compact, defragment, and clear the alarm: "
+            "Delete keys or raise the quota. If the members run with "
+            "--auto-compaction-quota-percent=0, also compact, defragment, and clear the alarm: "
             "kvstore alarm disarm"
         )
     message = error.message

@@ -37,7 +37,7 @@ def compaction_by_size(cluster: ClusterObservation) -> Findings:
         is_off = flags.get("auto-compaction-quota-percent") == "0"
         if "listen-zookeeper" in flags and has_quota and is_off:
             message = "ZooKeeper clients that rewrite large nodes can fill the quota with history"
-            remedy = "Start every member with --auto-compaction-quota-percent=50."
+            remedy = "Use kvstore 2.0 or later with the default compaction by size."
             yield Finding("warning", member.name, message, remedy)
 
 

@@ -80,7 +80,7 @@ def configure_zookeeper(settings: Settings, notes: list[str]) -> Component | Non
         "from 1s to 24h, and the minimum must not exceed the maximum",
     )
     if settings.int("quota-backend-bytes") >= 0:
-        compaction, value = "auto-compaction-quota-percent", "50"
+        compaction, value = "auto-compaction-quota-percent", "100"
     else:
         compaction, value = "auto-compaction-retention", "1h"
     if not re.search("[1-9]", str(settings.values[compaction])):

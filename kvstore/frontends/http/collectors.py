@@ -77,6 +77,11 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
         lambda _, status: status.db_in_use,
     ),
     (
+        "kvstore_quota_charged_bytes",
+        "Estimated part of the quota that this member cannot free by discarding history.",
+        lambda node, _: node.maintenance.quota.charged_bytes,
+    ),
+    (
         "etcd_debugging_mvcc_current_revision",
         "The current revision of store.",
         lambda node, _: node.revision,

@@ -39,6 +39,7 @@ from kvstore.store.statemachine.prediction import Prediction, keys_named, predic
 from kvstore.store.statemachine.quota import (
     DEFAULT_QUOTA_BYTES,
     VERSION_OVERHEAD_BYTES,
+    WHEN_FULL_PERCENT,
     cost_bytes,
     records_limit_bytes,
 )
@@ -99,6 +100,7 @@ __all__ = (
     "LostLock",
     "RAISE_REVISION",
     "VERSION_OVERHEAD_BYTES",
+    "WHEN_FULL_PERCENT",
     "ZOOKEEPER",
     "ZOOKEEPER_SECURITY",
     "prefix_end",

@@ -31,6 +31,8 @@ class StateMachineConfig:
     `StateMachine.over_quota`."""
     quota_counts_use: bool = False
     """Whether the quota counts the pages in use instead of the file."""
+    history_fills_quota: bool = False
+    """Whether compactions begin only at the quota, so that a full store is the normal state."""
     journal_prefix: bytes = JOURNAL_PREFIX
     """The prefix of the keys whose changes are journaled. Empty matches all keys."""
     journal_max_records: int = JOURNAL_MAX_RECORDS

@@ -207,6 +207,11 @@ class StateMachine:
         """What the quota counts: the size of the file as in etcd, or `occupied_bytes`."""
         if self.config.quota_counts_use:
             return self.occupied_bytes
+        return self.file_bytes
+
+    @property
+    def file_bytes(self) -> int:
+        """The size of the store file, including its free pages."""
         return max(self._store.size_bytes() - EMPTY_STORE_BYTES, 0)
 
     @property
@@ -251,11 +256,14 @@ class StateMachine:
         """Returns whether an unfinished sweep leaves less than `eighths` of the quota unused.
 
         Live data may leave less than that, so it is at most twice as many eighths of what the
-        last sweep left.
+        last sweep left. If the history may fill the quota, every sweep begins there. The eighths
+        then refer to a quarter of the quota, and count from a sixteenth above it.
         """
         quota = self.config.quota_bytes or DEFAULT_QUOTA_BYTES
         if self.swept or quota < 0:
             return False
+        if self.config.history_fills_quota:
+            return self.occupied_bytes > quota + quota // 16 - quota // 4 * eighths // 8
         margin = min(quota, 2 * (quota - self._swept_bytes)) * eighths // 8
         return self.occupied_bytes > quota - max(margin, 0)
 

@@ -11,6 +11,8 @@ from kvstore.store.statemachine.command import BatchAction, BatchItem, CommandKi
 DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
 EMPTY_STORE_BYTES: Final = 64 * 1024
 """The approximate size of an empty store file, which is excluded from the quota."""
+WHEN_FULL_PERCENT: Final = 100
+"""The setting of compaction by size that keeps the history until writes need its space."""
 PUT_OVERHEAD_BYTES: Final = 256
 VERSION_OVERHEAD_BYTES: Final = 72
 """The size of a stored version, apart from its KeyValue and the key in the index."""
@@ -25,12 +27,12 @@ def reserve_bytes(quota_bytes: int) -> int:
     return max((quota_bytes or DEFAULT_QUOTA_BYTES) // 10, RESERVE_BYTES_MIN)
 
 
-def records_limit_bytes(quota_bytes: int, compacts_by_size: bool) -> int:
+def records_limit_bytes(quota_bytes: int, history_percent: int) -> int:
     """Returns the share of a quota for one kind of internal records, such as the journal.
 
-    It is larger without compaction by size, whose users expect history to be kept.
+    It is smaller if `history_percent`, the setting of compaction by size, asks for a short history.
     """
-    return quota_bytes // (8 if compacts_by_size else 2)
+    return quota_bytes // (8 if 0 < history_percent < WHEN_FULL_PERCENT else 2)
 
 
 def packed_bytes(size_bytes: int, record_bytes: int, page_bytes: int) -> int:

@@ -107,10 +107,10 @@ class Restore:
             self._check_writable(record)
             cost += self._size(record)
             self._changes[record.kind].append(_Change(record))
-        if cost and self._node.machine.over_quota(cost):
+        if cost and not self._node.maintenance.quota.has_room_for(cost):
             raise ValidationError(
                 f"the snapshot needs about {cost} bytes, which exceeds the free storage quota; "
-                "compact the store or raise --quota-backend-bytes"
+                "delete keys, compact the store or raise --quota-backend-bytes"
             )
         # Deleting last means that an interrupted restore has removed as little as possible.
         async for record in time_sliced(obsolete):

@@ -57,7 +57,7 @@ async def _delete_usage(node: Node, now_ms: int) -> None:
     """Deletes the days that are too old or exceed the size limit, but never the current day."""
     config, today = node.config, _day_prefix(now_ms)
     limit_bytes = records_limit_bytes(
-        config.quota_bytes or DEFAULT_QUOTA_BYTES, config.auto_compaction_quota_percent > 0
+        config.quota_bytes or DEFAULT_QUOTA_BYTES, config.auto_compaction_quota_percent
     )
     sizes: Counter[bytes] = Counter()
     async for page in _pages(node, USAGE_PREFIX):

@@ -27,6 +27,7 @@ from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX, EN
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.membership import conf_state
 from kvstore.store.statemachine.meta import load_state
+from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.disk import Disk
@@ -99,6 +100,7 @@ class MemberFiles:
             max_learners=config.max_learners,
             quota_bytes=config.quota_bytes,
             quota_counts_use=config.auto_compaction_quota_percent > 0,
+            history_fills_quota=config.auto_compaction_quota_percent == WHEN_FULL_PERCENT,
         )
 
     @classmethod

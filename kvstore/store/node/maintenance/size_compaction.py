@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
+from typing import Final
 
 from kvstore.store.node.limits import HISTORY_READ_CHANGES, HISTORY_SLICE_CHANGES, HISTORY_SPANS
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.quota import VERSION_OVERHEAD_BYTES
 from kvstore.store.statemachine.results import DELETE
+
+_MEASURED_SHARE: Final = 0.5
+"""The share of the quota above which the history is measured, whatever its limit."""
 
 
 class SizeCompaction:
@@ -26,8 +30,8 @@ class SizeCompaction:
         self.measured_revision = 0
 
     def may_be_due(self, used_bytes: int) -> bool:
-        """Returns whether the store would exceed the limit if it held nothing but history."""
-        return used_bytes > self._quota_bytes * self._share
+        """Returns whether the store is large enough for its history to be worth measuring."""
+        return used_bytes > self._quota_bytes * min(self._share, _MEASURED_SHARE)
 
     def measure(self, view: StateView) -> Job[None]:
         """Measures some more revisions: few, because a view prevents the reuse of pages."""
@@ -72,9 +76,13 @@ class SizeCompaction:
         """Returns 0 within the limit, or else the revision that frees a quarter of it."""
         history = self.history_bytes(compact_revision) - self._retained_bytes
         limit = (history + max(self._quota_bytes - used_bytes, 0)) * self._share
-        if history > limit:
-            for revision, size in self._spans:
-                history -= size
-                if history <= limit * 3 / 4:
-                    return revision
-        return 0
+        return self.revision_freeing(history - limit * 3 / 4) if history > limit else 0
+
+    def revision_freeing(self, size_bytes: float) -> int:
+        """Returns the oldest revision whose compaction frees this much, or else as much as is known
+        to be possible. Returns 0 if that is nothing."""
+        for revision, size in self._spans:
+            size_bytes -= size
+            if size_bytes <= 0:
+                return revision
+        return self._spans[-1][0] if self._spans else 0

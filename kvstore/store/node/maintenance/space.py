@@ -2,11 +2,15 @@
 
 With compaction by size, the quota counts the bytes in use. Part of them is history that the member
 can free by itself, so it rejects writes only once it has measured that the rest fills the quota.
+
+By default, the history may fill the quota. The oldest part is then discarded in small steps, and
+only while writes arrive, so a member that is merely running discards nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -32,6 +36,7 @@ from kvstore.store.statemachine.features import KNOWN, SPACE_MANAGEMENT
 from kvstore.store.statemachine.quota import (
     DEFAULT_QUOTA_BYTES,
     VERSION_OVERHEAD_BYTES,
+    WHEN_FULL_PERCENT,
     records_limit_bytes,
 )
 from kvstore.store.statemachine.tables import revision_key
@@ -42,6 +47,15 @@ _HISTORY_MARGIN: Final = 4
 _RESUME_SHARE: Final = 0.95
 _WARNING_SHARE: Final = 0.7
 """The shares of the quota below which the alarm is cleared, and above which the member warns."""
+_STEP_DIVISOR: Final = 16
+"""A full store frees this fraction of its quota at a time, or a quarter of its history if that is
+less."""
+_GROWTH_DIVISOR: Final = 64
+"""Growth of a full store by this fraction of the quota shows that other members accept writes."""
+_RESERVED_JOURNAL_DIVISOR: Final = 8
+"""The journal does not give way to writes below this fraction of the quota."""
+_MEASURING_S: Final = 0.5
+"""How long the history is measured before the member acts on what it knows so far."""
 
 
 def _journal_cut(size_bytes: int, view: StateView) -> Job[bytes]:
@@ -79,20 +93,36 @@ class SpaceManager:
         self._compact, self._is_usable, self._is_down = compact, is_usable, is_down
         config = node.config
         self._quota_bytes = config.quota_bytes if config.quota_bytes > 0 else DEFAULT_QUOTA_BYTES
-        self._by_size = config.auto_compaction_quota_percent > 0
-        self._policy = SizeCompaction(self._quota_bytes, config.auto_compaction_quota_percent)
-        self._journal_limit_bytes = records_limit_bytes(self._quota_bytes, self._by_size)
+        percent = config.auto_compaction_quota_percent if config.quota_bytes >= 0 else 0
+        self._by_size, self._only_when_full = percent > 0, percent == WHEN_FULL_PERCENT
+        self._policy = SizeCompaction(self._quota_bytes, percent)
+        self._journal_limit_bytes = records_limit_bytes(self._quota_bytes, percent)
+        self._full_at_bytes: int | None = None
+        """The size at which the store was first seen above its quota, as long as it stays there."""
+        self._unmarked_alarms: set[int] = set()
+        """The members whose quota raised NOSPACE before alarms could be marked as automatic."""
         self._demand_at = self._warn_at = self._warn_journal_at = 0.0
         self._interval_s = SIZE_COMPACTION_CHECK_S if self._by_size else SPACE_CHECK_S
 
     async def run(self) -> None:
         """Manages the space until it is canceled."""
         while True:
-            await asyncio.sleep(self._interval_s)
+            await self._wait_for_next_check()
             if self._is_usable() and not self._by_size and self._node.config.quota_bytes >= 0:
                 self._warn(self._node.machine.used_bytes)
             elif self._is_usable() and self._by_size:
                 await self._compact_by_size()
+
+    async def _wait_for_next_check(self) -> None:
+        """Waits less while writes arrive at a full store, because they exceed its quota."""
+        if not self._only_when_full or self._node.machine.alarms:
+            await asyncio.sleep(self._interval_s)
+        elif self._quota.space_wanted.is_set():
+            await asyncio.sleep(self._interval_s / 10)
+        else:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._interval_s):
+                    await self._quota.space_wanted.wait()
 
     async def watch_sparse_pages(self, measure: Callable[[], Awaitable[None]]) -> None:
         """Measures a nearly full store whenever a sixteenth of its versions has changed.
@@ -128,13 +158,18 @@ class SpaceManager:
             await asyncio.sleep(self._interval_s)
             if not (node.is_leader and self._is_usable()):
                 continue
-            if self._by_size or node.machine.journal_bytes > limit // 4:
+            is_limit_small = self._by_size and not self._only_when_full
+            if is_limit_small or node.machine.journal_bytes > limit // 4:
                 await self._enable_feature()
                 self._warn_if_journal_is_unlimited()
-            while self._is_usable() and (excess := self._journal_excess_bytes()):
-                cut = partial(_journal_cut, excess + limit // 8)
-                payload = await node.kv.read_async(cut, linearizable=False)
-                await node.write_async(CommandKind.TRIM_JOURNAL, payload, MEMBER)
+            await self._trim_journal_to(limit, limit // 8)
+
+    async def _trim_journal_to(self, limit_bytes: int, margin_bytes: int) -> None:
+        node = self._node
+        while self._is_usable() and (excess := self._journal_excess_bytes(limit_bytes)):
+            cut = partial(_journal_cut, excess + margin_bytes)
+            payload = await node.kv.read_async(cut, linearizable=False)
+            await node.write_async(CommandKind.TRIM_JOURNAL, payload, MEMBER)
 
     def _warn_if_journal_is_unlimited(self) -> None:
         node, limit = self._node, self._journal_limit_bytes
@@ -149,72 +184,155 @@ class SpaceManager:
                 KNOWN[SPACE_MANAGEMENT],
             )
 
-    def _journal_excess_bytes(self) -> int:
+    def _journal_excess_bytes(self, limit_bytes: int) -> int:
         machine = self._node.machine
         if SPACE_MANAGEMENT not in machine.features:
             return 0
-        return max(machine.journal_bytes - self._journal_limit_bytes, 0)
+        return max(machine.journal_bytes - limit_bytes, 0)
+
+    @property
+    def _reserved_journal_bytes(self) -> int:
+        return self._quota_bytes // _RESERVED_JOURNAL_DIVISOR
 
     async def _compact_by_size(self) -> None:
         """Measures the history, and compacts it if that is due."""
         node, policy = self._node, self._policy
         is_over = node.machine.over_quota(0)
-        if is_over:
+        if is_over and node.machine.swept:
             await node.linearize()  # The state of a member that is catching up proves nothing.
+        self._note_unmarked_alarms()
         machine = node.machine
         if not (machine.swept and self._is_usable()):
             return  # Compacted versions would be taken for live data.
         revision, compacted, used = machine.revision, machine.compact_revision, machine.used_bytes
-        kept = used - self._journal_excess_bytes()
-        while policy.may_be_due(used) and policy.measured_revision < revision:
-            if not is_over and policy.target(used, compacted):
+        if not policy.may_be_due(used):
+            self._quota.history_bytes, self._quota.live_bytes = 0, used
+            self._quota.space_wanted.clear()
+            self._full_at_bytes = None
+            self._quota.measured(0)
+            await self._clear_alarms(used)
+            return
+        spare_journal = self._journal_excess_bytes(self._reserved_journal_bytes)
+        kept = used - spare_journal
+        deadline = node.clock() + _MEASURING_S
+        while policy.measured_revision < revision and node.clock() < deadline:
+            if not (is_over or self._only_when_full) and policy.target(used, compacted):
                 break
             await node.kv.read_async(policy.measure, linearizable=False)
             await asyncio.sleep(0)
         if node.machine.compact_revision != compacted:
             return
         history = policy.history_bytes(compacted)
-        if not policy.may_be_due(used):
-            self._quota.measured(0)
-            await self._clear_alarms(kept)
-        elif policy.measured_revision >= revision:
+        self._quota.history_bytes = history + spare_journal
+        if policy.measured_revision >= revision:
+            self._quota.live_bytes = max(kept - history, 0)
             is_known = machine.sparse_bytes is not None or not is_over
             if kept - history > self._quota_bytes // 2:
                 await self._enable_feature()
                 self._warn(kept - 2 * history)
             self._quota.measured(kept - _HISTORY_MARGIN * history if is_known else 0)
-            await self._clear_alarms(kept - history)
-        if target := policy.target(used, compacted):
-            await self._compact(target)
-            if node.machine.compact_revision < target:
+        await self._clear_alarms(kept - history)
+        if not self._only_when_full:
+            await self._compact_to(policy.target(used, compacted))
+        elif self._is_space_wanted(used) and node.machine.compact_revision == compacted:
+            await self._make_room(used, history, spare_journal)
+
+    def _is_space_wanted(self, used_bytes: int) -> bool:
+        """Returns whether a write has found the store full since the last call, on any member."""
+        is_wanted = self._quota.space_wanted.is_set()
+        self._quota.space_wanted.clear()
+        if used_bytes < self._quota_bytes:
+            self._full_at_bytes = None
+        elif self._full_at_bytes is None:
+            self._full_at_bytes = used_bytes
+        elif used_bytes > self._full_at_bytes + self._quota_bytes // _GROWTH_DIVISOR:
+            self._full_at_bytes, is_wanted = used_bytes, True
+        return is_wanted
+
+    async def _make_room(self, used_bytes: int, history_bytes: int, journal_bytes: int) -> None:
+        """Frees the excess over the quota and one step, from the larger of the two histories."""
+        share = _RESUME_SHARE if await self._own_alarms() else 1
+        excess = used_bytes - int(self._quota_bytes * share)
+        if excess < 0:
+            return
+        left = max(history_bytes + journal_bytes - excess, 0)
+        size = excess + min(self._quota_bytes // _STEP_DIVISOR, left // 4)
+        if journal_bytes > history_bytes:
+            limit = self._reserved_journal_bytes + max(journal_bytes - size, 0)
+            await self._trim_journal_to(limit, 0)
+            size -= journal_bytes
+        if size > 0:
+            # Versions can take twice their size in pages. If this frees too little, the next write
+            # asks again, whereas discarded history is gone.
+            density = min(max(history_bytes / used_bytes, 0.5), 1)
+            await self._compact_to(self._policy.revision_freeing(size * density))
+
+    async def _compact_to(self, revision: int) -> None:
+        if revision:
+            await self._compact(revision)
+            if self._node.machine.compact_revision < revision:
                 await asyncio.sleep(1.0)
+
+    def _note_unmarked_alarms(self) -> None:
+        """Without the feature, only a large store file tells an alarm from an operator's."""
+        machine = self._node.machine
+        alarmed = {member_id for member_id, alarm in machine.alarms if alarm == NOSPACE}
+        if SPACE_MANAGEMENT not in machine.features and machine.file_bytes > self._quota_bytes // 2:
+            self._unmarked_alarms = alarmed
+        else:
+            self._unmarked_alarms &= alarmed
+
+    async def _own_alarms(self) -> list[int]:
+        """Returns the members whose NOSPACE alarm this member clears once there is room."""
+        node = self._node
+        if not node.machine.alarms:
+            return []
+        marked = await node.kv.read_async(StateView.automatic_alarms, linearizable=False)
+        # A member that is down or removed cannot clear its alarm. It can raise it again.
+        return [
+            member_id
+            for member_id in sorted({*marked, *self._unmarked_alarms})
+            if member_id == node.member_id or (node.is_leader and self._is_down(member_id))
+        ]
 
     async def _clear_alarms(self, live_bytes: int) -> None:
         """Clears automatic alarms if the data that no compaction can free leaves enough space."""
-        node = self._node
-        if not node.machine.alarms or live_bytes >= self._quota_bytes * _RESUME_SHARE:
+        if live_bytes >= self._quota_bytes * _RESUME_SHARE:
             return
-        for member_id in await node.kv.read_async(StateView.automatic_alarms, linearizable=False):
-            # A member that is down or removed cannot clear its alarm. It can raise it again.
-            if member_id == node.member_id or (node.is_leader and self._is_down(member_id)):
-                _LOG.warning("there is room again; clearing alarm NOSPACE of member %x", member_id)
-                request = AlarmRequest(
-                    action=AlarmRequest.DEACTIVATE, memberID=member_id, alarm=NOSPACE
-                )
-                await node.write_async(CommandKind.ALARM, automatic(request), MEMBER)
+        for member_id in await self._own_alarms():
+            _LOG.warning("there is room again; clearing alarm NOSPACE of member %x", member_id)
+            request = AlarmRequest(
+                action=AlarmRequest.DEACTIVATE, memberID=member_id, alarm=NOSPACE
+            )
+            is_marked = member_id not in self._unmarked_alarms
+            payload = automatic(request) if is_marked else request.SerializeToString()
+            await self._node.write_async(CommandKind.ALARM, payload, MEMBER)
 
     async def _enable_feature(self) -> None:
-        """Enables the feature before it is needed, because a member may be down by then."""
-        node = self._node
-        if SPACE_MANAGEMENT in node.machine.features or node.clock() < self._demand_at:
+        """Enables the feature before it is needed, because a member may be down by then.
+
+        If the journal is about to fill the store, members that are down are not asked. One that is
+        too old for the feature then has to be upgraded, which is better than rejecting all writes.
+        """
+        node, machine = self._node, self._node.machine
+        if SPACE_MANAGEMENT in machine.features or node.clock() < self._demand_at:
             return
-        if node.cluster.connected_members == node.cluster.remote_members:
-            try:
-                await self._features.demand(SPACE_MANAGEMENT, SPACE_CHECK_S)
-            except EtcdError as error:
-                detach(error)
-                self._demand_at = node.clock() + 10 * SPACE_CHECK_S
-                _LOG.debug("cannot trim the service history or clear NOSPACE yet: %s", error)
+        is_urgent = (
+            self._by_size
+            and machine.journal_bytes > self._reserved_journal_bytes
+            and self._quota.charged_bytes > self._quota_bytes * _WARNING_SHARE
+        )
+        absent = set(node.cluster.remote_members) - set(node.cluster.connected_members)
+        # With the feature, a member that starts later would take its alarm for an operator's.
+        has_alarm = self._by_size and any(alarm == NOSPACE for _, alarm in machine.alarms)
+        if (absent or has_alarm) and not is_urgent:
+            return
+        try:
+            await self._features.demand(SPACE_MANAGEMENT, SPACE_CHECK_S, assumed=absent)
+        except EtcdError as error:
+            detach(error)
+            self._demand_at = node.clock() + 10 * SPACE_CHECK_S
+            _LOG.debug("cannot trim the service history or clear NOSPACE yet: %s", error)
 
     def _warn(self, used_bytes: int) -> None:
         now = self._node.clock()
@@ -228,5 +346,5 @@ class SpaceManager:
             self._quota_bytes >> 20,
             "delete keys, or raise --quota-backend-bytes"
             if self._by_size
-            else "set --auto-compaction-quota-percent=50 to discard old revisions as needed",
+            else "remove --auto-compaction-quota-percent=0 to discard old revisions as needed",
         )

@@ -12,6 +12,7 @@ reserve therefore starts at the size that the store had when the alarm took effe
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -48,6 +49,12 @@ class QuotaTracker:
         self._live = (0, 0, 0.0)
         """With compaction by size: a lower bound on what it cannot free, and the compact revision
         and the time until which that holds (see `space`)."""
+        self.history_bytes = 0
+        """With compaction by size: how much history it is known to be able to free."""
+        self.live_bytes = 0
+        """With compaction by size: an estimate of the rest, or 0 until it has been measured."""
+        self.space_wanted = asyncio.Event()
+        """Set when a write finds the store full, and cleared by compaction by size."""
 
     def measured(self, live_bytes: int) -> None:
         """Records a new lower bound on the live data, and raises the alarm if that is too much."""
@@ -60,12 +67,24 @@ class QuotaTracker:
         """Returns whether a write of this cost must be rejected."""
         machine = self._core.machine
         is_over = machine.over_quota(cost_bytes)
+        if cost_bytes and (is_over or (machine.alarms and self._has_alarm)):
+            self.space_wanted.set()
         if not (is_over and machine.config.quota_counts_use):
             return is_over
         live_bytes, compacted, until = self._live
         if compacted != machine.compact_revision or self._core.clock() > until:
             live_bytes = 0
         return live_bytes + cost_bytes >= (machine.config.quota_bytes or DEFAULT_QUOTA_BYTES)
+
+    def has_room_for(self, cost_bytes: int) -> bool:
+        """Returns whether this much new data fits, if necessary in place of the history."""
+        return not self._core.machine.over_quota(cost_bytes - self.history_bytes)
+
+    @property
+    def charged_bytes(self) -> int:
+        """The part of the quota that this member cannot free by itself."""
+        machine = self._core.machine
+        return self.live_bytes if machine.config.quota_counts_use else machine.used_bytes
 
     @property
     def _has_alarm(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.cli.divergence import AppliedState
 from kvstore.extensions.doctor.checks import run_checks, status_of
 from kvstore.extensions.doctor.observations import (
     BackupCheck,
@@ -234,7 +235,7 @@ def test_prefixes_are_limited_and_exclude_the_last_segment() -> None:
 @pytest.mark.parametrize(
     ("percent", "in_use", "expected", "remedy"),
     [
-        ("0", 10, "critical", "--auto-compaction-quota-percent=50"),
+        ("0", 10, "critical", "the default compaction by size"),
         ("50", 10, "ok", ""),
         ("50", 81, "warning", "Delete keys"),
         ("50", 96, "critical", "Delete keys"),
@@ -248,6 +249,33 @@ def test_quota_counts_bytes_in_use_with_compaction_by_size(percent, in_use, expe
     findings = run_checks(ClusterObservation(0, [observed], has_member_list=True))["quota"]
     assert status_of(findings) == expected
     assert remedy in as_text({"quota": findings})
+
+
+@pytest.mark.parametrize(("charged", "expected"), [(10, "ok"), (81, "warning"), (96, "critical")])
+def test_history_that_fills_the_quota_is_no_finding(charged: int, expected: str) -> None:
+    flags = {"auto-compaction-quota-percent": "100", "auto-defrag": "true"}
+    sizes = {"db_bytes": 120, "db_in_use_bytes": 100, "quota_bytes": 100}
+    observed = member(
+        "a", f"kvstore_quota_charged_bytes {charged}", flags=flags, alarms=[], **sizes
+    )
+    assert status("quota", observed) == expected
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        ((1, 9, 5), "ok"),
+        ((1, 8, 4), "ok"),
+        ((2, 9, 4), "ok"),
+        (None, "ok"),
+        ((1, 9, 4), "critical"),
+    ],
+)
+def test_equal_applied_indexes_need_equal_revisions(state: Any, expected: str) -> None:
+    others = (member(name, applied=AppliedState(1, 9, 5)) for name in "ab")
+    assert (
+        status("quorum", *others, member("c", applied=state and AppliedState(*state))) == expected
+    )
 
 
 @pytest.mark.parametrize(("automatic", "expected"), [("true", "ok"), ("false", "warning")])

@@ -29,7 +29,7 @@ ALTERNATIVE_VALUES: dict[str, tuple[Any, Any]] = {
     "max_txn_ops": (2, 9),
     "auto_compaction_mode": ("revision", "periodic"),
     "auto_compaction_retention": (5.0, 0.2),
-    "auto_compaction_quota_percent": (0, 50),
+    "auto_compaction_quota_percent": (0, 50, 100),
     "auto_defrag": (True, False),
     "compaction_batch_limit": (1, 50),
     "compaction_sleep_ms": (0.0, 1.0),

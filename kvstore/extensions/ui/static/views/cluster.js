@@ -6,7 +6,7 @@ import { icon } from "../icons.js";
 import { ago, bytes, count, number, percent, span } from "../words.js";
 import { command, curve, loading, errorBox } from "./parts.js";
 
-const SELF_CLEARING = " With --auto-compaction-quota-percent=50, members discard old history and"
+const SELF_CLEARING = " Unless compaction by size is turned off, members discard old history and"
   + " clear this alarm themselves once the live data fits.";
 
 const POLL_MS = 2000;
@@ -127,7 +127,8 @@ function curves({ requests, latency_ms: latency }) {
 }
 
 function disk({ quota_bytes: quota, disk_free_bytes: free, ...store }) {
-  const used = store.compacts_by_size ? store.store_in_use_bytes : store.store_bytes;
+  // Members of version 1.1 do not report the charged size.
+  const used = store.quota_charged_bytes ?? store.store_bytes;
   const share = quota ? used / quota : 0;
   return h("div", { class: "disk" },
     h("small", {}, `Database: ${bytes(used)} of ${bytes(quota)}`,

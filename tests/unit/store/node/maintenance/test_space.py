@@ -13,7 +13,7 @@ from kvstore.errors import TIMEOUT
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
 from kvstore.store.node.node import Node
-from kvstore.store.statemachine import CommandKind, features
+from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.features import SPACE_MANAGEMENT
 from kvstore.store.statemachine.limits import JOURNAL_PREFIX
 from tests.support.event_loops import on_loop
@@ -177,22 +177,9 @@ async def test_nospace_clears_itself_once_there_is_room(
         await write(node, b"k")
 
 
-@pytest.mark.parametrize(
-    "case", ["no compaction by size", "activated too", "corrupt", "old member"]
-)
+@pytest.mark.parametrize("case", ["no compaction by size", "activated too", "corrupt"])
 @on_loop
-async def test_other_alarms_need_an_operator(
-    tmp_path: Path, case: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if case == "old member":
-        known = {name: "1.0.0" for name in features.KNOWN if name != SPACE_MANAGEMENT}
-        monkeypatch.setattr(
-            "kvstore.store.node.maintenance.features.KNOWN", {**known, SPACE_MANAGEMENT: ""}
-        )
-        monkeypatch.setattr(
-            "kvstore.store.node.maintenance.features.FeatureNegotiator._list_supported",
-            lambda *_: asyncio.sleep(0, list(known)),
-        )
+async def test_other_alarms_need_an_operator(tmp_path: Path, case: str) -> None:
     settings = MANUAL if case == "no compaction by size" else BY_SIZE
     async with running(tmp_path, "a", **settings) as nodes:
         node = nodes.by_name["a"]
@@ -318,7 +305,7 @@ async def test_an_upgraded_cluster_can_be_rolled_back_until_it_compacts_by_size(
         await asyncio.sleep(3)
         (warning,) = (each for each in caplog.records if "quota" in each.message)
         assert warning.levelno == logging.WARNING
-        assert "--auto-compaction-quota-percent=50" in warning.message
+        assert "remove --auto-compaction-quota-percent=0" in warning.message
         assert not node.machine.features
         await node.stop()
         node = await nodes.start("a", nodes.urls("a"), **BY_SIZE)
