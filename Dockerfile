@@ -43,4 +43,5 @@ STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=4s --start-period=10s --retries=3 \
   CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/${HEALTH_PORT:-2381} && printf 'GET /health HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ status _ <&3 && [ \"$status\" = 200 ]"]
 ENTRYPOINT ["kvstore"]
-CMD ["serve", "--data-dir", "/var/lib/kvstore/data"]
+# Unlike --data-dir, this flag yields to ETCD_DATA_DIR, KVSTORE_DATA_DIR and configuration files.
+CMD ["serve", "--default-data-dir", "/var/lib/kvstore/data"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import click
 
 from kvstore.cli.options import RenamedOption
+from kvstore.server import environment
 from kvstore.server.local import LocalCluster, certificates, make_secrets_keys
 from kvstore.server.local_ports import (
     DEFAULT_BASE_PORT,
@@ -19,6 +21,8 @@ from kvstore.server.local_ports import (
     port_free,
     registry_api_ports,
 )
+
+_SECRETS_VARIABLE = "KVSTORE_SECRETS_KEY_FILE"
 
 
 @click.command()
@@ -52,7 +56,7 @@ from kvstore.server.local_ports import (
 )
 @click.option(
     "--secrets-key-file",
-    envvar="KVSTORE_SECRETS_KEY_FILE",
+    envvar=_SECRETS_VARIABLE,
     type=click.Path(exists=True, dir_okay=False, resolve_path=True),
     help="Encryption keys for secrets and the mesh CA.  [default: generated in the data directory]",
 )
@@ -72,6 +76,7 @@ def local(
     Members listen on the loopback address, with client ports 2379, 22379, 32379 and so on. Each
     member's peer port and HTTP port are the next two. Ports and data persist across restarts.
     """
+    _report_ignored_variables()
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         layout = choose_layout(directory, nodes, base_port, tls=tls)
@@ -106,6 +111,20 @@ def local(
         return await cluster.run()
 
     sys.exit(asyncio.run(supervise()))
+
+
+def _report_ignored_variables() -> None:
+    """Names the server settings in the environment, which the members do not inherit."""
+    if reason := environment.reason_not_to_start(os.environ):
+        raise click.UsageError(reason)
+    settings = {name for name in environment.FLAGS_BY_VARIABLE if os.environ.get(name)}
+    settings.discard(_SECRETS_VARIABLE)
+    for name in sorted((*settings, *environment.unknown_variables(os.environ))):
+        click.echo(
+            f"{name} has no effect on a local cluster; see `kvstore local --help`, or use "
+            "`kvstore serve`",
+            err=True,
+        )
 
 
 def _check_frontend_ports(nodes: int) -> frozenset[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ from kvstore.server.settings import Settings, UsageError, parse_setting, reject_
 from kvstore.server.tls import limits_without_tls, tls_for_clients, tls_for_members
 from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
 
 DEFAULT_QUOTA_BYTES = 2 * 1024**3
 LARGE_QUOTA_BYTES = 8 * 1024**3
@@ -37,6 +39,8 @@ MAX_REQUEST_BYTES = 32 * 1024**2
 """A request is sent between members in a single frame, and frames are limited to 64 MiB."""
 MAX_ELECTION_MS = 50_000
 MIN_ELECTION_HEARTBEATS = 5
+BITNAMI_VOLUME = "/bitnami/etcd"
+"""Where Compose files for Bitnami's image of etcd mount their volume, without any setting."""
 _DATACENTER = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 
 
@@ -216,6 +220,7 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
     )
     data_dir = settings.data_dir()
     reject_if(not settings.text("data-dir"), "--data-dir must not be empty")
+    _check_default_data_dir(settings)
     wal_dir = settings.text("wal-dir")
     # Listen and advertise URLs.
     heartbeat_ms, election_ms = _timing(settings)
@@ -276,6 +281,26 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
         learner_max_staleness_s=_learner_max_staleness_s(settings),
         force_new_cluster=settings.flag("force-new-cluster"),
         unsafe_no_fsync=settings.flag("unsafe-no-fsync"),
+    )
+
+
+def _check_default_data_dir(settings: Settings) -> None:
+    """Keeps a container from starting with another directory than the one that is to persist."""
+    default = settings.text("default-data-dir")
+    if not default:
+        return
+    if "data-dir" not in settings.explicit:
+        reject_if(
+            os.path.isdir(BITNAMI_VOLUME) and not os.path.exists(Path(default, "member")),
+            f"a volume is mounted at {BITNAMI_VOLUME}, but the data would be stored in {default}; "
+            f"mount the volume there, or set ETCD_DATA_DIR to a directory in {BITNAMI_VOLUME}",
+        )
+        return
+    data_dir, origin = settings.data_dir(), settings.origin("data-dir")
+    reject_if(
+        os.path.exists(Path(default, "member")) and not os.path.exists(data_dir / "member"),
+        f"{origin} is {data_dir}, which has no data, but {default} has; move the contents of "
+        f"{default} there, remove {origin} to keep using them, or delete them to start empty",
     )
 
 
@@ -453,7 +478,13 @@ def _auto_compaction(settings: Settings) -> tuple[str, float]:
 def _quota_percent(settings: Settings) -> int:
     name = "auto-compaction-quota-percent"
     percent, origin = _number(settings, name, 0), settings.origin(name)
-    reject_if(percent > 90, f"{origin} is {percent}, but must be at most 90; 50 suits most loads")
+    if percent == WHEN_FULL_PERCENT:
+        return percent if settings.int("quota-backend-bytes") >= 0 else 0
+    reject_if(
+        percent > 90,
+        f"{origin} is {percent}, but must be at most 90, or {WHEN_FULL_PERCENT} to keep the "
+        "history until writes need its space",
+    )
     reject_if(
         percent and settings.int("quota-backend-bytes") < 0,
         f"{origin} requires a quota; set --quota-backend-bytes to a positive size",
@@ -471,6 +502,10 @@ def _gates(settings: Settings, notes: list[str]) -> dict[str, bool]:
     )
     for name, state in overrides.items():
         gate = GATES[name]
+        for flag, its_gate in GATE_FLAGS.items():
+            if its_gate is gate and flag in settings.explicit and settings.flag(flag) != state:
+                origin = settings.origin("feature-gates")
+                notes.append(f"{name} in {origin} overrides {settings.origin(flag)}")
         if gate.support.value == "harmless" and state != gate.default:
             notes.append(f"the feature gate {name} has no effect: {gate.reason}")
     return states | overrides

@@ -34,15 +34,37 @@ The last column of each table shows the level of support:
   its value only after `=`: `--pre-vote` means `--pre-vote=true`, and `--pre-vote=false` turns
   it off.
 * **Environment variables**: the flag name with the prefix `KVSTORE_` or `ETCD_`, as in
-  `KVSTORE_DATA_DIR` or `ETCD_DATA_DIR`. Flags override variables, and `KVSTORE_` overrides `ETCD_`.
+  `KVSTORE_DATA_DIR` or `ETCD_DATA_DIR`. An empty variable counts as unset.
   The only variable without a flag is `KVSTORE_FAULTS`, which enables
   [fault injection](../internals/reliability.md#fault-points) for testing.
 * **A YAML file**, set with `--config-file` or `KVSTORE_CONFIG_FILE`. It has the same keys as in
   etcd: the flag names, and the sections `client-transport-security`, `peer-transport-security` and
-  `socket-options`. The file overrides flags and variables. Unlike in etcd, flags and variables
+  `socket-options`. Unlike in etcd, flags and variables
   still apply to settings that the file omits. Unknown and duplicate keys are errors. An empty value
   selects the default. Strings need no quotes: `1.10`, `007` and `on` are read literally.
   Keys of etcd 3.4 to 3.7 that have no equivalent, such as `enable-v2`, log a warning.
+
+If a setting has several values, the file overrides flags, flags override `KVSTORE_` variables,
+and those override `ETCD_` variables. Of a repeated flag, the last value counts. Whenever the values
+differ, the server logs a warning that names both sources. (etcd does not start if a flag and a
+variable set the same thing.)
+
+Any other variable with one of the two prefixes is named in a warning, without its value. The
+exceptions are the variables of kvstore's clients, agents and tests, and those that Kubernetes sets
+for Services, such as `ETCD_SERVICE_HOST`. The following variables, mostly from Bitnami's image of
+etcd, make the server exit with code 2, because ignoring them would lose data or a protection:
+
+| Variable | What to do instead |
+| --- | --- |
+| `ETCD_ROOT_PASSWORD`, `ETCD_ROOT_PASSWORD_FILE`, `ALLOW_NONE_AUTHENTICATION=no` | \
+[Enable authentication](../how-to/authentication.md). |
+| `ETCD_START_FROM_SNAPSHOT=yes`, `ETCD_DISASTER_RECOVERY=yes` | \
+[Restore the backup](../how-to/backup-and-restore.md) before the start. |
+| `ETCD_CONF_FILE` | Set `ETCD_CONFIG_FILE`. |
+| `ETCD_VOLUME_DIR` | Set `ETCD_DATA_DIR`. |
+| `ETCD_CA_FILE`, `ETCD_PEER_CA_FILE` | Set the trusted CA file, and require client certificates. |
+| A setting with the suffix `_FILE`, such as `ETCD_NAME_FILE` | Put the value in `ETCD_NAME`. |
+| Any variable that begins with `ETCD_CFG_` | Use the plain variable or a configuration file. |
 
 Durations use Go syntax: `100ms`, `5s`, `1h30m`. In the file, a number without a unit means
 nanoseconds, as in etcd.

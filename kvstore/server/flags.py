@@ -25,6 +25,14 @@ _MEMBER = (
     implemented("name", TEXT, "default", "Human-readable name of this member."),
     implemented("data-dir", TEXT, "${name}.etcd", "Path to the data directory."),
     implemented(
+        "default-data-dir",
+        TEXT,
+        "",
+        "Path to the data directory if no flag, variable or configuration file sets data-dir. The "
+        "container image's default command uses this.",
+        is_extension=True,
+    ),
+    implemented(
         "wal-dir",
         TEXT,
         "",
@@ -331,9 +339,10 @@ _CLUSTERING = (
     implemented(
         "auto-compaction-quota-percent",
         INT,
-        "0",
+        "100",
         "Compact the oldest history, regardless of the retention, when it exceeds this percentage "
-        "of the quota that live data does not use. At most 90. 0 disables compaction by size.",
+        "of the quota that live data does not use. 100 keeps the history until writes need its "
+        "space, 1 to 90 keep less, and 0 disables compaction by size.",
         is_extension=True,
     ),
     implemented(

@@ -1,8 +1,9 @@
 """Reads settings from the command line, the environment and a YAML file.
 
 In descending order of precedence, the sources are the configuration file, flags, `KVSTORE_`
-variables and `ETCD_` variables. etcd ignores all flags and variables if there is a file; here they
-still apply to the settings that the file omits.
+variables and `ETCD_` variables. Of a repeated flag, the last value counts. Whenever one value
+overrides a different one, a warning names both. etcd ignores all flags and variables if there is a
+file; here they still apply to the settings that the file omits.
 
 The command line follows Go's syntax: `-x` or `--x`, and `--x=v` or `--x v`. A boolean flag takes
 its value only after `=`.
@@ -10,14 +11,15 @@ its value only after `=`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from kvstore.base.flag import Flag, FlagSupport, FlagType, Value
-from kvstore.server.flags import ETCD_PREFIX, FLAGS, FLAGS_BY_NAME, OWN_PREFIX, env_name
+from kvstore.server import environment
+from kvstore.server.flags import FLAGS, FLAGS_BY_NAME
 
 if TYPE_CHECKING:
     from kvstore.base.parsing.strict_yaml import SourceNode
@@ -127,7 +129,7 @@ class Settings:
     explicit: Mapping[str, str]
     """The origin of each explicit setting: `--name`, `KVSTORE_NAME` or `node.yaml:3: name`."""
     notes: tuple[str, ...] = ()
-    """Warnings about settings that have no effect or that the file overrides."""
+    """Warnings about settings that have no effect or that others override."""
     from_file: frozenset[str] = frozenset()
     """The flags that the configuration file sets."""
 
@@ -166,17 +168,24 @@ def read_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
     values: dict[str, Value] = {flag.name: flag.default_value for flag in FLAGS}
     explicit: dict[str, str] = {}
     notes: list[str] = []
-    for source in (_from_environment(environ, notes), _from_arguments(argv)):
-        for name, (value, origin) in source.items():
-            values[name] = value
-            explicit[name] = origin
+
+    def assign(name: str, value: Value, origin: str) -> None:
+        if name in explicit and values[name] != value:
+            overridden = "its earlier value" if explicit[name] == origin else explicit[name]
+            notes.append(f"{origin} overrides {overridden}")
+        values[name], explicit[name] = value, origin
+
+    for setting in (*_from_environment(environ), *_from_arguments(argv)):
+        assign(*setting)
+    if not values["version"] and (reason := environment.reason_not_to_start(environ)):
+        raise UsageError(reason)
+    notes += map(environment.warning_about, environment.unknown_variables(environ))
     path = values["config-file"]
     from_file = _from_file(Path(path), notes) if isinstance(path, str) and path else {}
     for name, (value, origin) in from_file.items():
-        if name in explicit and values[name] != value:
-            notes.append(f"{origin} overrides {explicit[name]}")
-        values[name] = value
-        explicit[name] = origin
+        assign(name, value, origin)
+    if "data-dir" not in explicit and values["default-data-dir"]:
+        values["data-dir"] = values["default-data-dir"]
     for name, origin in explicit.items():
         _check_support(FLAGS_BY_NAME[name], values[name], origin, notes)
     return Settings(values, explicit, tuple(notes), frozenset(from_file))
@@ -193,8 +202,8 @@ def _check_support(flag: Flag, value: Value, origin: str, notes: list[str]) -> N
     notes.append(f"{origin} has no effect: {flag.reason}")
 
 
-def _from_arguments(argv: Sequence[str]) -> _ExplicitSettings:
-    explicit: _ExplicitSettings = {}
+def _from_arguments(argv: Sequence[str]) -> Iterator[tuple[str, Value, str]]:
+    """Yields the flag name, value and origin of each setting on the command line."""
     rest = list(argv)
     while rest:
         word = rest.pop(0)
@@ -213,8 +222,7 @@ def _from_arguments(argv: Sequence[str]) -> _ExplicitSettings:
         elif not equals:
             reject_if(not rest, f"{origin} requires a value ({flag.type.value})")
             text = rest.pop(0)
-        explicit[flag.name] = (parse_setting(origin, flag.parse, text), origin)
-    return explicit
+        yield flag.name, parse_setting(origin, flag.parse, text), origin
 
 
 def _suggestion(name: str) -> str:
@@ -222,29 +230,12 @@ def _suggestion(name: str) -> str:
     return f"; did you mean --{suggestions[0]}?" if suggestions else "; see `kvstore serve --help`"
 
 
-def _from_environment(environ: Mapping[str, str], notes: list[str]) -> _ExplicitSettings:
-    """Reads the `ETCD_` and `KVSTORE_` variables. The latter take precedence."""
-    explicit: _ExplicitSettings = {}
-    for prefix in (ETCD_PREFIX, OWN_PREFIX):
-        flags_by_variable = {env_name(name, prefix): flag for name, flag in FLAGS_BY_NAME.items()}
-        # etcd container images set this variable to the release number.
-        flags_by_variable.pop("ETCD_VERSION", None)
-        for variable in sorted(environ):
-            if not variable.startswith(prefix) or not environ[variable]:
-                continue
-            flag = flags_by_variable.get(variable)
-            if flag is not None:
-                explicit[flag.name] = (
-                    parse_setting(variable, flag.parse, environ[variable]),
-                    variable,
-                )
-                continue
-            # Other kvstore commands and container platforms (ETCD_PORT) set variables too, so warn
-            # only about names that look like typos.
-            suggestions = get_close_matches(variable, flags_by_variable, n=1, cutoff=0.85)
-            if suggestions:
-                notes.append(f"{variable} is not a server setting; did you mean {suggestions[0]}?")
-    return explicit
+def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, Value, str]]:
+    """Like `_from_arguments`, for the variables in ascending order of precedence."""
+    for variable in sorted(environ):  # ETCD_ sorts before KVSTORE_.
+        flag = environment.FLAGS_BY_VARIABLE.get(variable)
+        if flag is not None and environ[variable]:
+            yield flag.name, parse_setting(variable, flag.parse, environ[variable]), variable
 
 
 def _from_file(path: Path, notes: list[str]) -> _ExplicitSettings:

@@ -395,8 +395,8 @@ def test_invalid_zookeeper_flags(flag: str, problem: str) -> None:
 @pytest.mark.parametrize(
     ("flags", "remedy"),
     [
-        ("", "quota-percent=50"),
-        ("--auto-compaction-retention=10m", "quota-percent=50"),
+        ("", ""),
+        ("--auto-compaction-quota-percent=0 --auto-compaction-retention=10m", "quota-percent=100"),
         ("--auto-compaction-quota-percent=30", ""),
         ("--quota-backend-bytes=-1 --auto-compaction-retention=0h0m", "retention=1h"),
         ("--quota-backend-bytes=-1 --auto-compaction-retention=10m", ""),

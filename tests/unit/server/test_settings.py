@@ -131,10 +131,13 @@ def test_unsupported_variable_is_named_in_the_error() -> None:
     assert message.startswith("ETCD_PROXY is not supported: ")
 
 
-def test_only_mistyped_variables_log_a_warning() -> None:
+def test_a_mistyped_variable_gets_a_suggestion() -> None:
     settings = read_settings([], {"KVSTORE_ELECTON_TIMEOUT": "5", "KVSTORE_REQUIRE_ALL": "1"})
     assert settings.notes == (
-        "KVSTORE_ELECTON_TIMEOUT is not a server setting; did you mean KVSTORE_ELECTION_TIMEOUT?",
+        (
+            "KVSTORE_ELECTON_TIMEOUT is not a server setting and has no effect; "
+            "did you mean KVSTORE_ELECTION_TIMEOUT?"
+        ),
     )
 
 
