@@ -286,9 +286,8 @@ async def write_revisions(endpoints: str) -> None:
 
 @pytest.mark.slow
 def test_storage_findings_and_busy_client(tmp_path: Path) -> None:
-    cluster = make_cluster(
-        tmp_path, extra=["--quota-backend-bytes=30000000", "--auto-defrag=false"]
-    )
+    manual = ["--auto-compaction-quota-percent=0", "--auto-defrag=false"]
+    cluster = make_cluster(tmp_path, extra=["--quota-backend-bytes=30000000", *manual])
     with cluster, Client(cluster.endpoints) as client:
         stop = threading.Event()
 

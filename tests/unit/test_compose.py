@@ -73,8 +73,8 @@ def test_member_flags_exist(name: str) -> None:
     known = {flag.name for flag in FLAGS}
     flags = [each.removeprefix("--").partition("=")[0] for each in SERVICES[name]["command"][1:]]
     assert set(flags) <= known
-    by_size = "--auto-compaction-quota-percent=${KVSTORE_COMPACTION_PERCENT:-50}"
-    assert by_size in SERVICES[name]["command"]
+    by_size = SERVICES[name]["environment"]["KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT"]
+    assert by_size == "${KVSTORE_COMPACTION_PERCENT:-}"
 
 
 @pytest.mark.parametrize("name", [name for name in DEMO if name.startswith("greeting-")])

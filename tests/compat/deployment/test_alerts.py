@@ -182,8 +182,9 @@ def test_disk_fills_up(tmp_path: Path) -> None:
 
 
 def test_quota_is_exceeded(tmp_path: Path) -> None:
+    flags = [f"--quota-backend-bytes={4 << 20}", "--auto-compaction-quota-percent=0"]
     with (
-        make_cluster(tmp_path, extra=[f"--quota-backend-bytes={4 << 20}"]) as cluster,
+        make_cluster(tmp_path, extra=flags) as cluster,
         prometheus(tmp_path, cluster) as monitor,
         Rpc(cluster.servers[0].endpoint) as rpc,
     ):

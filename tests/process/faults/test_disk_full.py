@@ -195,7 +195,7 @@ def test_no_space_for_the_next_wal_segment(small_disk: Path) -> None:
 
 def test_quota_rejects_writes_until_space_is_reclaimed(tmp_path: Path) -> None:
     quota = 4 << 20
-    flags = (f"--quota-backend-bytes={quota}", *STABLE_LEADER)
+    flags = (f"--quota-backend-bytes={quota}", "--auto-compaction-quota-percent=0", *STABLE_LEADER)
     with make_cluster(tmp_path, size=3, extra=flags) as cluster:
         callers = [Rpc(server.endpoint) for server in cluster.servers]
         rpc = callers[0]
@@ -251,7 +251,8 @@ def test_quota_rejects_writes_until_space_is_reclaimed(tmp_path: Path) -> None:
 
 
 def test_disarmed_alarm_is_raised_again_while_over_quota(tmp_path: Path) -> None:
-    with make_cluster(tmp_path, extra=(f"--quota-backend-bytes={2 << 20}",)) as cluster:
+    flags = (f"--quota-backend-bytes={2 << 20}", "--auto-compaction-quota-percent=0")
+    with make_cluster(tmp_path, extra=flags) as cluster:
         server = cluster.servers[0]
         with Rpc(server.endpoint) as rpc:
             for number in range(200):

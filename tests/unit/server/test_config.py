@@ -156,7 +156,7 @@ CLIENTS = ("--listen-client-urls=http://127.0.0.1:2379", "--advertise-client-url
 def test_conflicting_default_http_port_is_skipped(argv: list[str], why: str) -> None:
     made = config(*CLIENTS, *argv)
     assert (made.http_urls, made.http_on_client_urls) == ((), True)
-    (note,) = made.notes
+    (note,) = (each for each in made.notes if "overrides its earlier value" not in each)
     assert note.startswith("HTTP is served on http://127.0.0.1:")
     assert why in note
 

@@ -97,17 +97,21 @@ class FeatureNegotiator:
             self._warned_at = now
             _LOG.warning("cannot record health changes while the store is full: %s", reason)
 
-    async def demand(self, name: str, timeout_s: float = PEER_CALL_TIMEOUT_S) -> None:
+    async def demand(
+        self, name: str, timeout_s: float = PEER_CALL_TIMEOUT_S, assumed: Collection[int] = ()
+    ) -> None:
         """Enables an on-demand feature. Any member may call this.
 
         Raises FAILED_PRECONDITION, naming a member that does not report support within `timeout_s`.
+        The `assumed` members are not asked.
         """
         machine = self._node.machine
         while name not in machine.features:
             members = sorted(machine.members)
             for member_id in members:
                 if (
-                    name not in await self._fetch_supported(member_id, timeout_s)
+                    member_id not in assumed
+                    and name not in await self._fetch_supported(member_id, timeout_s)
                     # The member may have been removed meanwhile, and the store replaced.
                     and member_id in (machine := self._node.machine).members
                 ):
