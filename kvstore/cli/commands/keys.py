@@ -52,11 +52,21 @@ _TARGETS = {
 @click.argument("args", nargs=-1, metavar="KEY [VALUE]", type=click.UNPROCESSED)
 @click.pass_obj
 def put(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
-    """Write a key. If VALUE is omitted, it is read from standard input."""
+    """Write a key. If VALUE is omitted, it is read from standard input, which must not be empty."""
     key, arguments = put_arguments(args, options)
     if "value" not in arguments:
-        arguments["value"] = b"" if options["ignore_value"] else read_input()
+        arguments["value"] = b"" if options["ignore_value"] else _value_from_input()
     session.printer.show("put", session.call_once(client.operations.put(key, **arguments)))
+
+
+def _value_from_input() -> bytes:
+    """Reads the value. Empty input usually comes from a failed command or an unset variable."""
+    if not (value := read_input()):
+        raise bad_args(
+            "put command needs 1 argument and input from stdin or 2 arguments; standard input is "
+            'empty, so pass "" as the second argument to write an empty value'
+        )
+    return value
 
 
 def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:

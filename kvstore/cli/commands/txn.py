@@ -60,7 +60,8 @@ def txn(session: Session, /, interactive: bool) -> None:
     like value("key") = "text" or version("key") > "0". The other targets are create, mod and lease,
     and the operators are =, !=, < and >. A request is get, put or del with its options.
     """
-    request, lines = client.Txn(), text_input()
+    request, stream = client.Txn(), text_input()
+    lines = _lines(stream)
     request.when(*map(parse_compare, _section(lines, "compares:", interactive)))
     request.then(
         *map(parse_operation, _section(lines, "success requests (get, put, del):", interactive))
@@ -71,11 +72,19 @@ def txn(session: Session, /, interactive: bool) -> None:
     session.printer.show("txn", session.call(request.build()))
 
 
-def _section(lines: TextIO, prompt: str, interactive: bool) -> Iterator[str]:
+def _lines(stream: TextIO) -> Iterator[str]:
+    """Yields the input's lines. Empty input usually comes from a failed command."""
+    if not (first := stream.readline()):
+        raise _invalid_input("cannot read the transaction: standard input is empty")
+    yield first
+    yield from iter(stream.readline, "")
+
+
+def _section(lines: Iterator[str], prompt: str, interactive: bool) -> Iterator[str]:
     """Yields lines until an empty line or the end of input."""
     if interactive:
         click.echo(prompt)
-    while line := lines.readline().strip():
+    while line := next(lines, "").strip():
         yield line
 
 

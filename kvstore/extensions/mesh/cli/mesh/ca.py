@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.interface import DURATION, CliError, ServiceGroup, Session, emit
+from kvstore.cli.interface import DURATION, CliError, ServiceGroup, Session, bad_args, emit
 from kvstore.cli.service_output.interface import TableView, print_result
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 
@@ -74,11 +74,16 @@ def import_(session: Session, /, certificates: Path, key_file: Path | None, over
     services will trust. KEY defaults to the same path with the suffix .key. The cluster's client
     and peer CAs are rejected, because users or members could then impersonate services.
     """
+    key_file = key_file or certificates.with_suffix(".key")
     try:
         chain = certificates.read_text("ascii", "replace")
-        private_key = (key_file or certificates.with_suffix(".key")).read_bytes()
+        private_key = key_file.read_bytes()
     except OSError as error:
         raise CliError(f"{error.filename}: {error.strerror}") from None
+    # A request without a CA asks the cluster to generate one, which would replace the current CA.
+    for path, content in ((certificates, chain), (key_file, private_key)):
+        if not content:
+            raise bad_args(f"cannot import the CA: {path} is empty; pass a PEM file")
     _print_authorities(
         session, session.call(client.identities.rotate(chain, private_key, overlap_s=overlap))
     )
