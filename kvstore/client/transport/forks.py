@@ -41,6 +41,7 @@ from kvstore.client.transport.fork_sockets import (
     leave_poller,
     mark_pollers,
 )
+from kvstore.client.transport.fork_subprocess import run_fork_hooks_in_subprocess
 
 __all__ = (
     "install_hooks",
@@ -199,6 +200,7 @@ def install_hooks() -> None:
         # Unlike a Python function, this has no first line at which a signal handler could raise.
         after = partial(methodcaller("resume"), _hook)
         os.register_at_fork(before=_before, after_in_parent=after, after_in_child=after)
+        run_fork_hooks_in_subprocess(lambda: bool(_channels or _aio_channels or _started))
 
 
 class _Wrapper:
