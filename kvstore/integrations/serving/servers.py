@@ -21,9 +21,10 @@ __all__ = (
     "Server",
     "after_gunicorn_worker_init",
     "find_server",
+    "is_gunicorn_worker",
     "on_asgi_server_start",
     "parent_holds",
-    "sigterm_owner",
+    "signal_owner",
 )
 
 
@@ -70,9 +71,15 @@ def _daphne(reactor: Any) -> Server:
     )
 
 
-def sigterm_owner() -> Any:
-    """Returns the object whose method handles SIGTERM, or None."""
-    return getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+def signal_owner(number: int) -> Any:
+    """Returns the object whose method handles a signal, or None."""
+    return getattr(signal.getsignal(number), "__self__", None)
+
+
+def is_gunicorn_worker() -> bool:
+    """Returns whether gunicorn supervises this worker, whichever class it has."""
+    software = os.environ.get("SERVER_SOFTWARE", "")  # set by the supervisor
+    return software.startswith("gunicorn") and "gunicorn.arbiter" in sys.modules
 
 
 def _is_a(value: object, module: str, name: str) -> bool:
@@ -81,7 +88,7 @@ def _is_a(value: object, module: str, name: str) -> bool:
 
 def find_server() -> Server | None:
     """Returns the server, if this process is a worker."""
-    owner = sigterm_owner()
+    owner = signal_owner(signal.SIGTERM)
     if _is_a(owner, "uvicorn.server", "Server"):
         return _uvicorn(owner)
     if _is_a(owner, "gunicorn.workers.base", "Worker"):
@@ -127,7 +134,7 @@ def _uvicorn_callbacks(server: Any) -> list[weakref.WeakMethod[Callable[[], obje
 
 def after_gunicorn_worker_init(callback: Callable[[], object]) -> None:
     """If gunicorn has just forked this process, adds `callback` to its `post_worker_init` hook."""
-    arbiter = sigterm_owner()
+    arbiter = signal_owner(signal.SIGTERM)
     if not _is_a(arbiter, "gunicorn.arbiter", "Arbiter"):
         return
     configured = arbiter.cfg.post_worker_init

@@ -33,13 +33,15 @@ from kvstore.client.registry.limits import (
 )
 from kvstore.client.transport.endpoints import outgoing_address, parse_endpoints
 from kvstore.integrations.serving.options import RegistrationOptions, check_options
+from kvstore.integrations.serving.pending_signals import PendingSignals, pending_signals
 from kvstore.integrations.serving.servers import (
     Server,
     after_gunicorn_worker_init,
     find_server,
+    is_gunicorn_worker,
     on_asgi_server_start,
     parent_holds,
-    sigterm_owner,
+    signal_owner,
 )
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.addresses import default_instance_id
@@ -66,6 +68,7 @@ class WorkerRegistration:
     """One worker's share in the registration of its server."""
 
     _client: Client
+    _pending: PendingSignals
 
     def __init__(self, server: Server, service: str, options: RegistrationOptions) -> None:
         self.server = server
@@ -73,6 +76,7 @@ class WorkerRegistration:
         self._options = options
         self._drain_s = options.get("drain", DRAIN_S)
         self._pid = os.getpid()
+        self._parent = os.getppid()
         self._previous: dict[int, Any] = {}
         self._signal = 0
         self._finished = False
@@ -83,6 +87,7 @@ class WorkerRegistration:
 
     def start(self) -> None:
         """Installs the signal handlers and registers in the background. Needs the main thread."""
+        self._pending = pending_signals()
         for number in self.server.graceful_signals:
             self._previous[number] = signal.signal(number, self._on_signal)
         if "gunicorn.arbiter" in sys.modules:
@@ -92,6 +97,7 @@ class WorkerRegistration:
         threading.Thread(target=self._run, name="kvstore-registration", daemon=True).start()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        self._pending.acknowledge(number)
         # A second Ctrl-C skips the drain. A second SIGTERM does not, because systemd and the
         # supervisor each send one.
         impatient = number == signal.SIGINT and self._signal == signal.SIGINT
@@ -126,13 +132,29 @@ class WorkerRegistration:
     def _wait_for_stop(self) -> bool:
         """Returns true after a signal or the server's shutdown, false if the worker just exits.
 
-        The signal handler cannot run while a request blocks the main thread in a C call, so this
-        also watches for gunicorn's supervisor to close the socket.
+        Neither a signal handler nor the server's own checks can run while a request blocks the main
+        thread in a C call, so this looks for their causes too.
         """
         while not _wait(lambda: not self._running(), _SUPERVISOR_POLL_S):
-            if self._supervisor_held_socket and parent_holds(self._socket_inode) is False:
+            if self._has_pending_stop_signal() or self._supervisor_has_stopped():
                 return True
+            if is_gunicorn_worker() and signal.SIGQUIT in self._pending:
+                return False
         return bool(self._signal)
+
+    def _has_pending_stop_signal(self) -> bool:
+        # A handler that the application has installed may give the signal another meaning.
+        return any(
+            number in self._pending and isinstance(signal_owner(number), WorkerRegistration)
+            for number in self.server.graceful_signals
+        )
+
+    def _supervisor_has_stopped(self) -> bool:
+        """Returns whether gunicorn's supervisor has died or closed the socket. The workers of
+        uvicorn keep serving without theirs."""
+        if is_gunicorn_worker() and os.getppid() != self._parent:
+            return True
+        return self._supervisor_held_socket and parent_holds(self._socket_inode) is False
 
     def _register(self) -> None:
         arguments: dict[str, Any] = dict(self._options)
@@ -344,7 +366,7 @@ class Registrar:
         """Starts the registration if this is a worker. Returns whether nothing is left to do."""
         if self._settled:
             return True
-        owner = sigterm_owner()
+        owner = signal_owner(signal.SIGTERM)
         # Another middleware may have registered the same server as a different service.
         server = owner.server if isinstance(owner, WorkerRegistration) else find_server()
         if server is None:

@@ -168,11 +168,21 @@ def test_registers_behind_a_protocol_router(command, cluster, client, tmp_path) 
         assert ports(client) == []
 
 
-@pytest.mark.parametrize("count", [1, pytest.param(2, marks=slow)])
-def test_blocked_worker_does_not_delay_deregistration(count, cluster, client, tmp_path) -> None:
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"gunicorn {APPS}:plain()",
+        f"gunicorn --reuse-port {APPS}:plain()",
+        SINGLE_UVICORN,
+        pytest.param(GUNICORN, marks=slow),
+        pytest.param(UVICORN, marks=slow),
+        pytest.param(f"{SINGLE_UVICORN} --loop=asyncio", marks=slow),
+    ],
+)
+def test_blocked_worker_does_not_delay_deregistration(command, cluster, client, tmp_path) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as database,
-        WebServer(f"gunicorn -w{count} {APPS}:plain()", tmp_path, cluster.endpoints) as server,
+        WebServer(command, tmp_path, cluster.endpoints) as server,
     ):
         until(lambda: ports(client) == [server.port], "registration")
         database.settimeout(within_s(10))
@@ -189,7 +199,12 @@ def test_blocked_worker_does_not_delay_deregistration(count, cluster, client, tm
 
 @slow
 @pytest.mark.parametrize(
-    ("option", "number"), [("--threads=2", signal.SIGQUIT), ("--max-requests=1", signal.SIGTERM)]
+    ("option", "number"),
+    [
+        ("--threads=2", signal.SIGQUIT),
+        ("--max-requests=1", signal.SIGTERM),
+        ("--reuse-port", signal.SIGQUIT),
+    ],
 )
 def test_blocked_exiting_worker_lets_the_instance_expire(
     option, number, cluster, client, tmp_path
@@ -207,6 +222,32 @@ def test_blocked_exiting_worker_lets_the_instance_expire(
                 server.process.send_signal(number)
                 until(lambda: ports(client) == [], "expiry")
                 assert server.process.poll() is None
+
+
+def test_blocked_worker_deregisters_when_its_supervisor_is_killed(
+    cluster, client, tmp_path
+) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as database,
+        WebServer(f"gunicorn --reuse-port {APPS}:plain()", tmp_path, cluster.endpoints) as server,
+    ):
+        until(lambda: ports(client) == [server.port], "registration")
+        database.settimeout(within_s(10))
+        with socket.create_connection(("127.0.0.1", server.port), within_s(10)) as request:
+            request.sendall(b"GET /?%d HTTP/1.0\r\n\r\n" % database.getsockname()[1])
+            with database.accept()[0]:
+                server.process.kill()
+                until(lambda: ports(client) == [], "deregistration")
+
+
+def test_signal_to_a_child_of_the_worker_is_no_shutdown(cluster, client, tmp_path) -> None:
+    with WebServer(f"gunicorn {APPS}:forking()", tmp_path, cluster.endpoints) as server:
+        until(lambda: ports(client) == [server.port], "registration")
+        before = worker(server)
+        time.sleep(2)  # gives a mistaken handover time to end
+        assert (ports(client), worker(server)) == ([server.port], before)
+        server.stop()
+        assert ports(client) == []
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ They are factories, so that a server imports only the framework that it runs.
 
 import json
 import os
+import signal
 import socket
 import time
 from pathlib import Path
@@ -22,6 +23,14 @@ def load_slowly():
         time.sleep(0.02)
 
 
+def block_in_c(port):
+    """Waits as a database driver written in C does, which no signal brings back to Python."""
+    with socket.create_connection(("127.0.0.1", int(port))) as database:
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        database.recv(1)
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
 def plain():
     def app(environ, start_response):
         if port := environ["QUERY_STRING"]:  # blocks as a database query does
@@ -35,10 +44,28 @@ def plain():
     return wrapped
 
 
+def forking():
+    """Forks for each request, and the child receives signals, as in a process pool."""
+
+    def app(environ, start_response):
+        if not (child := os.fork()):
+            for number in (signal.SIGTERM, signal.SIGQUIT):
+                signal.signal(number, lambda *_: None)
+                signal.raise_signal(number)
+            os._exit(0)
+        os.waitpid(child, 0)
+        start_response("200 OK", [])
+        return [str(os.getpid()).encode()]
+
+    return wsgi.RegistrationMiddleware(app, **OPTIONS)
+
+
 def plain_asgi():
     async def app(scope, receive, send):
         if scope["type"] == "lifespan":
             return load_slowly()
+        if port := scope["query_string"]:
+            block_in_c(port)
         await send({"type": "http.response.start", "status": 200})
         return await send({"type": "http.response.body", "body": str(os.getpid()).encode()})
 
