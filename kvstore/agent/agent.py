@@ -25,6 +25,7 @@ from kvstore.agent.child_process import CHECK_NAME, ChildProcess, keep_running
 from kvstore.agent.config import AgentConfig, ConfigError, ServiceConfig
 from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
 from kvstore.agent.exits import AgentExit, StartError
+from kvstore.agent.guarded_process import GuardedProcess
 from kvstore.agent.health import HealthAggregator, SharedChecks
 from kvstore.agent.instance_ids import IdLock
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
@@ -234,10 +235,12 @@ class Agent:
                 environment |= proxy.environment
             if interception := services[0].interception:
                 command_prefix = interception.command_prefix
-        process = ChildProcess(
+        make: Callable[..., ChildProcess] = partial(ChildProcess, stop_with_agent=False)
+        if self._config.stop_with_agent:
+            make = partial(GuardedProcess, grace_s=self._config.stop_timeout_s)
+        process = make(
             argv,
             environment,
-            stop_with_agent=self._config.stop_with_agent,
             command_prefix=(*command_prefix, *confinement.prefix),
             inherited=lambda: [each for service in services for each in service.inherited()],
         )
@@ -444,7 +447,10 @@ class Agent:
         for process in running:
             _LOG.info("forwarding %s to %s", self._signal.name, process.name)
         timeout_s = self._config.stop_timeout_s
-        await asyncio.gather(*(each.stop(self._signal, timeout_s, self._kill) for each in running))
+        # An application that has exited may still have descendants.
+        await asyncio.gather(
+            *(each.stop(self._signal, timeout_s, self._kill) for each in self._processes)
+        )
         for process in running:
             _LOG.info("%s %s", process.name, process.exit_description)
 

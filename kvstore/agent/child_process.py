@@ -48,7 +48,8 @@ class ChildProcess:
         command_prefix: Sequence[str] = (),
         inherited: Callable[[], Sequence[int]] = tuple,
     ) -> None:
-        """`environment` is added to the agent's own.
+        """`environment` is added to the agent's own. `stop_with_agent` does not reach descendants,
+        so use `GuardedProcess` for a program that may have any.
 
         With `reads_log`, stderr is captured in `log`. `stdin` replaces the agent's standard input.
         `command_prefix` is a command prefix that executes `argv` in a different context, such as
@@ -71,7 +72,11 @@ class ChildProcess:
     @property
     def running(self) -> bool:
         """Whether the process has started and not yet exited."""
-        return self._process is not None and self._process.returncode is None
+        return self._process is not None and self._returncode is None
+
+    @property
+    def _returncode(self) -> int | None:
+        return self._process.returncode if self._process else None
 
     @property
     def pid(self) -> int:
@@ -88,24 +93,27 @@ class ChildProcess:
     @property
     def exit_code(self) -> int:
         """The exit code, or 0 if the process has not exited."""
-        if self._process is None or self._process.returncode is None:
-            return 0
-        return exit_code_of(self._process.returncode)
+        return exit_code_of(self._returncode or 0)
 
     @property
     def exit_description(self) -> str:
         """A description of how the process exited, such as "exited with code 1"."""
-        assert self._process is not None
-        assert self._process.returncode is not None
-        return _describe_exit(self._process.returncode)
+        assert self._returncode is not None
+        return _describe_exit(self._returncode)
 
     async def start(self) -> None:
         """Starts the process. Raises StartError."""
         self._check_executable()
-        command = (*self._command_prefix, *self._argv)
+        await self._start((*self._command_prefix, *self._argv))
+        _LOG.info("started %s", self.name, extra={"pid": self.pid})
+
+    async def _start(self, command: Sequence[str]) -> None:
         if self._stop_with_agent and sys.platform == "linux":
             python = (sys.executable, "-I", "-S", str(launch.__file__))
             command = (*python, str(int(signal.SIGTERM)), str(os.getpid()), *command)
+        await self._spawn(command)
+
+    async def _spawn(self, command: Sequence[str], *descriptors: int) -> asyncio.subprocess.Process:
         # A background process group that reads the terminal would be stopped by SIGTTIN.
         default_stdin = asyncio.subprocess.DEVNULL if os.isatty(0) else None
         try:
@@ -115,11 +123,11 @@ class ChildProcess:
                 stderr=asyncio.subprocess.PIPE if self._reads_log else None,
                 env={**os.environ, **self._environment},
                 process_group=0,
-                pass_fds=self._inherited(),
+                pass_fds=(*self._inherited(), *descriptors),
             )
         except (OSError, ValueError) as error:
             raise StartError(launch.NOT_EXECUTABLE, f"cannot start {self.name}: {error}") from None
-        _LOG.info("started %s", self.name, extra={"pid": self._process.pid})
+        return self._process
 
     def _check_executable(self) -> None:
         """Checks that the executable exists and can be run. Raises StartError."""

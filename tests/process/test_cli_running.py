@@ -171,16 +171,15 @@ def test_work_of_a_script_stops_with_the_lock(where: str, here: Client, script: 
     assert (process.returncode, out) == (1, "")
 
 
-def test_descendants_survive_a_command_that_a_signal_kills(
+def test_descendants_survive_a_command_that_exits_by_itself(
     where: str, here: Client, tmp_path: Path
 ) -> None:
     job = f"echo begun; until [ -e {tmp_path}/exit ]; do sleep 0.05; done; echo survived"
-    process = begin(where, "lock", "spared", "--", "sh", "-c", f"({job}) & wait")
+    process = begin(where, "lock", "spared", "--", "sh", "-c", f"({job}) &")
     assert process.stdout is not None
     try:
         assert process.stdout.readline() == "begun\n"
-        process.terminate()
-        assert process.wait(within_s(15)) == 143
+        assert process.wait(within_s(15)) == 0
         assert not here.get_prefix("spared/").kvs
     finally:
         (tmp_path / "exit").touch()
@@ -212,7 +211,9 @@ def test_lock_that_was_lost_before_the_command_exited_is_reported(
     here.lease_revoke(here.lock("unnoticed").contenders()[0].lease_id)
     (tmp_path / "exit").touch()
     _, err = process.communicate(timeout=within_s(15))
-    assert (process.returncode, err) == (1, "Error: lost the lock unnoticed; sh exited with 0\n")
+    assert process.returncode == 1
+    # The command's exit races with the news of the revocation.
+    assert re.fullmatch(r"Error: lost the lock unnoticed; sh (exited with 0|was terminated)\n", err)
 
 
 def test_watch_prints_events_immediately_and_exits_quietly_on_sigint(

@@ -13,8 +13,8 @@ import tempfile
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.exits import StartError
+from kvstore.agent.guarded_process import GuardedProcess
 from kvstore.agent.limits import DEFAULT_STOP_TIMEOUT_S
 from kvstore.agent.on_change.instance_data import as_json, variables
 from kvstore.agent.on_change.service_watch import ServiceWatch
@@ -29,6 +29,10 @@ from kvstore.client.registry.resolving import subscriber_name
 RETRY_MIN_S: Final = 1.0
 RETRY_MAX_S: Final = 60.0
 """Maximum delay of the exponential backoff for retrying a failed command."""
+GRACE_S: Final = 5.0
+"""Time between SIGTERM and SIGKILL for a command that has timed out, and for descendants."""
+TIMED_OUT: Final = 124
+"""The exit code for a command that has timed out, as with timeout(1)."""
 
 _LOG = logging.getLogger(__name__)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -45,7 +49,7 @@ class OnChangeRunner:
         self._files = files
         self._timeout_s = connection_of(client).timeout_s
         self._changed = asyncio.Event()
-        self._process: ChildProcess | None = None
+        self._process: GuardedProcess | None = None
         self._stop = asyncio.Event()
         self._kill = asyncio.Event()
         self._stopped_by = signal.SIGTERM
@@ -196,12 +200,27 @@ class OnChangeRunner:
         with tempfile.TemporaryFile() as stdin:
             stdin.write(payload)
             stdin.seek(0)
-            process = ChildProcess(
-                self._settings.command, environment, stop_with_agent=False, stdin=stdin
+            process = GuardedProcess(
+                self._settings.command,
+                environment,
+                grace_s=GRACE_S,
+                leaves_daemons=True,  # a reload may start a new server process
+                stdin=stdin,
             )
             self._process = process
             await process.start()
-        code = await process.wait()
+        try:
+            async with asyncio.timeout(self._settings.exec_timeout_s or None):
+                code = await process.wait()
+        except TimeoutError:
+            _LOG.warning(
+                "%s has not finished within %g s; stopping it. If it needs longer, raise "
+                "--exec-timeout",
+                process.name,
+                self._settings.exec_timeout_s,
+            )
+            await process.stop(signal.SIGTERM, GRACE_S, self._kill)
+            return TIMED_OUT
         if code:
             _LOG.warning("%s %s", process.name, process.exit_description)
         return code

@@ -13,6 +13,8 @@ from kvstore.client.registry.values import HEALTHY, Selection, ServiceName
 DEBOUNCE_S: Final = 1.0
 WAIT_MAX_S: Final = 5.0
 """Maximum debounce delay for a service that keeps changing."""
+EXEC_TIMEOUT_S: Final = 30.0
+"""Default time after which the command is stopped, because later changes wait for it."""
 SERVICES_MAX: Final = 100
 """Maximum number of services. Each needs its own watch."""
 TEMPLATES_MAX: Final = 100
@@ -42,6 +44,8 @@ class Settings(NamedTuple):
     debounce_s: float = DEBOUNCE_S
     max_wait_s: float = WAIT_MAX_S
     once: bool = False
+    exec_timeout_s: float = EXEC_TIMEOUT_S
+    """The time limit for each run of the command, or 0 for none."""
 
 
 def parse_services(arguments: Iterable[str], namespace: str) -> tuple[ServiceArgument, ...]:

@@ -292,7 +292,7 @@ class Harness:
             return reader
 
         monkeypatch.setattr(service_watch, "AsyncReader", read)
-        monkeypatch.setattr(runner_module, "ChildProcess", Command)
+        monkeypatch.setattr(runner_module, "GuardedProcess", Command)
 
     @property
     def time(self) -> float:

@@ -12,6 +12,7 @@ from kvstore.agent.commands.common import LOG_LEVEL, logging_to_stderr
 from kvstore.agent.config import ConfigError
 from kvstore.agent.on_change.settings import (
     DEBOUNCE_S,
+    EXEC_TIMEOUT_S,
     TEMPLATES_MAX,
     WAIT_MAX_S,
     Settings,
@@ -71,6 +72,13 @@ class _OnChangeCommand(RunsCommand, ServiceCommand):
     show_default=True,
     help="Maximum time that --debounce may delay a change.",
 )
+@click.option(
+    "--exec-timeout",
+    type=DURATION,
+    default=f"{EXEC_TIMEOUT_S:g}s",
+    show_default=True,
+    help="Stop COMMAND and count it as failed if it runs longer than this (0s for no limit).",
+)
 @click.option("--once", is_flag=True, help="Run once and exit with the command's exit code.")
 @LOG_LEVEL
 @click.argument("services", nargs=-1, metavar="SERVICE... [-- COMMAND...]")
@@ -85,6 +93,7 @@ def on_change(
     outs: tuple[Path, ...],
     debounce: float,
     max_wait: float,
+    exec_timeout: float,
     once: bool,
     log_level: str,
     **options: Any,
@@ -122,6 +131,7 @@ def on_change(
         debounce,
         max_wait,
         once,
+        exec_timeout,
     )
     if code := _run(session, settings, log_level):
         raise CliError(f"exit status {code}", code)
