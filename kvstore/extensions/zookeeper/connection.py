@@ -27,6 +27,8 @@ HANDSHAKE_TIMEOUT_S: Final = 10.0
 """The time to send the connect request and, if one is required, a login."""
 _CREDENTIALS_GAP_S: Final = 0.5
 """The time after a client's credentials in which more of them may follow."""
+_RESUMED_CREDENTIALS_GAP_S: Final = 0.1
+"""The same for a resumed session, which is not renewed until the login."""
 _FLUSH_BYTES: Final = 64 * 1024
 _FRAMES_PER_SLICE: Final = 512
 _BYTES_PER_SLICE: Final = 64 * 1024
@@ -63,6 +65,8 @@ class Connection(asyncio.Protocol):
         """The login or four-letter command in progress."""
         self._logging_in = False
         self._credentials_at = 0.0
+        self._resumes = False
+        self._login_timer: asyncio.TimerHandle | None = None
         self._input = bytearray()
         self._decoder: RequestDecoder | None = None
         """The state of the first frame in `_input`, if it is partly decoded."""
@@ -121,6 +125,8 @@ class Connection(asyncio.Protocol):
         self._reservation.release()
         if self._task is not None:
             self._task.cancel()
+        if self._login_timer is not None:
+            self._login_timer.cancel()
         if self._session is not None:
             self._session.connection_lost()
             self._session = None
@@ -237,6 +243,7 @@ class Connection(asyncio.Protocol):
             if self._listener.policy.stale:
                 self.abort()
             else:
+                self._resumes = bool(connect.session_id)
                 self._session = self._listener.server.connection(self)
                 self._session.connect(connect)
             return True
@@ -248,6 +255,8 @@ class Connection(asyncio.Protocol):
         if type(request) is AddAuth and request.scheme == "digest":
             self._access.add_credentials(request[1])
             self._credentials_at = monotonic()
+            if self._resumes:
+                self._start_login_soon()
         if type(request) is Unsupported and request.opcode == OpCode.RECONFIG:
             self.warn("reconfig is not supported; use `kvstore member add` and `member remove`")
         elif not self._sampled_xid and xid > 0:
@@ -364,6 +373,13 @@ class Connection(asyncio.Protocol):
         elif self._input:
             self._schedule()
 
+    def auth_changed(self) -> None:
+        """Applies a change to the users or their permissions."""
+        could_write = self.may_write
+        self.update_access()
+        if could_write and not self.may_write and not self._closed and self._session is not None:
+            self._session.lost_write_permission()
+
     def sasl_finished(self, user: str, accepted: bool) -> None:
         """Records the result of SASL authentication, and updates the permissions."""
         self._access.sasl_finished(user, accepted)
@@ -378,19 +394,25 @@ class Connection(asyncio.Protocol):
         self._start_login()
         return True
 
+    def _start_login_soon(self) -> None:
+        if self._login_timer is not None:
+            self._login_timer.cancel()
+        loop = asyncio.get_running_loop()
+        self._login_timer = loop.call_later(_RESUMED_CREDENTIALS_GAP_S, self._start_login)
+
     def _start_login(self) -> None:
         if self._access.pending and not self._logging_in and not self._closed:
             self._logging_in = True
             self._start(self._log_in())
 
     async def _log_in(self) -> None:
-        could_read = self.may_read
+        could_write = self.may_write
         await self._access.log_in()
         self._logging_in = False
         self.update_access()
         if not self.may_read and monotonic() > self._handshake_deadline:
             self._drop("timeout")
-        elif self._session is not None and not could_read:
+        elif self._session is not None and not could_write:
             self._session.logged_in()
 
     async def _run_command(self, name: str) -> None:

@@ -99,7 +99,7 @@ class ZooKeeperListener:
 
     def _on_auth_change(self) -> None:
         for connection in list(self.connections):
-            connection.update_access()
+            connection.auth_changed()
 
     def _sweep(self) -> None:
         self._sweep_timer = self._loop.call_later(_SWEEP_S, self._sweep)

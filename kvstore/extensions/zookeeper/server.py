@@ -46,8 +46,6 @@ class ZooKeeperServer:
         """The connections that own a session, by its ID."""
         self.disconnected: list[Session] = []
         """The connections closed since the last tick whose last request still needs a renewal."""
-        self.login_deadlines: dict[int, dict[tuple[int, int], float]] = {}
-        """Until when a session can be resumed before a login, by its ID, its epoch and the term."""
         self._node = node
         self._leader_seen_at = -float("inf")
         self._tasks: list[asyncio.Task[None]] = []
@@ -126,7 +124,6 @@ class ZooKeeperServer:
             watchers[0].client.flush()
 
     def _session_changed(self, session_id: int, revision: int, ended: bool) -> None:
-        self.login_deadlines.pop(session_id, None)
         session = self.sessions.get(session_id)
         if session is not None and revision > session.epoch and not session.closing:
             session.close("the session has expired" if ended else "the session has moved")

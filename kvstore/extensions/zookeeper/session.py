@@ -8,8 +8,9 @@ If the outcome of a step is unknown, the connection closes. Reconnecting gives t
 epoch, so an entry of the old connection that is still in flight has no effect afterwards.
 
 A client can log in only after the handshake, and some send requests first. Until the login, any
-connection is served as one without permissions. If it resumes a session, only its handshake renews
-the lease, and it closes as soon as the session is overdue or has ended.
+connection is served as one without permissions. If it resumes a session, it renews nothing until
+then, so that a client whose access was revoked loses its session. Because the client believes that
+it holds the session, the connection closes before the lease can expire.
 """
 
 from __future__ import annotations
@@ -100,6 +101,9 @@ _SLICE_OPERATIONS: Final = 512
 _PASSWORD_BYTES: Final = 16
 _RENEWAL_DELAY_S: Final = 0.5
 """The time that a request may take to renew the lease, by which the TTL exceeds the timeout."""
+_LOGIN_MARGIN_S: Final = 0.25
+"""How long before its lease ends a connection without a login is due to close. It exceeds the
+interval at which the server checks."""
 
 _REJECTIONS: Final = {
     NO_SPACE.message: Code.QUOTA_EXCEEDED,
@@ -130,7 +134,6 @@ class SessionHost(Protocol):
     connections: dict[Session, None]
     sessions: dict[int, Session]
     disconnected: list[Session]
-    login_deadlines: dict[int, dict[tuple[int, int], float]]
 
     @property
     def serving(self) -> bool: ...
@@ -177,6 +180,10 @@ class Session(Pipeline):
         self._host = host
         self._node = host.tree.node
         self._resumes = False
+        self._has_ephemerals = False
+        """Whether a session that is resumed without write permission has ephemeral nodes."""
+        self._login_deadline = math.inf
+        """When a resumed connection must close, unless it has renewed the lease."""
         self._takeover = b""
         """The command that opens or moves the session."""
 
@@ -195,16 +202,29 @@ class Session(Pipeline):
     def process(self) -> None:
         """Executes queued requests, unless a resumed session may expire before its login."""
         awaits_login = self._resumes and self.timeout_ms and not self.epoch
-        if awaits_login and (
-            self.is_overdue(self._node.clock()) or self.id not in self._node.machine.leases
-        ):
-            self.close("the client has not logged in before its session could expire")
+        if awaits_login:
+            now, has_ended = self._node.clock(), self.id not in self._node.machine.leases
+            if has_ended or now >= self._login_deadline or self.is_overdue(now):
+                self.close("the client has not logged in before its session could expire")
         super().process()
 
     def logged_in(self) -> None:
         """Takes over the session now, because the client's next request may be far away."""
-        if self.client.may_read and not (self.epoch or self.closed or self._busy):
+        if self._may_hold_session() and not (self.epoch or self.closed or self._busy):
             self._take_over(lambda: None)
+
+    def lost_write_permission(self) -> None:
+        """Closes the connection if its session has ephemeral nodes, so that they expire."""
+
+        def done(paths: list[str] | None, error: EtcdError | None) -> None:
+            if paths or error is not None:
+                self.close("the client may no longer write its ephemeral nodes")
+
+        def find(view: StateView) -> Job[list[str]]:
+            return TreeView(view, self._tree.prefix).ephemerals(self.id)
+
+        if self.id:
+            self._node.kv.read(find, done, linearizable=False)
 
     def connection_lost(self) -> None:
         """Discards the connection's requests and watches. The session lives until its timeout,
@@ -264,14 +284,8 @@ class Session(Pipeline):
                 self.client.send(jute.connect_response(request, 0, 0, bytes(_PASSWORD_BYTES)))
                 self.close("the session has expired, or its password is wrong")
                 return
-            if not self._may_renew(request.session_id, record):
-                self.client.warn(
-                    "resuming a session requires a user with permission for the whole prefix; "
-                    "check the client's credentials and roles"
-                )
-                self.close("the client has resumed its session without a valid login")
-                return
-            if not self.client.may_read:
+            await self._prepare_for_login(request.session_id)
+            if not self._may_hold_session():
                 # Only a write can raise the lease's TTL.
                 self.timeout_ms = timeout_ms = min(timeout_ms, record.timeout_ms)
             self.id, password, self._resumes = request.session_id, request.password, True
@@ -299,16 +313,20 @@ class Session(Pipeline):
             self.client.send(jute.connect_response(request, timeout_ms, self.id, password))
 
         # A client can log in only after the handshake, and must not cause writes before that.
-        if self.client.may_read:
+        if self._may_hold_session():
             self._take_over(accept)
-        elif self._resumes:
-            self._renew(partial(self._complete, accept))
+        elif node.clock() >= self._login_deadline:
+            self.client.warn(
+                "resuming a session requires a user with permission for the whole prefix; "
+                "check the client's credentials and roles"
+            )
+            self.close("the session has no time left for a login")
         else:
             self._complete(accept)
 
     async def _find_session(self, request: ConnectRequest) -> SessionRecord | None:
         """Returns the current record of a session that a client resumes. If the local record shows
-        that the client owns it, keeps the session alive while this member catches up."""
+        that a client with write permission owns it, keeps it alive while this member catches up."""
 
         def find(view: TreeView) -> SessionRecord | None:
             return view.session(request.session_id)
@@ -317,24 +335,26 @@ class Session(Pipeline):
         renews = (
             local is not None
             and hmac.compare_digest(local.secret, _secret(request.password))
-            and self._may_renew(request.session_id, local)
+            and self.client.may_write
         )
         leases = [request.session_id] if renews else []
         with self._node.renewals.keeping_alive(leases, MEMBER):
             return await self._tree.read(find, linearizable=True)
 
-    def _may_renew(self, session_id: int, record: SessionRecord) -> bool:
-        """Returns whether a client that has the session's password may resume and renew it.
+    async def _prepare_for_login(self, session_id: int) -> None:
+        """Finds out which permission a resumed session needs, and how long it can wait for that."""
+        if not self.client.may_write:
+            paths = await self._tree.scan(lambda view: view.ephemerals(session_id))
+            self._has_ephemerals = bool(paths)
+        if not self._may_hold_session():
+            began = self._node.clock()
+            times = await self._node.leases.times(session_id, keys=False)
+            self._login_deadline = began + times.ttl - _LOGIN_MARGIN_S
 
-        Without access, it may for the lease's TTL from its first attempt on this member, by when
-        the session would otherwise have expired. That period restarts when the session moves, and
-        with a new leader, which renews all leases anyway.
-        """
-        if self.client.may_read:
-            return True
-        now, period = self._node.clock(), (record.epoch, self._node.term)
-        deadlines = self._host.login_deadlines.setdefault(session_id, {})
-        return now < deadlines.setdefault(period, now + self._ttl_s(record.timeout_ms))
+    def _may_hold_session(self) -> bool:
+        """Returns whether the client may take over and renew its session. Keeping ephemeral nodes,
+        such as a lock, requires the permission to write them."""
+        return self.client.may_read and (self.client.may_write or not self._has_ephemerals)
 
     def _take_over(self, then: Callable[[], None]) -> None:
         """Opens the session or moves it to this connection."""
@@ -377,7 +397,7 @@ class Session(Pipeline):
             if not ttl_s:
                 self.close(f"cannot renew the session: {error or 'it has expired'}")
             elif not self.closed:
-                self.renewed_at = max(self.renewed_at, began)
+                self.renewed_at, self._login_deadline = max(self.renewed_at, began), math.inf
                 then()
 
         self._node.leases.keep_alive(self.id, done, permitted=True)
@@ -391,7 +411,7 @@ class Session(Pipeline):
     def _step(self) -> None:
         request = self._queue[0][1]
         kind, client = type(request), self.client
-        if not self.epoch and client.may_read and kind is not AddAuth:
+        if not self.epoch and self._may_hold_session() and kind is not AddAuth:
             self._take_over(lambda: None)
         elif (
             self.is_overdue(self._node.clock())

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import re
 import struct
+import time
 import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -16,7 +17,7 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.security import make_digest_acl
 
-from kvstore.client import Client, users
+from kvstore.client import Client, operations, users
 from tests.support.ports import free_ports
 from tests.support.servers import Server, make_cluster
 from tests.support.time_limits import until
@@ -375,3 +376,44 @@ def test_default_user_applies_to_clients_without_a_login(secured: Member) -> Non
         secured.root.call(users.user_delete("guest"))
         with pytest.raises(ConnectionError):
             client.receive()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["deleted", "demoted"])
+def test_a_revoked_client_that_keeps_resuming_loses_its_lock(secured: Member, name: str) -> None:
+    secured.add_user(name)
+    credentials, path = f"{name}:{name}-secret", f"/{name}"
+    with RawZooKeeper(secured.port, timeout_ms=4000) as client:
+        assert client.log_in(credentials) == 0
+        assert not client.call(frames.create(path, flags=frames.EPHEMERAL)).error
+        secured.root.call(
+            users.user_delete(name)
+            if name == "deleted"
+            else users.role_grant_permission(name, PREFIX, read=True, prefix=True)
+        )
+        with pytest.raises(ConnectionError):
+            client.receive()
+
+    def resume() -> None:
+        with suppress(ConnectionError), RawZooKeeper(secured.port, resume=client.session) as again:
+            again.log_in(credentials)
+            again.call(frames.PING)
+
+    ttls = []
+    with secured.connect("root:root") as other:
+        while not other.call(frames.get_data(path)).error:
+            resume()
+            ttls.append(
+                secured.root.call(operations.lease_time_to_live(client.session.session)).ttl_s
+            )
+            assert ttls == sorted(ttls, reverse=True) and len(ttls) < 40
+            time.sleep(0.25)
+
+
+@pytest.mark.integration
+def test_credentials_alone_take_over_a_resumed_session(secured: Member) -> None:
+    with secured.connect("root:root") as old, RawZooKeeper(secured.port, resume=old.session) as new:
+        assert new.log_in("root:root") == 0
+        with pytest.raises(ConnectionError):
+            old.receive()
+        assert not new.call(frames.get_data("/")).error

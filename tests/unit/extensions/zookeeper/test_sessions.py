@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -442,17 +443,17 @@ async def resume_before_login(
 
 
 @on_loop
-async def test_a_resume_renews_the_session_before_its_login(tmp_path: Path) -> None:
+async def test_a_late_resume_renews_the_session_at_its_login(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect(4000)
         session = client.connected
-        for _ in range(2):
-            for _ in range(2):  # The first connection is lost before its login.
+        for _ in range(3):
+            for delay_s in (3, 0.8):  # The first connection is lost before its login.
                 client.session.connection_lost()
-                await asyncio.sleep(3.5)
+                await asyncio.sleep(delay_s)
                 client = await resume_before_login(server, session, 9000)
                 assert client.connected == session
-            await asyncio.sleep(2.4)
+            await asyncio.sleep(0.5)
             client.may_read = client.may_write = True
             assert (await client.call(zk.add_auth("a:b"))).error == 0
             assert (await client.call(zk.get_data("/"))).error == 0
@@ -519,20 +520,42 @@ async def test_a_connection_that_awaits_its_login_does_not_outlive_its_session(
         assert client.closed and not client.frames
 
 
+@pytest.mark.parametrize("may_read", [False, True])
 @on_loop
-async def test_resuming_without_a_login_does_not_keep_a_session_forever(tmp_path: Path) -> None:
+async def test_resuming_without_permission_does_not_extend_a_lock(
+    tmp_path: Path, may_read: bool
+) -> None:
+    async with serving(tmp_path, "a", "b", "c") as (_, servers):
+        node = servers[0].tree.node
+        client = await FakeClient(servers[0]).connect(4000)
+        session = client.connected
+        assert (await client.call(zk.create("/lock", b"", zk.EPHEMERAL))).error == 0
+        client.session.connection_lost()
+        began, clients = node.clock(), []
+        for server in cycle(servers):
+            if session.session not in node.machine.leases:
+                break
+            assert node.clock() - began < 5.6  # The lease's TTL is 5 s.
+            clients.append(client := FakeClient(server))
+            client.may_read, client.may_write = may_read, False
+            await client.connect(4000, session)
+            await asyncio.sleep(0.1)
+        assert clients[0].connected == session
+        assert all(each.closed for each in clients)
+        assert (await resume_before_login(servers[0], session)).connected.timeout_ms == 0
+
+
+@on_loop
+async def test_a_reader_resumes_a_session_without_ephemeral_nodes(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
-        node = server.tree.node
-        session = (await FakeClient(server).connect(4000)).connected
-        began = accepted_at = node.clock()
-        while session.session in node.machine.leases:
-            assert node.clock() - began < 11
-            if not (await resume_before_login(server, session)).closed:
-                accepted_at = node.clock()
-            await asyncio.sleep(0.5)
-        assert node.clock() - accepted_at > 4
-        assert (await resume_before_login(server, session)).connected.timeout_ms == 0
-        assert not server.login_deadlines
+        client = await FakeClient(server).connect(4000)
+        session = client.connected
+        for _ in range(3):
+            client.session.connection_lost()
+            await asyncio.sleep(3.5)
+            client = FakeClient(server)
+            client.may_write = False
+            assert (await client.connect(4000, session)).connected == session
 
 
 @pytest.mark.integration
@@ -541,7 +564,7 @@ async def test_a_new_leader_restarts_the_time_for_a_login(tmp_path: Path) -> Non
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
         session = (await FakeClient(leader).connect(4000)).connected
         # The lease's TTL is 5 s.
-        for delay_s, accepted in ((0, True), (4.2, True), (1, False)):
+        for delay_s, accepted in ((0, True), (3.8, True), (0.4, False)):
             await asyncio.sleep(delay_s)
             assert (await resume_before_login(leader, session)).closed != accepted
         await nodes.have_lead(follower.tree.node)
