@@ -28,6 +28,7 @@ from kvstore.cli.interface import (
     termination_interrupts,
     with_options,
 )
+from kvstore.errors import EtcdError
 from kvstore.extensions.backups.manifest import SUFFIX, Manifest, backup_name_of
 from kvstore.extensions.backups.objects import (
     BackupError,
@@ -219,7 +220,11 @@ class BackupSource(BackupFile):
         ):
             file, started = Path(name) / "snapshot.db", time.time()
             warning = download(file)
-            manifest = destination.store(file, cluster_id=cluster_id, time=started)
+            # After the download, so that the backup is the state that the caller has left.
+            lineage = _lineage_of(session, may_create=not warning)
+            manifest = destination.store(
+                file, cluster_id=cluster_id, time=started, lineage=lineage, manual=True
+            )
         if warning:
             warn(warning)
         click.echo(f"Snapshot saved at {location.rstrip('/')}/{manifest.name}")
@@ -332,6 +337,17 @@ class BackupSource(BackupFile):
             yield as_file(keys.decrypt(read_chunks(file)))
 
 
+def _lineage_of(session: Session, *, may_create: bool) -> str:
+    """Returns the cluster's lineage, or "" after an error, which must not prevent a backup."""
+    from kvstore.extensions.backups.lineage import fetch_lineage
+
+    try:
+        return fetch_lineage(session.client, session.endpoints[0], may_create=may_create)
+    except EtcdError as error:
+        warn(f"cannot record the cluster's lineage in the backup: {error.message}")
+        return ""
+
+
 def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
     """Returns the backups to try. The oldest one after the target has the least compaction."""
     if not target.revision:
@@ -355,14 +371,23 @@ def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:
 
 
 def _of_current_history(covering: Sequence[Manifest], backups: Sequence[Manifest]) -> Manifest:
-    """Returns one of the backups that cover a revision. Raises CliError if revisions fell later.
+    """Returns one of the backups that cover a revision. Raises CliError if they may all be of a
+    former cluster, or revisions fell later.
 
-    A recreated cluster reuses revisions, and may keep its ID. Only a lineage, which manual backups
-    lack, shows that an older backup is of the same cluster as the newest.
+    A recreated cluster reuses revisions, and may keep its ID. Only a lineage shows that an older
+    backup is of the same cluster as the newest.
     """
-    chosen = covering[-1]
-    if chosen.lineage:
-        chosen = next(each for each in covering if each.lineage)
+    newest = backups[-1]
+    related = [
+        each for each in covering if each is newest or (each.lineage == newest.lineage != "")
+    ]
+    if not related:
+        raise CliError(
+            f"cannot choose a backup: {covering[-1].name} covers the revision, but no lineage "
+            f"shows that it is of the same cluster as the newest, {newest.name}; name the backup "
+            "to use, as in DESTINATION/NAME"
+        )
+    chosen = related[-1] if related[-1].manual else related[0]
     for later in backups[backups.index(chosen) :]:
         if later.revision < chosen.revision:
             raise CliError(

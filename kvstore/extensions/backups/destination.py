@@ -133,6 +133,7 @@ class Destination:
         interval_s: float = 0.0,
         first_time: float = 0.0,
         site: str = "",
+        manual: bool = False,
         check: Callable[[], None] = lambda: None,
     ) -> Manifest:
         """Stores an uncompressed snapshot in etcd's format, and verifies it by reading it back.
@@ -160,6 +161,7 @@ class Destination:
                 interval_s=interval_s,
                 first_time=first_time,
                 site=site,
+                manual=manual,
             )
             original, stored = _Meter(check), _Meter()
             chunks = compress(original.measure(read_chunks(file)))

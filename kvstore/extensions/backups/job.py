@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import json
 import logging
-import secrets
 import socket
 import subprocess
 import threading
@@ -20,6 +18,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final, cast
 
 from kvstore.errors import EtcdError, detach
+from kvstore.extensions.backups.lineage import LINEAGE_KEY, lineage_in, new_value, read_request
 from kvstore.extensions.backups.schedule import GoodBackup
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.interface import (
@@ -32,10 +31,6 @@ from kvstore.store.node.interface import (
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem
 
 _LOG = logging.getLogger(__name__)
-
-LINEAGE_KEY: Final = b"/kvstore/backups/lineage"
-"""Holds a random value that identifies this cluster's data. The cluster ID does not, because a
-cluster that is bootstrapped again with the same flags gets the same ID."""
 
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_RESPONSE_BYTES: Final = 16 * 1024**2
@@ -111,18 +106,14 @@ class BackupJobs:
             return {"error": str(error)}
 
     async def _read_lineage(self) -> str:
-        request = rpc_pb2.RangeRequest(key=LINEAGE_KEY, serializable=True)
-        result: ReadResult = await awaited(lambda done: self._node.kv.range(request, done))
-        found = rpc_pb2.RangeResponse.FromString(result.body).kvs
-        # Hashed, because a client may have stored anything in the key.
-        return hashlib.sha256(found[0].value).hexdigest()[:16] if found else ""
+        result: ReadResult = await awaited(lambda done: self._node.kv.range(read_request(), done))
+        return lineage_in(rpc_pb2.RangeResponse.FromString(result.body))
 
     async def _ensure_lineage(self) -> str:
         """Returns the lineage, or "" if it cannot be created, as when the store is full."""
         await self._node.linearize()
         if not await self._read_lineage():
-            value = secrets.token_hex(16).encode()
-            item = BatchItem(LINEAGE_KEY, ABSENT, BatchAction.PUT_KEEP, value)
+            item = BatchItem(LINEAGE_KEY, ABSENT, BatchAction.PUT_KEEP, new_value())
             try:
                 await self._node.kv.write_batch_async([item])
             except EtcdError as error:

@@ -72,13 +72,13 @@ def _find_last(destination: Destination, request: dict[str, Any], _: BufferedRea
 
 
 def _own_backups(destination: Destination, request: dict[str, Any]) -> list[Manifest]:
-    """Lists this cluster's backups. `_prune` reports the ones that cannot be read."""
+    """Lists this cluster's scheduled backups. `_prune` reports the ones that cannot be read."""
     try:
         backups = destination.backups(lambda _warning: None)
     except UnreadableObjectError:
         return []
     own = request["cluster_id"], request["lineage"]
-    return [each for each in backups if (each.cluster_id, each.lineage) == own]
+    return [each for each in backups if (each.cluster_id, each.lineage) == own and not each.manual]
 
 
 def _site(peer_urls: list[str]) -> str:

@@ -42,12 +42,14 @@ class Manifest:
     lineage: str = ""
     """A random ID of the cluster's data, which survives a restore; empty if it is unknown."""
     interval_s: float = 0.0
-    """The time until the next backup was due. This and the following fields are unset in manual
+    """The time until the next backup was due. This and the next two fields are unset in manual
     backups and in those of earlier versions. `selection` uses them to recognize clones."""
     first_time: float = 0.0
     """The time of the cluster's first backup in the destination, which may have expired."""
     site: str = ""
     """A hash of the host and the cluster's peer URLs. Two clusters cannot share it at one time."""
+    manual: bool = False
+    """Whether `snapshot save` stored it. Earlier versions record neither this nor its lineage."""
 
     @property
     def file_name(self) -> str:
@@ -62,7 +64,11 @@ class Manifest:
         return asdict(self) | {"cluster_id": f"{self.cluster_id:x}"}
 
     def encode(self) -> bytes:
-        return json.dumps({"format": _FORMAT} | self.fields()).encode() + b"\n"
+        fields = {"format": _FORMAT} | self.fields()
+        if fields.pop("manual"):
+            # The retention of earlier versions deletes any backup with its cluster's `lineage`.
+            fields |= {"lineage": "", "manual_lineage": self.lineage}
+        return json.dumps(fields).encode() + b"\n"
 
     @classmethod
     def decode(cls, name: str, data: bytes) -> Manifest:
@@ -86,10 +92,11 @@ class Manifest:
                 sha256=_hex(fields["sha256"], "{64}"),
                 snapshot_bytes=_number(fields["snapshot_bytes"]),
                 key_id=_hex(fields["key_id"], "{0,16}"),
-                lineage=_word(fields["lineage"]),
+                lineage=_word(fields.get("manual_lineage", fields["lineage"])),
                 interval_s=_time(fields.get("interval_s", 0.0)),
                 first_time=_time(fields.get("first_time", 0.0)),
                 site=_word(fields.get("site", "")),
+                manual="manual_lineage" in fields,
             )
         except (KeyError, RecursionError, TypeError, ValueError) as error:
             reason = f"field {error} is missing" if isinstance(error, KeyError) else error

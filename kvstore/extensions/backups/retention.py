@@ -15,8 +15,8 @@ def expired(
     """Returns the backups that are neither among the newest `count` nor younger than `age_s`.
 
     A limit of 0 is unset, and nothing expires without limits. Only predecessors of `verified` can
-    expire: backups with its cluster ID and lineage, and no later revision. They are ordered by
-    revision, because the clocks of the members that took them may differ.
+    expire: scheduled backups with its cluster ID and lineage, and no later revision. They are
+    ordered by revision, because the clocks of the members that took them may differ.
     """
     if not verified.lineage or not (count or age_s):
         return []
@@ -24,6 +24,7 @@ def expired(
         each
         for each in backups
         if (each.cluster_id, each.lineage) == (verified.cluster_id, verified.lineage)
+        and not each.manual
         # Strictly ordered, so that two members never delete each other's new backup.
         and _order(each) < _order(verified)
     ]

@@ -109,8 +109,9 @@ def _is_successor(backups: Sequence[Manifest], source: Sequence[Manifest]) -> bo
 
 
 def _lacks_lineage(backups: Sequence[Manifest]) -> bool:
-    """Returns whether one of the clusters has no backup with a lineage."""
-    known = {each.cluster_id for each in backups if each.lineage}
+    """Returns whether one of the clusters has no scheduled backup with a lineage. Manual backups
+    do not show whether a cluster has stopped."""
+    known = {each.cluster_id for each in backups if each.lineage and not each.manual}
     return any(each.cluster_id not in known for each in backups)
 
 

@@ -40,6 +40,8 @@ class History(NamedTuple):
     oldest: int
     newest: int
     marks: tuple[TimeMark, ...] = ()
+    gaps: tuple[range, ...] = ()
+    """The revisions that the cluster skipped when it was restored."""
 
     def revision_at(self, target: Target | None) -> int:
         """Returns the revision to restore; the newest for None. Raises NotCoveredError."""
@@ -57,6 +59,12 @@ class History(NamedTuple):
                 f"the backup ends before it; the nearest point is revision {self.newest}, and a "
                 "newer backup may cover the target"
             )
+        for gap in self.gaps:
+            if target.revision in gap:
+                raise NotCoveredError(
+                    f"this cluster skipped it when it was restored from revision {gap.start - 1}; "
+                    "a backup of the former cluster may cover the target"
+                )
         return target.revision
 
     def _revision_at_time(self, time_ms: int) -> int:
@@ -92,12 +100,18 @@ def _point(revision: int, time_ms: int) -> str:
 def read_history(file: BoltFile, path: Path) -> History:
     """Scans a backup for the extent of its history. Raises SnapshotCorruptError."""
     oldest = max(1, compacted_revision(file))
-    last = max((stored for stored, _ in file.records(buckets.KEY)), default=b"")
+    newest, gaps = oldest, []
+    for stored, _ in file.records(buckets.KEY):
+        revision = _main_revision(stored)
+        # Each revision has a record, except for the one at which a restored cluster continues.
+        if revision > newest + 2:
+            gaps.append(range(newest + 1, revision - 1))
+        newest = max(newest, revision)
     try:
         marks = unpack_marks(b"".join(data for _, data in file.records(buckets.KVSTORE_MARKS)))
     except ValueError as error:
         raise SnapshotCorruptError(path, 0, str(error)) from error
-    return History(oldest, max(oldest, _main_revision(last)), tuple(marks))
+    return History(oldest, newest, tuple(marks), tuple(gaps))
 
 
 def compacted_revision(file: BoltFile) -> int:

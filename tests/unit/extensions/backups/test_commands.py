@@ -16,6 +16,7 @@ from click.testing import CliRunner
 from kvstore.cli.main import cli
 from kvstore.extensions.backups.destination import open_destination
 from kvstore.extensions.backups.manifest import Manifest
+from kvstore.extensions.backups.retention import expired
 from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.store.statemachine import StateMachine
 from tests.support.memory_store import MemoryStore
@@ -109,16 +110,37 @@ def test_the_backup_of_a_cluster_that_was_recreated_empty_is_not_the_latest() ->
     assert not Path("r").exists()
 
 
-@pytest.mark.parametrize(
-    ("lineages", "used"), [(("", ""), 1), (("x", "x"), 0), (("", "x"), 1), (("x", ""), 1)]
-)
-def test_only_a_lineage_vouches_for_an_older_backup_of_a_revision(lineages, used: int) -> None:
-    covering = [store(4 + at, at, lineage=lineage) for at, lineage in enumerate(lineages)]
+def store_compacted(lineage: str) -> Manifest:
+    """Stores a newer manual backup that does not cover revision 3."""
     file = write_snapshot(Path("db"), 6, compact=6)
-    latest = open_destination("d").store(file, cluster_id=0xA, time=NOON + 2)
-    for each in (covering[1 - used], latest):  # No other backup is read.
+    return open_destination("d").store(
+        file, cluster_id=0xA, time=NOON + 2, lineage=lineage, manual=True
+    )
+
+
+@pytest.mark.parametrize(("lineages", "used"), [(("x", "x"), 0), (("", "x"), 1), (("x", ""), 0)])
+def test_a_lineage_vouches_for_an_older_backup_of_a_revision(lineages, used: int) -> None:
+    covering = [store(4 + at, at, lineage=lineage) for at, lineage in enumerate(lineages)]
+    for each in (covering[1 - used], store_compacted("x")):  # No other backup is read.
         Path("d", each.file_name).write_bytes(b"corrupt")
     assert covering[used].name in snapshot("restore d --to-revision=3 --data-dir=r")
+
+
+@pytest.mark.parametrize(("older", "newest"), [("", ""), ("", "x"), ("x", ""), ("x", "y")])
+def test_an_older_backup_of_another_or_no_lineage_must_be_named(older: str, newest: str) -> None:
+    covering, _ = store(4, lineage=older), store_compacted(newest)
+    output = snapshot("restore d --to-revision=3 --data-dir=r", fails=True)
+    assert "cannot choose a backup" in output and covering.name in output
+    snapshot(f"restore d/{covering.name} --to-revision=3 --data-dir=r")
+
+
+def test_retention_spares_a_manual_backup_with_the_lineage_of_its_cluster() -> None:
+    manual, scheduled = store_compacted("x"), store(8, 3, lineage="x")
+    backups = open_destination("d").backups()
+    assert backups == [manual, scheduled]
+    assert expired(backups, scheduled, count=1, age_s=0) == []
+    # This is the field by which the members of earlier versions recognize their own backups.
+    assert json.loads(Path("d", f"{manual.name}.json").read_text())["lineage"] == ""
 
 
 @pytest.mark.parametrize(("lineage", "revision"), [("", 2), ("x", 2), ("x", 3)])

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest
+from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile
-from kvstore.store.backup.bbolt_writer import BoltWriter
+from kvstore.store.backup.bbolt_writer import BoltWriter, in_memory
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.history import History, NotCoveredError, Target, keys_at, read_history
 from kvstore.store.backup.importing import import_file
@@ -128,3 +129,21 @@ def test_the_nearest_time_in_an_error_can_be_restored() -> None:
         with pytest.raises(NotCoveredError, match=r"revision 4 at 1970-01-01T00:00:01\.005Z"):
             history.revision_at(Target(time_ms=time_ms))
     assert history.revision_at(Target(time_ms=1_005)) == 4
+
+
+def test_the_revisions_that_a_restore_has_skipped_are_not_covered(tmp_path: Path) -> None:
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    for number in range(9):
+        bench.put(b"key%d" % number, b"")
+    path, skipped = tmp_path / "backup", range(4, 9)  # it has jumped from revision 3 to 8
+    with closing(bench.store.read()) as txn:
+        records = exported_buckets(txn)[0].records()
+        kept = [each for each in records if int.from_bytes(each[0][:8]) not in skipped]
+        path.write_bytes(b"".join(BoltWriter([in_memory(buckets.KEY, kept)]).chunks()))
+    with BoltFile(path, path.stat().st_size) as file:
+        history = read_history(file, path)
+    for revision in (3, 8, 9):
+        assert history.revision_at(Target(revision)) == revision
+    for revision in (4, 7):
+        with pytest.raises(NotCoveredError, match="restored from revision 3"):
+            history.revision_at(Target(revision))
