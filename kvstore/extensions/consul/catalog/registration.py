@@ -11,7 +11,7 @@ can move to another owner and a service to another name.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial, reduce
@@ -22,7 +22,7 @@ from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys, NodeUpdate
 from kvstore.extensions.consul.catalog.nodes import ALIVE, ALIVE_AGENT, MAINTENANCE, ConsulNode
-from kvstore.extensions.consul.catalog.view import ConsulView
+from kvstore.extensions.consul.catalog.view import ConsulView, precedence
 from kvstore.extensions.consul.checks.definitions import CheckDefinition, CheckRequest
 from kvstore.extensions.consul.checks.states import (
     SERVICE_MAINTENANCE,
@@ -155,10 +155,9 @@ class Registrar:
             self.require_write(owner)
 
     def _may_write(self, owner: _Owner) -> bool:
-        key = node_key(owner.name) if isinstance(owner, ConsulNode) else instance_key(owner.name)
         try:
             if self.authorizer.rules is None:
-                permit_key(self._member, key)
+                permit_key(self._member, _key_of(owner))
             else:
                 copy_context().run(self.require_write, owner)
         except EtcdError as error:
@@ -258,10 +257,12 @@ class Registrar:
         stores only a new service, and only in that term."""
         node, service_id = node_of(requested), service_id_of(requested)
         renewed: set[int] = set()
+        replaced: CatalogEntry | None = None
 
         async def attempt() -> tuple[Instance | None, Instance, Sequence[CheckRequest], bool]:
+            nonlocal replaced
             await self._view.settle()
-            entry = self._view.find(node, service_id)
+            entry = replaced = self._view.find(node, service_id)
             self.require_registration(requested)
             if term and entry is not None:
                 raise TERM_ENDED  # there may be nothing to write, which would not confirm the term
@@ -269,6 +270,8 @@ class Registrar:
             if before is not None and before.service != requested.service:
                 # A service with the same ID from another API may be a different application.
                 before = before if "node" in consul_data(before) else None
+            if before is not None and before.name != requested.name:
+                permit_key(self._member, instance_key(before.name))
             now_ms = self._member.wall_ms()
             checks = [self._inherit(node, service_id, each) for each in check_requests]
             new = with_checks(requested, checks, before, now_ms, replace=replace_checks)
@@ -282,20 +285,78 @@ class Registrar:
                 IF_TERM.reset(previous)
             return before, stored, checks, stored_node is not None
 
+        if not term:
+            # The service may return to the name of such a leftover, and must then be the newest.
+            await self.remove_superseded(node, service_id)
         before, stored, checks, had_node = await self._writes.run(
             (instance_key(requested.name),), attempt
         )
-        if before is not None and before.name != stored.name:
+        if replaced is None or replaced.name != stored.name:
+            await self._withdraw_if_overtaken(stored.name, replaced)
+        if replaced is not None and before is not None and before.name != stored.name:
             # The service was renamed, or was originally registered through another API.
             if in_service_maintenance(before):
                 await self._set_maintenance(stored, str(consul_data(before)["maintenance"]))
-            await self._registry.deregister(before.name, f"replaced by {stored.name}")
+            await self._remove_replaced(replaced, stored)
         if had_node or node in self._keys.nodes:
             await self.apply_node_state(stored, node)
         if replace_checks and before is not None and in_service_maintenance(before):
             await self._set_maintenance(stored, None)  # in Consul, maintenance mode is a check
-        await self._complete_moves(node, service_id, checks)
+        await self._complete_moves(node, service_id, instance_key(stored.name), checks)
         return stored
+
+    async def _withdraw_if_overtaken(
+        self, name: InstanceName, replaced: CatalogEntry | None
+    ) -> None:
+        """Removes a service that was just created, and raises `ConflictError`, if another member
+        has given its ID to a service other than `replaced` in the meantime.
+
+        The two have different keys, so neither write can be conditional on the other. But the later
+        one in the log always sees the earlier one here, and its retry renames that service.
+        """
+        await self._view.settle()
+        own = self._registry.catalog.entry(name)
+        if own is None or own.instance is None:
+            return
+        if any(
+            replaced is None or precedence(each) < precedence(replaced)
+            for each in self._view.superseded_by(own)
+        ):
+            await self._registry.deregister(name, "its ID is in use", only_at=own.revision)
+            raise ConflictError
+
+    async def _remove_replaced(self, replaced: CatalogEntry, successor: Instance) -> None:
+        """Removes a service that has been registered again under another name. Check updates that
+        it has received since it was read follow it."""
+        node, key = node_of(successor), instance_key(successor.name)
+        statuses = {
+            each.definition.id: each.status
+            for each in checks_of(replaced.valid_instance)
+            if each.definition.ttl_s
+        }
+
+        async def attempt() -> None:
+            await self._view.settle()
+            entry = self._registry.catalog.entry(replaced.name)
+            if entry is None or entry.instance is None or entry.created != replaced.created:
+                return
+            await self._carry_updates(node, entry.instance, key, statuses)
+            text = f"replaced by {successor.name}"
+            result = await self._registry.deregister(entry.name, text, only_at=entry.revision)
+            if result.last is None:
+                raise ConflictError
+
+        await self._writes.run((), attempt)
+
+    async def remove_superseded(self, node: str, service_id: str) -> None:
+        """Removes the older services with an ID, as far as the client may."""
+        await self._view.settle()
+        if (newest := self._view.find(node, service_id)) is None:
+            return
+        for each in self._view.superseded_by(newest):
+            if self._may_write(each.valid_instance):
+                self.require_write(each.valid_instance)
+                await self._remove_replaced(each, newest.valid_instance)
 
     async def _rewrite(
         self,
@@ -375,6 +436,7 @@ class Registrar:
             if entry is None:
                 return False
             self.require_write(entry.valid_instance, or_node=or_node)
+            await self.remove_superseded(node, service_id)
             if (last := (await self._registry.deregister(entry.name)).last) is None:
                 raise ConflictError  # it may just have been renamed through another member
             await self._revoke_checks(last.instance)
@@ -648,7 +710,9 @@ class Registrar:
             self.require_write(entry.valid_instance)
             if await self._rewrite(entry.name, add) is None:
                 raise ConflictError  # it may just have been renamed
+            target = instance_key(entry.name)
         else:
+            target = node_key(node)
             self.authorizer.require("node", node)
             definition = check_request.definition
             if definition.ttl_s:
@@ -658,7 +722,7 @@ class Registrar:
                 node,
                 lambda before: (before or ConsulNode(node, node)).with_check(check_request, now_ms),
             )
-        await self._complete_moves(node, service_id, (check_request,))
+        await self._complete_moves(node, service_id, target, (check_request,))
         return True
 
     def _other_owners(self, node: str, service_id: str, check_ids: Collection[str]) -> list[_Owner]:
@@ -686,31 +750,49 @@ class Registrar:
         return request
 
     async def _complete_moves(
-        self, node: str, service_id: str, requests: Sequence[CheckRequest]
+        self, node: str, service_id: str, target: bytes, requests: Sequence[CheckRequest]
     ) -> None:
         """Removes checks that were just registered from their previous owners, because a check ID
         is unique per node. An update that reached the previous owner after `_inherit` follows its
-        check, unless the check has been updated again since. The caller holds the check IDs.
+        check. `target` is the key of the new owner. The caller holds the check IDs.
 
         Raises `ConflictError` if a check has lost its last owner, because another member was moving
         it in the opposite direction.
         """
         check_ids = {each.definition.id for each in requests}
+
+        async def attempt(owner: _Owner, statuses: dict[str, str]) -> _Owner | None:
+            last = await self._remove_checks(owner, check_ids, moved=True, if_statuses=statuses)
+            if await self._carry_updates(node, last, target, statuses):
+                raise ConflictError
+            return last
+
         for owner in self._other_owners(node, service_id, check_ids):
             self.require_write(owner)
-            last = await self._remove_checks(owner, check_ids, moved=True)
-            for request in requests:
-                id_ = request.definition.id
-                if (state := _state_of(last, id_)) is None:
-                    continue
-                await self._view.settle()
-                if (now := _state_of(self._owner_of(node, id_), id_)) is None:
-                    raise ConflictError
-                if request.definition.ttl_s and now.status == request.status != state.status:
-                    carry = partial(
-                        self._update_check, node, id_, state.status, state.output, False
+            inherited = {
+                each.definition.id: each.status for each in requests if each.definition.ttl_s
+            }
+            last = await self._writes.run((), partial(attempt, owner, inherited))
+            await self._view.settle()
+            if any(_state_of(last, id_) and not self._owners_of(node, id_) for id_ in check_ids):
+                raise ConflictError
+
+    async def _carry_updates(
+        self, node: str, source: _Owner | None, target: bytes, statuses: dict[str, str]
+    ) -> bool:
+        """Copies the checks of `source` that differ from `statuses` to the owner with the key
+        `target`, and records that in `statuses`. Returns whether there were any."""
+        updated = _updated_checks(source, statuses)
+        for state in updated:
+            check_id = state.definition.id
+            await self._view.settle()
+            for owner in self._owners_of(node, check_id):
+                if _key_of(owner) == target:
+                    await self._update_copy(
+                        node, owner, check_id, state.status, state.output, False
                     )
-                    await self._writes.run((), carry)
+            statuses[check_id] = state.status
+        return bool(updated)
 
     async def remove_check(self, node: str, check_id: str, *, or_node: bool = False) -> bool:
         """Removes a node or service check. Removing a maintenance check ends maintenance mode.
@@ -749,16 +831,25 @@ class Registrar:
         return False
 
     async def _remove_checks(
-        self, owner: _Owner, check_ids: Collection[str], *, moved: bool
+        self,
+        owner: _Owner,
+        check_ids: Collection[str],
+        *,
+        moved: bool,
+        if_statuses: Mapping[str, str] | None = None,
     ) -> _Owner | None:
         """Removes checks from their owner, and returns the owner as it was just before. Checks that
-        have `moved` keep their leases."""
+        have `moved` keep their leases. Removes nothing if a status differs from `if_statuses`."""
 
         def from_service(before: Instance) -> Instance:
+            if if_statuses and _updated_checks(before, if_statuses):
+                return before
             defined = [each for each in check_ids if _defines(before, each)]
             return reduce(without_check, defined, before)
 
         def from_node(before: ConsulNode | None) -> ConsulNode | None:
+            if if_statuses and _updated_checks(before, if_statuses):
+                return before
             after = before and reduce(ConsulNode.without_check, check_ids, before)
             return after if after is not None and after.has_state else None
 
@@ -788,11 +879,26 @@ class Registrar:
     async def _update_check(
         self, node: str, check_id: str, status: str, output: str, store_output: bool
     ) -> bool:
-        """Makes one attempt, which conflicts if the check leaves its owner in the meantime."""
+        """Makes one attempt, which conflicts if the check leaves an owner in the meantime.
+
+        A check that is moving has two owners. Both get the update, because the move copies the
+        status of the previous one until it has removed the check there.
+        """
         await self._view.settle()
-        found = self._owner_of(node, check_id)
-        if found is None:
-            return False
+        owners = self._owners_of(node, check_id)
+        if len(owners) > 1:
+            owners = list(filter(self._may_write, owners)) or owners[:1]
+        is_updated = False
+        for owner in reversed(owners):  # the owner that the ID refers to is last, and sets the TTL
+            is_updated = await self._update_copy(
+                node, owner, check_id, status, output, store_output
+            )
+        return is_updated
+
+    async def _update_copy(
+        self, node: str, found: _Owner, check_id: str, status: str, output: str, store_output: bool
+    ) -> bool:
+        """Updates a check on one owner."""
         self.require_write(found)
         if isinstance(found, ConsulNode):
             check = found.check(check_id)
@@ -871,6 +977,16 @@ def _state_of(owner: _Owner | None, check_id: str) -> CheckState | None:
         return None
     states = owner.check_states() if isinstance(owner, ConsulNode) else checks_of(owner)
     return next((each for each in states if each.definition.id == check_id), None)
+
+
+def _updated_checks(owner: _Owner | None, statuses: Mapping[str, str]) -> list[CheckState]:
+    """Returns the owner's checks whose status differs from the one given for their ID."""
+    states = [_state_of(owner, check_id) for check_id in statuses]
+    return [each for each in states if each and each.status != statuses[each.definition.id]]
+
+
+def _key_of(owner: _Owner) -> bytes:
+    return node_key(owner.name) if isinstance(owner, ConsulNode) else instance_key(owner.name)
 
 
 def _defines(instance: Instance, check_id: str) -> bool:

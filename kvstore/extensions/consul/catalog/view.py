@@ -304,6 +304,20 @@ class ConsulView:
         entries = [entry for entry in map(self._entry, names) if entry is not None]
         return min(entries, key=precedence, default=None)
 
+    def superseded_by(self, entry: CatalogEntry) -> list[CatalogEntry]:
+        """Returns the older Consul services with the node and ID of `entry`. They exist during a
+        rename, or if a rename has failed midway."""
+        instance = entry.valid_instance
+        names = self._nodes.get(node_of(instance), _NONE).services.get(service_id_of(instance), ())
+        others = [self._entry(name) for name in names if name != entry.name]
+        return [
+            each
+            for each in others
+            if each is not None
+            and "node" in consul_data(each.valid_instance)
+            and precedence(each) > precedence(entry)
+        ]
+
     def find_by_check(self, node: str, check_id: str) -> CatalogEntry | None:
         """Returns the service on a node that owns a check."""
         owners = self.check_owners(node, check_id)

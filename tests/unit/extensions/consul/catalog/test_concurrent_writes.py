@@ -42,6 +42,7 @@ async def overtake(
     slow: Callable[[], Awaitable[Any]],
     *fast: Any,
     held: bytes = b"/web/",
+    catches_up: bool = False,
 ) -> None:
     """Holds the leader's first write of a `held` key that `slow` causes, until `api` has had the
     request `fast` acknowledged."""
@@ -59,6 +60,8 @@ async def overtake(
         patch.setattr(node.kv, "write_batch", hold)
         task = asyncio.ensure_future(slow())
         propose = await proposal
+        if catches_up:
+            await api.get("catalog/nodes?consistent")
         await api.put(*fast)
         propose()
         await task
@@ -295,3 +298,105 @@ async def test_a_slow_backlog_shrinks_at_any_rate_of_changes(
         await asyncio.sleep(0)
         assert processed == list(range(total))
     assert backlog.drained.is_set()
+
+
+async def services_of(api: ConsulClient) -> list[str]:
+    return sorted(await api.get("catalog/services?consistent"))
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("exists", [False, True])
+@on_loop
+async def test_one_service_id_is_registered_under_two_names(tmp_path: Path, exists: bool) -> None:
+    async with two_members(tmp_path) as (api, other):
+        if exists:
+            await api.register("old", ID="app")
+        slow = partial(api.register, "web", ID="app", Check={**UP, "CheckID": "first"})
+        fast = {"Name": "db", "ID": "app", "Check": {**UP, "CheckID": "second"}}
+        await overtake(other, slow, "agent/service/register", fast)
+        assert await services_of(api) == ["web"]
+        assert await api.statuses() == {"first": "passing", "second": "passing"}
+
+
+@pytest.mark.patches
+@on_loop
+async def test_a_transaction_and_a_registration_share_a_service_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, write = {"Node": "n", "Address": "10.0.0.1"}, kv_store.write_encoded
+
+    async def overtaken(*args: Any) -> int:
+        await other.put("catalog/register", {**node, "Service": {"ID": "app", "Service": "db"}})
+        return await write(*args)
+
+    async with two_members(tmp_path) as (api, other):
+        await api.put("catalog/register", node)
+        monkeypatch.setattr(kv_store, "write_encoded", overtaken)
+        operation = {"Verb": "set", "Node": "n", "Service": {"ID": "app", "Service": "web"}}
+        await api.put("txn", [{"Service": operation}])
+        assert await services_of(api) == ["web"]
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("fast", "services"),
+    [
+        (("agent/service/register", {"Name": "web", "ID": "app"}), ["web"]),
+        (("agent/service/deregister/app",), []),
+    ],
+)
+@on_loop
+async def test_a_request_overtakes_the_second_half_of_a_rename(
+    tmp_path: Path, fast: tuple[Any, ...], services: list[str]
+) -> None:
+    async with two_members(tmp_path) as (api, other):
+        await api.register("web", ID="app")
+        await overtake(other, partial(api.register, "db", ID="app"), *fast, catches_up=True)
+        assert await services_of(api) == services
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("held", [b"/db/", b"/web/"])
+@on_loop
+async def test_a_rename_keeps_a_concurrent_check_update(tmp_path: Path, held: bytes) -> None:
+    async with two_members(tmp_path) as (api, other):
+        await api.register("web", ID="app", Check={**UP, "CheckID": "up"})
+        rename = partial(api.register, "db", ID="app")
+        await overtake(other, rename, "agent/check/fail/up", held=held)
+        assert await services_of(api) == ["db"]
+        assert await api.statuses() == {"up": "critical"}
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("step", [1, 2, 3])
+@pytest.mark.parametrize(("source", "target"), [("web", "db"), ("web", ""), ("", "db")])
+@on_loop
+async def test_a_moving_check_keeps_the_last_of_two_opposite_updates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, target: str, step: int
+) -> None:
+    """The check fails before the move's first write, and passes before a later one."""
+    async with two_members(tmp_path) as (api, other):
+        for name in ("web", "db"):
+            await api.register(name, Check={**HEARTBEAT, "CheckID": name})
+        await api.put("agent/check/register", {**UP, "ServiceID": source})
+        kv = (await api.opened.world.leader()).node.kv
+        write, writes, updates = kv.write_batch, count(), {0: "fail", step: "pass"}
+
+        async def update_and_write(verb: str, propose: Callable[[], None]) -> None:
+            await other.put(f"agent/check/{verb}/up")
+            propose()
+
+        def overtaken(*args: Any, **options: Any) -> None:
+            if verb := updates.pop(next(writes), ""):
+                tasks.create_task(update_and_write(verb, partial(write, *args, **options)))
+            else:
+                write(*args, **options)
+
+        async with asyncio.TaskGroup() as tasks:
+            monkeypatch.setattr(kv, "write_batch", overtaken)
+            await api.put("agent/check/register", {**UP, "ServiceID": target})
+        for verb in updates.values():  # the move has needed fewer writes
+            await other.put(f"agent/check/{verb}/up")
+        checks = await api.get("health/state/any?consistent")
+        found = [(each["ServiceID"], each["Status"]) for each in checks if each["Name"] == "up"]
+        assert found == [(target, "passing")]
