@@ -7,6 +7,7 @@ name, which may itself contain slashes. Writes are authorized by the client's to
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -18,8 +19,7 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from kvstore.base.async_interface import in_background
-from kvstore.base.parsing.go_values import BadValueError, parse_duration
-from kvstore.errors import EtcdError
+from kvstore.errors import LEADER_CHANGED, TIMEOUT, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
@@ -33,6 +33,7 @@ from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.checks.expiry import CheckReaper
 from kvstore.extensions.consul.cluster import ClusterEndpoints
 from kvstore.extensions.consul.events import EventEndpoints
+from kvstore.extensions.consul.http.consistency import NO_CLUSTER_LEADER, BlockedReads
 from kvstore.extensions.consul.http.forwarding import DatacenterForwarder, WrongDatacenterError
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import (
@@ -80,6 +81,7 @@ def make_app(context: ServerContext) -> web.Application:
     app = router.application()
     view = ConsulView(context.node, context.registry.catalog)
     router.add_routes([*service_groups(context, app, view), *key_groups(context, app, view)])
+    _run_with(app, {"consul blocked reads": router.blocked_reads.run})
     return app
 
 
@@ -92,6 +94,7 @@ class Router(AuthenticatedApi):
         self._require_user = context.authenticator.require_user
         self._registry: RegistryService = context.registry
         self._forwarder = DatacenterForwarder(context)
+        self.blocked_reads = BlockedReads(context.node)
         self._exact: dict[str, dict[str, Handler]] = {}
         self._prefixed: dict[str, dict[str, Handler]] = {}
         self._prefixes: dict[str, list[str]] = {}
@@ -106,7 +109,7 @@ class Router(AuthenticatedApi):
         for path in sorted(self._prefixed, key=len, reverse=True):
             self._prefixes.setdefault(path.partition("/")[0], []).append(path)
 
-    def _error_response(self, _request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
         match error:
             case ApiError():
                 api_error = error
@@ -120,6 +123,8 @@ class Router(AuthenticatedApi):
                     f"Request body({error.size} bytes) too large, max size: {error.max_bytes} "
                     "bytes.",
                 )
+            case EtcdError() if self._lacks_leader(request, error):
+                api_error = ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER)
             case EtcdError():
                 api_error = to_api_error(error)
             case _:
@@ -128,6 +133,12 @@ class Router(AuthenticatedApi):
         if self._authenticator.enabled:
             response.headers.update(DENY_BY_DEFAULT)
         return response
+
+    def _lacks_leader(self, request: web.Request, error: Exception) -> bool:
+        """Returns whether a read has failed for lack of a leader. A write keeps its error, which
+        tells whether it may have been applied."""
+        is_unconfirmed = request.method == "GET" and error in (TIMEOUT, LEADER_CHANGED)
+        return is_unconfirmed and self._member.cluster.out_of_contact_s > 0
 
     def _route(self, request: web.Request) -> Route | web.Response:
         raw, _, query = request.raw_path.partition("?")
@@ -183,7 +194,10 @@ class Router(AuthenticatedApi):
         was_open = not self._authenticator.enabled
         result: ConsulResult | WrongDatacenterError
         try:
-            result = await handler(req)
+            if req.index and req.max_stale_s < math.inf and request.method == "GET":
+                result = await self.blocked_reads.serve(handler, req)
+            else:
+                result = await handler(req)
         except WrongDatacenterError as redirect:
             result = redirect.with_traceback(None)
         if not isinstance(result, ConsulResult):
@@ -231,16 +245,7 @@ class Router(AuthenticatedApi):
                     HTTPStatus.BAD_REQUEST,
                     f'Invalid query parameter: "{name}" - {what} a Consul Enterprise feature',
                 )
-        if req.has("stale") and req.has("consistent"):
-            raise ApiError(
-                HTTPStatus.BAD_REQUEST,
-                "Cannot specify ?stale with ?consistent, conflicting semantics.",
-            )
-        try:
-            if stale := req.text("max_stale"):
-                parse_duration(stale)
-        except BadValueError:
-            raise ApiError(HTTPStatus.BAD_REQUEST, f'Invalid max_stale value "{stale}"') from None
+        req.parse_consistency()
         if req.text("dc") and not self._forwarder.knows(req.text("dc")):
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
 

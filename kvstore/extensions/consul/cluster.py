@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from kvstore import __version__
 from kvstore.extensions.consul.acl.access import Authorizer, is_visible
 from kvstore.extensions.consul.catalog.nodes import node_id
+from kvstore.extensions.consul.http.consistency import confirm_read
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
@@ -169,8 +170,9 @@ class ClusterEndpoints:
             }
         )
 
-    async def _raft(self, _req: ConsulRequest) -> ConsulResult:
+    async def _raft(self, req: ConsulRequest) -> ConsulResult:
         Authorizer(self._context).require_privileged("operator", "", Access.READ)
+        await confirm_read(self._node, req)
         servers = [
             {
                 "ID": node_id(each.name),

@@ -85,6 +85,9 @@ class EventEndpoints:
             if result.index != req.index or left_s <= 0:
                 return result
             changed = await self._watches.wait_for_change(revision, _ALL_EVENTS, left_s)
+            if not changed:
+                min_revision = await self._watches.confirm_timeout(req)
+                changed = await self._watches.wait_for_change(revision, _ALL_EVENTS, 0)
             await req.authenticate(self._authenticator)
             if not changed and req.permissions is permissions:
                 return result

@@ -11,8 +11,6 @@ WAIT_JITTER_DIVISOR: Final = 16
 """Up to 1/16 of the wait time is added as jitter, so that queries do not time out together."""
 FOREIGN_INDEX_WAIT_S: Final = 2.0
 """Wait time of a query with another cluster's index. It paces clients that never lower theirs."""
-CATCH_UP_S: Final = 0.5
-"""How long a lookup waits for each step of catching up with the leader before it reads locally."""
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Maximum size of a request body. Some endpoints have a lower limit."""
 FIELD_CHARS_MAX: Final = 64 * 1024

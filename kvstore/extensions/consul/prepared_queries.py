@@ -22,6 +22,7 @@ from kvstore.extensions.consul.catalog.lookups import ServiceReader
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.http.body_fields import QUERY_SERVICE, STORED_QUERY_SERVICE
+from kvstore.extensions.consul.http.consistency import confirm_read
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import (
     DENIED,
@@ -145,8 +146,12 @@ class QueryEndpoints:
         )
 
     async def _read(self, *, only_readable: bool = False) -> tuple[int, list[Query]]:
-        """Returns all queries, or with `only_readable` those whose keys a user may read."""
+        """Like `_read_local`, once the member has caught up."""
         await self._node.linearize()
+        return await self._read_local(only_readable=only_readable)
+
+    async def _read_local(self, *, only_readable: bool) -> tuple[int, list[Query]]:
+        """Returns all queries, or with `only_readable` those whose keys a user may read."""
         revision, parsed = self._parsed
         if revision != self._node.revision:
             request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
@@ -164,9 +169,10 @@ class QueryEndpoints:
             if each and (not keys or keys.covers(key, b""))
         ]
 
-    async def _get(self, id_: str) -> ConsulResult:
-        _check_id(id_)
-        revision, queries = await self._read(only_readable=True)
+    async def _get(self, req: ConsulRequest) -> ConsulResult:
+        _check_id(id_ := req.name)
+        await confirm_read(self._node, req)
+        revision, queries = await self._read_local(only_readable=True)
         for query in queries:
             if query["ID"] == id_:
                 if _is_named(query) and not self._is_listed(query):
@@ -176,9 +182,10 @@ class QueryEndpoints:
 
     # ---- reading and executing -----------------------------------------------------------
 
-    async def all(self, _req: ConsulRequest) -> ConsulResult:
+    async def all(self, req: ConsulRequest) -> ConsulResult:
         """Lists all queries."""
-        revision, queries = await self._read(only_readable=True)
+        await confirm_read(self._node, req)
+        revision, queries = await self._read_local(only_readable=True)
         return ConsulResult(
             [_rendered(each) for each in queries if self._is_listed(each)], revision
         )
@@ -188,9 +195,10 @@ class QueryEndpoints:
         name_or_id, _, what = req.name.rpartition("/")
         build = {"execute": self._execute, "explain": self._explain}.get(what)
         if build is None or not name_or_id:
-            return await self._get(req.name)
+            return await self._get(req)
+        await self._reader.catch_up(req)
         # Executing needs read access only to the service, and explaining to the query.
-        revision, queries = await self._read(only_readable=what == "explain")
+        revision, queries = await self._read_local(only_readable=what == "explain")
         req.permissions = self._reader.permissions()  # the read has caught up
         if any(each["ID"] == name_or_id and each["Template"]["Type"] for each in queries):
             raise server_error("prepared query templates can only be resolved by name, not by ID")
@@ -201,7 +209,7 @@ class QueryEndpoints:
             **await build(req, query),
             "Index": revision,
             "LastContact": 0,
-            "KnownLeader": True,
+            "KnownLeader": self._context.registry.has_leader,
         }
         return ConsulResult(fields, revision)
 

@@ -26,8 +26,10 @@ from kvstore.extensions.consul.catalog.operations import (
     ResultBuilder,
     catalog_service,
 )
+from kvstore.extensions.consul.catalog.registration import Registrar
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
+from kvstore.extensions.consul.http.consistency import may_be_stale
 from kvstore.extensions.consul.http.request import ConsulRequest, json_of
 from kvstore.extensions.consul.http.response import ConsulResult, bytes_of, json_body, to_api_error
 from kvstore.extensions.consul.kv.operations import (
@@ -88,10 +90,12 @@ class TxnEndpoint:
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
         reads = _only_reads(operations)
-        caught_up = bool(reads) and await self._store.prepare_reads(reads)
-        if caught_up and not req.has("pretty") and (text := self._render(reads, _ANY_SIZE)):
+        stale = may_be_stale(self._node, req.max_stale_s)
+        caught_up = bool(reads) and await self._store.prepare_reads(reads, stale=stale)
+        is_compact = caught_up and not req.has("pretty") and self._context.registry.has_leader
+        if is_compact and (text := self._render(reads, _ANY_SIZE)):
             size_max = limits.GZIP_BYTES_MIN if accepts_gzip(req.request) else _ANY_SIZE
-            if len(text) < size_max and not req.index:
+            if len(text) < size_max and not (req.index or req.max_stale_s):
                 context = Context()
                 context.run(PRINCIPAL.set, PRINCIPAL.get())
                 offer_callback(req.request, partial(self._read, context, size_max), lambda: True)
@@ -189,7 +193,8 @@ class TxnEndpoint:
         )
         fields: dict[str, Any] = {"Results": [], "Errors": None}
         if all(each.verb in READING for each in operations):
-            fields |= {"Index": revision, "LastContact": 0, "KnownLeader": True}
+            has_leader = self._context.registry.has_leader
+            fields |= {"Index": revision, "LastContact": 0, "KnownLeader": has_leader}
         if not (outcome.results or objects):
             return ConsulResult(fields)
         results = merge(pairs, objects, key=itemgetter(0))
@@ -412,9 +417,14 @@ class CatalogOperations:
             raise DeniedError(to_api_error(error).text) from None
 
     async def finish(self) -> None:
-        """Refreshes the nodes after the commit, so that the next request sees the changes, and
-        revokes the leases of removed checks."""
+        """Refreshes the nodes after the commit, so that the next request sees the changes, revokes
+        the leases of removed checks, and removes any service that another member has given the ID
+        of a written one in the meantime."""
         if not self.only_reads:
             await self._view.keys.refresh()
             for node, check_id in self._removed_ttl_checks:
                 await self._view.keys.revoke_check(node, check_id)
+            registrar = Registrar(self._context, self._view)
+            for _, each in self._operations:
+                if each.kind == "Service" and each.verb in ("set", "cas"):
+                    await registrar.remove_superseded(each.node, each.id)

@@ -285,7 +285,7 @@ class HttpConnection(asyncio.Protocol):
                 fast.waits.in_callbacks[query] = replay
                 done = partial(fast.waits.finish_callback, query)
                 query.cancel = replay.callback(bytes(self._channel.input[:size]), self._peer, done)
-            elif replay.barrier is None:
+            elif replay.barrier is None or not replay.needs_barrier():
                 self._replay(replay, replay.head, replay.body)
             else:
                 self._parked = ParkedQuery(self)
@@ -441,7 +441,7 @@ class HttpConnection(asyncio.Protocol):
             replay = self._fast.replays.find(self._key())
         elif not replay.is_authorized():  # it need not be current: it is newer than the query
             replay = None
-        if replay is None or (replay.barrier is not None and not query.has_passed_barrier):
+        if replay is None or (not query.has_passed_barrier and replay.needs_barrier()):
             self.hand_over(query, None)
         elif replay.callback is None:
             self._respond_to_parked(query, replay, replay.head, replay.body)

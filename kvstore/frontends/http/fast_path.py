@@ -50,6 +50,7 @@ class Exchange:
         "is_authorized",
         "is_current",
         "key",
+        "skips_barrier",
         "started_at",
         "trace",
         "user",
@@ -75,6 +76,7 @@ class Exchange:
         self.waited = False
         """Whether the handler has blocked. Its client will not repeat the request."""
         self.barrier: Barrier | None = None
+        self.skips_barrier: Check | None = None
         """Set by `offer`."""
         self.callback: Callback | None = None
         """Set by `offer_callback`."""
@@ -109,7 +111,10 @@ class FastPath:
             size += header_bytes + len(head) + len(body)
             checks = exchange.is_authorized, exchange.is_current, exchange.barrier
             replay = Replay(head, body, *checks, size, exchange.callback, exchange.user)
-            if not exchange.waited:
+            if exchange.waited:
+                replay.barrier = None  # the handler has passed it for its group; see `SharedWait`
+            else:
+                replay.skips_barrier = exchange.skips_barrier
                 self.replays.put(exchange.key, replay)
         group, exchange.group = exchange.group, None
         if group is not None:
@@ -139,7 +144,12 @@ def exchange_of(request: web.BaseRequest) -> Exchange | None:
     return getattr(request, "exchange", None)
 
 
-def offer(request: web.BaseRequest, is_current: Check, barrier: Barrier | None = None) -> None:
+def offer(
+    request: web.BaseRequest,
+    is_current: Check,
+    barrier: Barrier | None = None,
+    skips_barrier: Check | None = None,
+) -> None:
     """Allows the response to `request` to be sent again while `is_current()` is true.
 
     `is_current` must return whether the handler, if it ran now, would return the same response
@@ -147,13 +157,14 @@ def offer(request: web.BaseRequest, is_current: Check, barrier: Barrier | None =
     a response that depends on the client's address.
 
     With a `barrier`, each request first waits for a call of it that starts after the request has
-    arrived. That keeps a read linearizable.
+    arrived, unless `skips_barrier()` is true. That keeps a read linearizable.
 
     The offer is ignored unless the request is an authenticated GET and the status is 200 or 404.
     """
     exchange = exchange_of(request)
     if exchange is not None and request.method == "GET" and not request.content_length:
         exchange.is_current, exchange.barrier = is_current, barrier
+        exchange.skips_barrier = skips_barrier
 
 
 def offer_callback(request: web.BaseRequest, callback: Callback, is_current: Check) -> None:
@@ -197,7 +208,9 @@ class SharedWait:
     """A context in which a handler blocks, also on behalf of equivalent requests.
 
     They get the response that the handler builds and offers afterwards. It must not offer the
-    response to a timeout. Entering the context returns the number of seconds to wait.
+    response to a timeout. If the response has a barrier, the handler must pass it after leaving the
+    context, when no more requests can join. Entering the context returns the number of seconds to
+    wait.
     """
 
     __slots__ = ("_draw_timeout", "_exchange")

@@ -55,8 +55,14 @@ class Replay:
     """If it is set, only the head is repeated, and this computes the body."""
     user: str | None = None
     """The user for the slow request log, or None if the request is exempt from it."""
+    skips_barrier: Check | None = None
+    """Returns whether a request that arrives now needs no barrier."""
     used: bool = True
     """Whether it has been used since the last sweep."""
+
+    def needs_barrier(self) -> bool:
+        """Returns whether a request must pass `barrier` before it gets this response."""
+        return self.barrier is not None and (self.skips_barrier is None or not self.skips_barrier())
 
 
 class ReplayCache:

@@ -22,6 +22,7 @@ from kvstore.extensions.consul.catalog.change_index import ChangeIndex
 from kvstore.extensions.consul.catalog.lookups import serialize
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import ACL_QUESTION, ACL_RECORDS, read
+from kvstore.extensions.consul.http.consistency import confirm_read
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, Handler
 from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, prefix_end
@@ -88,10 +89,11 @@ class AclEndpoints:
         if not self._users.state.enabled:
             await self._users.try_catch_up()
         if self._users.state.enabled:
-            if not req.has("stale"):
-                await self._context.node.linearize()
+            await confirm_read(self._context.node, req)
             if req.index >= self._revision and req.request.method == "GET":
-                await self.change_index.wait(_TOPIC, req.index, req.wait_s)
+                changed = await self.change_index.wait(_TOPIC, req.index, req.wait_s)
+                if not (changed or self.change_index.closed):
+                    await confirm_read(self._context.node, req)
         await req.authenticate(self._context.authenticator)
         if not self._users.state.enabled:
             raise ApiError(

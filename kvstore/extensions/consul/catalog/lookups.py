@@ -8,11 +8,12 @@ together, so the response is built and serialized for the first and cached for t
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 
-from kvstore.base.async_interface import poll_until
 from kvstore.base.parsing import fast_json
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import (
@@ -42,6 +43,7 @@ from kvstore.extensions.consul.catalog.view import (
     service_dependency,
     topic_of,
 )
+from kvstore.extensions.consul.http.consistency import may_be_stale
 from kvstore.extensions.consul.http.filtering import Predicate
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, json_body
@@ -112,15 +114,6 @@ async def rows_of(
         async for each in time_sliced(map(row, found))
         if predicate is None or await predicate.accepts(each)
     ]
-
-
-def _expects_leader(req: ConsulRequest) -> bool:
-    """Returns whether a lookup has Consul's default consistency mode, and no index.
-
-    Traefik sends such lookups once after each change, possibly to another member than the one that
-    reported it, and would keep an older result. A client with an index repeats its query.
-    """
-    return not req.index and _CONSISTENCY_PARAMS.isdisjoint(req.request.query)
 
 
 def _node_meta(req: ConsulRequest) -> tuple[tuple[str, str], ...]:
@@ -270,10 +263,20 @@ class ServiceReader:
     # ---- responses -----------------------------------------------------------------------
 
     async def ready(self, req: ConsulRequest) -> None:
-        """Waits until the view satisfies the request's consistency mode, and updates the request's
-        permissions to match."""
+        """Prepares a read of `/v1/agent/`, which as in Consul needs no leader by default."""
         if req.has("consistent"):
             await self._catalog.catch_up()
+        await self._settle(req)
+
+    async def catch_up(self, req: ConsulRequest) -> None:
+        """Waits until the view is as current as a lookup's consistency mode demands. Raises
+        EtcdError."""
+        if not self._skips_leader(req)():
+            await self._catalog.catch_up()
+        await self._settle(req)
+
+    async def _settle(self, req: ConsulRequest) -> None:
+        """Waits for the view, and updates the request's permissions to match."""
         await self.view.settle()
         req.permissions = self.permissions()
 
@@ -283,35 +286,36 @@ class ServiceReader:
         rules = rules_of(permissions := self._context.authenticator.permissions())
         return None if rules is not None and rules.reads_catalog else permissions
 
-    def _may_lag(self) -> bool:
-        """Returns whether a leader may have committed changes that the catalog lacks."""
-        return bool(self._context.node.leader_id) and (
-            not self._context.node.cluster.caught_up_term()
-            or self._catalog.revision < self._context.node.revision
-        )
+    def _is_confirmed(self) -> bool:
+        """Returns whether the catalog is known to be current without a read round."""
+        node = self._context.node
+        return node.cluster.has_leader_lease() and self._catalog.revision >= node.revision
 
-    async def _try_catch_up(self) -> None:
-        """Waits for the store, and then for any reload of the catalog, which follows a large
-        change. Gives up soon, because a stalled or partitioned member must also respond."""
-        await asyncio.wait((self._context.node.users.next_round(),), timeout=limits.CATCH_UP_S)
-        await poll_until(
-            lambda: self._catalog.revision >= self._context.node.revision, 0.01, limits.CATCH_UP_S
-        )
+    def _skips_leader(self, req: ConsulRequest) -> Callable[[], bool]:
+        """Returns a function that tells whether a lookup in this request's consistency mode may
+        read the catalog without catching up."""
+        if req.max_stale_s:
+            return partial(may_be_stale, self._context.node, req.max_stale_s)
+        return (lambda: False) if req.has("consistent") else self._is_confirmed
 
     async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
         """Returns the topic's index. If the client's is current, first blocks until a change or the
         timeout."""
-        if self._may_lag() and _expects_leader(req):
-            await self._try_catch_up()
-        await self.ready(req)
         change_index = self.view.change_index
-        if req.index and change_index.index(topic) <= req.index:
-            with req.blocking() as seconds:
-                if await change_index.wait(topic, req.index, seconds):
-                    self._context.node.kv.watches.has_notified = True
+        if req.index:
             await self.view.settle()
-            await req.authenticate(self._context.authenticator)
-            req.permissions = self.permissions()
+        if not req.index or change_index.index(topic) > req.index:
+            await self.catch_up(req)
+            return change_index.index(topic)
+        with req.blocking() as seconds:
+            if await change_index.wait(topic, req.index, seconds):
+                self._context.node.kv.watches.has_notified = True
+        # Catching up follows the wait, so that it also covers the queries that have joined it.
+        # A member that is shutting down releases them without a leader.
+        if not change_index.closed:
+            await self.catch_up(req)
+        await req.authenticate(self._context.authenticator)
+        await self._settle(req)
         return change_index.index(topic)
 
     async def blocking_query(
@@ -351,18 +355,18 @@ class ServiceReader:
         """Returns a result that the HTTP fast path may repeat until its body or index changes."""
         if req.text("near") == "_agent":  # depends on the client's address
             return ConsulResult(body=body, index=index)
-        expects_leader, may_lag = _expects_leader(req), self._may_lag()
 
         def is_current() -> bool:
             return (
-                (not expects_leader or self._may_lag() == may_lag)
-                and self.view.try_settle()
+                self.view.try_settle()
                 and self.view.change_index.index(topic) == index
                 and is_cached()
             )
 
-        barrier = self._try_catch_up if expects_leader and may_lag else None
-        return ConsulResult(body=body, index=index, is_current=is_current, barrier=barrier)
+        result = ConsulResult(body=body, index=index, is_current=is_current)
+        if req.max_stale_s < math.inf:
+            result.barrier, result.skips_barrier = self._catalog.catch_up, self._skips_leader(req)
+        return result
 
     @staticmethod
     def service_dependencies(service: ServiceName) -> Sequence[Hashable]:

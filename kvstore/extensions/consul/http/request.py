@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
@@ -40,6 +41,15 @@ _LONG_FIELDS: Final = frozenset(
 """Strings that are truncated or have a limit of their own, with the names of their objects."""
 _ANY_SIZE: Final = ("/v1/session/", "/v1/query", "/v1/acl/")
 """The endpoints whose records, unlike nodes and services, may be as large as a write."""
+_CACHED: Final = (
+    "/v1/catalog/connect/",
+    "/v1/catalog/service/",
+    "/v1/catalog/services",
+    "/v1/health/connect/",
+    "/v1/health/ingress/",
+    "/v1/health/service/",
+)
+"""The endpoints for which Consul answers `?cached` without a leader. Others ignore it."""
 _FALSE: Final = ("false", "f", "0")
 _TRUE: Final = ("", "true", "t", "1")
 
@@ -52,6 +62,7 @@ class ConsulRequest:
         "_names",
         "_require_identity",
         "index",
+        "max_stale_s",
         "name",
         "permissions",
         "query",
@@ -80,6 +91,9 @@ class ConsulRequest:
         """The client's permissions; None means unrestricted. Refreshed after waiting."""
         self.index = self.number("index", "Invalid index")
         """The client's `?index`; with 0 the request does not block."""
+        self.max_stale_s = 0.0
+        """For how long the member may have been without a leader; with 0 the read must be current.
+        Set by `parse_consistency`."""
         if self.has("wait"):
             self.requested_wait_s()  # validates it
         if self.index or self.has("hash"):
@@ -136,6 +150,25 @@ class ConsulRequest:
         if value not in _TRUE and value not in _FALSE:
             raise ApiError(HTTPStatus.BAD_REQUEST, f"Invalid value for ?{name}")
         return value in _TRUE
+
+    def parse_consistency(self) -> None:
+        """Sets `max_stale_s` from the parameters that select a consistency mode."""
+        if self.has("stale") and self.has("consistent"):
+            raise ApiError(
+                HTTPStatus.BAD_REQUEST,
+                "Cannot specify ?stale with ?consistent, conflicting semantics.",
+            )
+        text = self.text("max_stale")
+        try:
+            limit_s = parse_duration(text) if text else 0.0
+        except BadValueError:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f'Invalid max_stale value "{text}"') from None
+        if self.has("consistent"):
+            return
+        if limit_s > 0:
+            self.max_stale_s = limit_s
+        elif self.has("stale") or (self.has("cached") and self.request.path.startswith(_CACHED)):
+            self.max_stale_s = math.inf
 
     def requested_wait_s(self) -> float:
         text = self.text("wait")

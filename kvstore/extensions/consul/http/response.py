@@ -65,7 +65,8 @@ class ConsulResult:
     """The result of a handler. Requests share results, so do not modify one."""
 
     __slots__ = (
-        "barrier", "body", "content_type", "headers", "index", "is_current", "status", "value",
+        "barrier", "body", "content_type", "headers", "index", "is_current", "skips_barrier",
+        "status", "value",
     )  # fmt: skip
 
     def __init__(
@@ -78,6 +79,7 @@ class ConsulResult:
         headers: Mapping[str, str] = NO_HEADERS,
         is_current: Callable[[], bool] | None = None,
         barrier: Barrier | None = None,
+        skips_barrier: Callable[[], bool] | None = None,
     ) -> None:
         self.value = value
         """Serialized as JSON unless `body` is set."""
@@ -91,7 +93,9 @@ class ConsulResult:
         """Returns whether the handler would still return this body and index without waiting. If
         it is set, the HTTP fast path answers identical requests."""
         self.barrier = barrier
-        """What each of those requests must wait for, if the read is linearizable."""
+        """What each of those requests must wait for, if the read needs the leader."""
+        self.skips_barrier = skips_barrier
+        """Returns whether a request that arrives now need not wait for it."""
 
     def with_index(self, index: int | None) -> ConsulResult:
         """Returns a copy that is not offered to the fast path."""
@@ -112,8 +116,12 @@ def offer_result(req: ConsulRequest, result: ConsulResult, registry: RegistrySer
         return
     if not req.index or (result.index or 0) > req.index:
         has_leader = registry.has_leader
-        barrier = registry.catalog.catch_up if req.has("consistent") else result.barrier
-        offer(req.request, lambda: registry.has_leader == has_leader and is_current(), barrier)
+        offer(
+            req.request,
+            lambda: registry.has_leader == has_leader and is_current(),
+            result.barrier,
+            result.skips_barrier,
+        )
 
 
 @cache
@@ -139,7 +147,8 @@ async def respond(
     mode = ""
     if result.index is not None:
         headers["X-Consul-Index"] = str(max(result.index, 1))
-        mode = "consistent" if req.has("consistent") else "stale" if req.has("stale") else "leader"
+        is_stale = req.has("stale") or (req.max_stale_s > 0 and req.has("max_stale"))
+        mode = "consistent" if req.has("consistent") else "stale" if is_stale else "leader"
     content = result.body
     if content is None:
         content = json_body(result.value, pretty=req.has("pretty"))

@@ -53,7 +53,7 @@ class KvEndpoints:
         if not req.index:
             await self._watches.min_revision(req)  # confirms the leader
             revision, result = await self._read(req, key)
-            return self._watches.repeatable(revision, result, stale=req.has("stale"))
+            return self._watches.repeatable(req, revision, result)
         if not tree:
             self._store.permit(key)
         scope = self._store.scope(key, tree=tree)

@@ -234,12 +234,14 @@ class KeyStore:
             charge(sum(map(len, texts)))
             return revision, ConsulResult(body=await joined(texts, pretty=False))
 
-    async def prepare_reads(self, operations: Sequence[KvOperation]) -> bool:
-        """Catches up for a read-only transaction. Returns False immediately if it is denied."""
+    async def prepare_reads(self, operations: Sequence[KvOperation], *, stale: bool) -> bool:
+        """Catches up for a read-only transaction, unless it may be `stale`. Returns False
+        immediately if it is denied."""
         if self._denied(operations):
             return False
         self._note(operations, None, denied=False)
-        await self._node.linearize()
+        if not stale:
+            await self._node.linearize()
         return True
 
     def indexed_reads(self, operations: Sequence[KvOperation]) -> list[bytes] | None:

@@ -14,6 +14,7 @@ requests share the same bytes, unless a request arrived after a write that they 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
@@ -21,6 +22,7 @@ from typing import Any, Final
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import rules_of
+from kvstore.extensions.consul.http.consistency import confirm_read, may_be_stale
 from kvstore.extensions.consul.http.long_poll import BatchWaker, Waiters, completed_wait
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
@@ -106,8 +108,10 @@ class KeyWatches:
         min_revision = await self.min_revision(req)
         if not req.index:
             revision, built = await build()
-            return self.repeatable(revision, built, stale=req.has("stale"))
+            return self.repeatable(req, revision, built)
         changed = await self.wait_for_change(req.index, ranges, deadline - loop.time())
+        if not changed:
+            min_revision = await self.confirm_timeout(req)
         await req.authenticate(self._authenticator)
         revision, result = await self.shared_result(req, ranges, build, min_revision)
         if result.index is not None and result.index > req.index:
@@ -118,21 +122,25 @@ class KeyWatches:
         # would poll in a loop. This happens once when the key's revision has been compacted.
         return result.with_index(revision if changed or revision < req.index else req.index)
 
-    def repeatable(self, revision: int, built: ConsulResult, *, stale: bool) -> ConsulResult:
+    def repeatable(self, req: ConsulRequest, revision: int, built: ConsulResult) -> ConsulResult:
         """Returns the response to a request without an index, which the fast path may repeat."""
         node, result = self._node, built.with_index(built.index or revision)
         result.is_current = built.is_current or (lambda: node.revision == revision)
-        result.barrier = None if stale else node.linearize
+        if req.max_stale_s < math.inf:
+            result.barrier = node.linearize
+            if req.max_stale_s:
+                result.skips_barrier = partial(may_be_stale, node, req.max_stale_s)
         return result
 
     async def min_revision(self, req: ConsulRequest) -> int:
-        """Confirms the leader if necessary, and returns the lowest revision of a valid response.
-
-        Once per request suffices. After the wait, a partitioned member would exceed `?wait`.
-        """
-        if not req.has("stale"):
-            await self._node.linearize()
+        """Confirms the leader if necessary, and returns the lowest revision of a valid response."""
+        await confirm_read(self._node, req)
         return self._node.revision
+
+    async def confirm_timeout(self, req: ConsulRequest) -> int:
+        """Like `min_revision`, after a wait without a change. A member that was cut off during the
+        wait must not report that nothing has changed."""
+        return self._node.revision if self._stopped else await self.min_revision(req)
 
     async def shared_result(
         self,

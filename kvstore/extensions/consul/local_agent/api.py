@@ -227,7 +227,8 @@ class LocalApi(HttpApi):
 
     async def _list_events(self, req: ConsulRequest) -> ConsulResult:
         """Lists the events for this host. An event for another host wakes no blocking query."""
-        query = urlencode({each: req.text(each) for each in ("name", "stale") if req.has(each)})
+        names = ("name", "stale", "max_stale")
+        query = urlencode({each: req.text(each) for each in names if req.has(each)})
         events, index = await self._events(req.token, query, "0")
         with suppress(TimeoutError):
             async with asyncio.timeout(req.wait_s):

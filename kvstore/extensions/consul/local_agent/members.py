@@ -24,6 +24,7 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.remote import describe_os_error, encode_request
+from kvstore.extensions.consul.http.consistency import NO_CLUSTER_LEADER
 from kvstore.extensions.consul.http.forwarding import relayed_headers
 from kvstore.frontends.http.api_base import ApiError
 
@@ -51,7 +52,7 @@ class NoMemberError(ApiError):
     """No member has handled the request."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(HTTPStatus.INTERNAL_SERVER_ERROR, f"No cluster leader: {reason}")
+        super().__init__(HTTPStatus.INTERNAL_SERVER_ERROR, f"{NO_CLUSTER_LEADER}: {reason}")
 
 
 class MemberRequest(NamedTuple):
@@ -276,6 +277,8 @@ def _failure(request: MemberRequest, response: ApiError) -> Exception:
     status, text = response.status, response.text
     if request.is_own and text.startswith(_OLD_MEMBER):
         return ConnectionError("this member does not support local agents; upgrade it")
+    if text == NO_CLUSTER_LEADER and request.is_idempotent:
+        return ConnectionError("this member has no leader")
     error = CATALOGUE.get(text)
     if error is not None and error.code is Code.UNAVAILABLE:
         may_retry = request.is_idempotent or error.outcome_known

@@ -14,6 +14,7 @@ from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
+from kvstore.extensions.consul.http.consistency import confirm_read
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, to_api_error
 from kvstore.extensions.consul.model.keys import key_text
@@ -73,8 +74,7 @@ class SnapshotEndpoints:
         note_kind(READ)
         self._require_management()
         with self._exclusive():
-            if not req.has("stale"):
-                await self._node.linearize()
+            await confirm_read(self._node, req)
             revision, term = self._node.revision, self._node.term
             records = await self._encoded_records(revision)
             now_ms = self._node.wall_ms()

@@ -52,6 +52,7 @@ class Membership:
         self._node, self._users = node, users
         self._runtime, self._core = runtime, runtime.core
         self.id, self.timing = runtime.cluster_id, runtime.timing
+        self._lease_s = runtime.timing.confirmed_s
         self.register_rpc: Callable[[str, Handler], None] = runtime.register_rpc
         self.reject_leaderless_writes = runtime.core.reject_leaderless_writes
         self.propagation = MembershipPropagation(node, runtime)
@@ -98,6 +99,23 @@ class Membership:
         detector = self._core.lost_leader
         isolated_ms = detector.isolated_ticks * self._node.config.heartbeat_ms
         return isolated_ms >= self._node.config.election_ms and not detector.in_contact()
+
+    @property
+    def out_of_contact_s(self) -> float:
+        """For how long this member has had no connection to a leader. Infinite before the first."""
+        detector = self._core.lost_leader
+        return 0.0 if detector.in_contact() else detector.isolated_ticks * self.timing.tick_s
+
+    def has_leader_lease(self) -> bool:
+        """Returns whether this member is the leader, has applied all committed entries, and was
+        confirmed too recently for another leader to exist. Unlike a read round, this trusts the
+        members' clocks to run at similar rates."""
+        core = self._core
+        if not self.caught_up_term() or core.raft.sent_timeout_now:
+            return False
+        return len(core.applier.machine.members) == 1 or core.rounds.confirmed_within(
+            self._lease_s, core.clock()
+        )
 
     def caught_up_term(self) -> int:
         """Returns the term if this member is the leader and has applied all committed entries,

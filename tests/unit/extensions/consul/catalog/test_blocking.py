@@ -310,8 +310,8 @@ async def test_queries_on_a_member_that_loses_its_quorum(tmp_path: Path) -> None
         for name in "bc":
             await api.opened.world.nodes.by_name.pop(name).stop()
         responses = await asyncio.gather(*(each._task for each in queries))
-        assert [each.status for each in responses] == [200] * len(paths)
-        assert 16 <= loop.time() - started_at < 17.1
+        assert [each.status for each in responses] == [500] * len(paths)
+        assert loop.time() - started_at < 10
         for path in paths:
             path += "&" if "?" in path else "?"
             for query in ("", "index=1&wait=1s"):

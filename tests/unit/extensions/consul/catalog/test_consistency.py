@@ -7,9 +7,8 @@ from functools import partial
 
 import pytest
 
-from kvstore.extensions.consul.limits import CATCH_UP_S
 from tests.support.event_loops import on_loop
-from tests.support.time_limits import until_async
+from tests.support.internals import runtime_of
 from tests.unit.extensions.consul.api import serving
 from tests.unit.registry.cluster import lagging
 
@@ -68,24 +67,23 @@ async def test_a_leader_catches_up_first(tmp_path, repeats, is_deposed):
 
 @with_and_without_the_fast_path
 @on_loop
-async def test_a_stalled_member_responds_from_its_own_state(tmp_path, repeats):
+async def test_a_stalled_member_serves_only_stale_lookups(tmp_path, repeats):
     async with serving(tmp_path, "a", "b") as api:
         _, follower, ahead, behind = await members(api)
         await look_up(behind, repeats)
         async with lagging(follower):
             await ahead.put("catalog/deregister", NODE)
-            assert await seconds_to_find(behind) == pytest.approx(CATCH_UP_S, abs=0.05)
-            for query in ("stale", "max_stale=1s", "cached", "index=1") * (1 + repeats):
+            for query in ("", "index=1"):
+                assert (await behind.request("GET", f"{LOOKUP}?{query}")).status == 500
+            for query in ("stale", "max_stale=1s", "cached") * (1 + repeats):
                 assert await seconds_to_find(behind, f"{LOOKUP}?{query}") < 0.05
 
 
 @with_and_without_the_fast_path
 @pytest.mark.patches
-@pytest.mark.parametrize(("reload_s", "is_listed"), [(0.2, False), (5, True)])
+@pytest.mark.parametrize("reload_s", [0.2, 5])
 @on_loop
-async def test_a_lookup_waits_for_a_reload_up_to_a_limit(
-    tmp_path, monkeypatch, repeats, reload_s, is_listed
-):
+async def test_a_lookup_waits_for_a_reload(tmp_path, monkeypatch, repeats, reload_s):
     async with serving(tmp_path, "a", "b") as api:
         leader, _, behind, ahead = await members(api)
         await look_up(behind, repeats)
@@ -93,27 +91,16 @@ async def test_a_lookup_waits_for_a_reload_up_to_a_limit(
         monkeypatch.setattr(leader.catalog, "_loaded", delayed)
         leader.catalog.load()
         await ahead.put("catalog/deregister", NODE)
-        async with asyncio.timeout(CATCH_UP_S + 0.05):
-            assert bool(await behind.get(LOOKUP)) == is_listed
+        assert await behind.get(LOOKUP) == []
 
 
 @on_loop
-async def test_a_member_without_a_leader_does_not_wait(tmp_path):
+async def test_a_leader_needs_one_read_round_for_a_burst_of_lookups(tmp_path):
     async with serving(tmp_path, "a", "b") as api:
-        leader, follower, _, alone = await members(api)
-        await look_up(alone, 4)
-        await leader.node.stop()
-        assert await seconds_to_find(alone) < CATCH_UP_S + 0.05
-        await until_async(lambda: not follower.node.leader_id)
-        assert await seconds_to_find(alone) < 0.05
-
-
-@on_loop
-async def test_a_current_leader_does_not_wait_for_a_quorum(tmp_path):
-    async with serving(tmp_path, "a", "b") as api:
-        leader, follower, alone, _ = await members(api)
+        leader, _, client, _ = await members(api)
         await asyncio.sleep(1)
-        await follower.node.stop()
-        for _ in range(4):
-            assert await seconds_to_find(alone) < 0.05
-        assert leader.node.is_leader
+        rounds = runtime_of(leader.node).core.rounds
+        before = rounds.started
+        for _ in range(10):
+            assert await client.get(LOOKUP)
+        assert rounds.started == before + 1
