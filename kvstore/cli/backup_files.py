@@ -122,7 +122,7 @@ def open_local(name: str) -> Iterator[Path | BinaryIO]:
     """Yields a regular file as a path, and standard input or a pipe as a stream."""
     path = Path(name)
     if name == "-":
-        if sys.stdin is None:
+        if sys.__stdin__ is None:
             raise bad_args("cannot read a backup: standard input is closed; specify a file")
         if sys.stdin.isatty():
             raise bad_args("cannot read a backup from a terminal; redirect standard input")

@@ -130,6 +130,9 @@ def main() -> None:
     if sys.stdout is None:
         # Standard output is closed. Discard the output instead of failing after a change is made.
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the process exits
+    if sys.stdin is None:
+        # Standard input is closed. Commands reject that as they reject empty input.
+        sys.stdin = open(os.devnull)  # noqa: SIM115 - until the process exits
     try:
         cli(prog_name="kvstore")
     except ImportError as error:

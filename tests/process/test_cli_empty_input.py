@@ -39,7 +39,11 @@ def run(cluster: Cluster, *argv: str, text: str = "") -> subprocess.CompletedPro
         ("user passwd al", 128, "empty password"),
         ("user passwd al --interactive=false", 128, "empty password"),
         ("service register web --port=80 --json -", 128, "invalid instance JSON"),
-        ("gateway apply -f -", 3, "nothing was applied"),
+        ("gateway apply -f -", 3, "standard input is empty"),
+        ("gateway key create al --plan=free --key-from -", 1, "characters, not 0"),
+        ("mesh apply -f -", 3, "standard input is empty"),
+        ("mesh delete -f -", 3, "standard input is empty"),
+        ("mesh lint -f -", 3, "standard input is empty"),
         ("mesh ca import {empty} {empty}", 128, "is empty"),
         ("mesh ca import {empty} {other}", 128, "is empty"),
     ],
@@ -57,6 +61,20 @@ def test_empty_input_is_rejected(
         assert done.returncode == code
         assert message in done.stderr
         assert client.get("key") == before
+
+
+@pytest.mark.parametrize(("command", "code"), [("put key", 128), ("txn", 3)])
+def test_closed_input_is_empty(cluster: Cluster, command: str, code: int) -> None:
+    script = f'"$0" -m kvstore.cli.main --endpoints={cluster.endpoints} {command} <&-'
+    done = subprocess.run(
+        ["sh", "-c", script, sys.executable],
+        capture_output=True,
+        text=True,
+        cwd=ROOT,
+        timeout=within_s(30),
+    )
+    assert done.returncode == code
+    assert "standard input is empty" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,14 @@ from typing import Any, Final
 
 import click
 
-from kvstore.cli.interface import ClientCommand, Decorator, bad_args, read_input
+from kvstore.cli.interface import (
+    INVALID_INPUT,
+    ClientCommand,
+    CliError,
+    Decorator,
+    bad_args,
+    read_input,
+)
 from kvstore.cli.service_output.interface import candidates
 from kvstore.client.mesh import KINDS, Name
 
@@ -43,6 +50,8 @@ def read_files(paths: Sequence[str]) -> dict[str, bytes]:
     for path in paths:
         if path == "-":
             contents["stdin"] = read_input()
+            if not contents["stdin"]:  # usually the output of a failed command
+                raise CliError("cannot read the manifests: standard input is empty", INVALID_INPUT)
             continue
         source = Path(path)
         files = [source]
