@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
@@ -14,6 +15,8 @@ from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.exits import StartError
 from kvstore.agent.guardian_channel import GuardianChannel
 from kvstore.base.tasks import wait_either
+
+_LOG = logging.getLogger(__name__)
 
 
 class GuardedProcess(ChildProcess):
@@ -32,7 +35,7 @@ class GuardedProcess(ChildProcess):
     ) -> None:
         """The descendants get SIGTERM, and SIGKILL `grace_s` later.
 
-        With `leaves_daemons`, they keep running if the process exits without a call of `stop`.
+        With `leaves_daemons`, they keep running if the process exits by itself.
         """
         super().__init__(
             argv,
@@ -61,8 +64,7 @@ class GuardedProcess(ChildProcess):
         return self._channel.returncode if self._channel else None
 
     async def _start(self, command: Sequence[str]) -> None:
-        if self._following:  # a restart waits for the descendants of the previous process
-            await asyncio.shield(self._following)
+        await self.wait_for_descendants()  # those of the previous run
         channel = GuardianChannel()
         try:
             guarded = channel.command(command, self._grace_s, new_group=True)
@@ -95,7 +97,7 @@ class GuardedProcess(ChildProcess):
                 self._reported.set()
                 if channel.returncode is not None and not self._exited.is_set():
                     self._exited.set()
-                    if self._leaves_daemons:
+                    if self._leaves_daemons and channel.returncode >= 0:
                         channel.release()
                     else:
                         channel.stop_at()
@@ -123,6 +125,20 @@ class GuardedProcess(ChildProcess):
         """Waits for the process, but not for its descendants, and returns its exit code."""
         await self._exited.wait()
         return self.exit_code
+
+    async def wait_for_descendants(self) -> None:
+        """Waits until the descendants of the exited process have stopped or been left running."""
+        if self._following is None or self._channel is None:
+            return
+        await asyncio.wait([self._following], timeout=self._grace_s + limits.KILL_WAIT_S)
+        if not self._following.done():
+            _LOG.warning(
+                "cannot stop all processes that %s has left behind; they may belong to another "
+                "user, so stop them as that user",
+                self.name,
+            )
+            self._channel.release()
+            await asyncio.shield(self._following)
 
     async def stop(self, number: int, timeout_s: float, kill_now: asyncio.Event) -> int:
         """Stops the process, and then its descendants, all within `timeout_s`."""

@@ -33,7 +33,9 @@ from contextlib import suppress
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 NOT_EXECUTABLE = 126
 KILL_INTERVAL_S = 0.01
-"""How often SIGKILL is repeated, to reach processes that were forked in the meantime."""
+"""How soon SIGKILL is repeated, to reach processes that were forked in the meantime."""
+KILL_INTERVAL_MAX_S = 1.0
+"""The interval doubles up to this, because another user's process may never be killed."""
 WAIT_MAX_S = 3600.0
 READ_BYTES = 4096
 
@@ -88,6 +90,8 @@ class _Guardian:
         """The command's process group, if the owner has had SIGTERM sent to it."""
         self._terminate_at = self._kill_at = self._grace_ends_at = math.inf
         self._is_stopping = False
+        self._kill_again_at = 0.0
+        self._kill_interval_s = KILL_INTERVAL_S
 
     def run(self, argv: list[str]) -> None:
         """Starts the command, and returns when no descendant is left."""
@@ -201,12 +205,16 @@ class _Guardian:
             self._report("stopping")
             if now < self._kill_at:
                 self._terminate()
-        if (remaining_s := min(self._kill_at, self._grace_ends_at) - time.monotonic()) > 0:
+        kill_at = max(min(self._kill_at, self._grace_ends_at), self._kill_again_at)
+        if (remaining_s := kill_at - time.monotonic()) > 0:
             return remaining_s
         for pid in self._processes():
             with suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
-        return KILL_INTERVAL_S
+        wait_s = self._kill_interval_s
+        self._kill_again_at = time.monotonic() + wait_s
+        self._kill_interval_s = min(2 * wait_s, KILL_INTERVAL_MAX_S)
+        return wait_s
 
     def _terminate(self) -> None:
         for pid in self._processes():

@@ -1,10 +1,12 @@
-"""The processes that `lock`, `agent run` and `service on-change` start do not outlive their turn."""
+"""The processes of `lock`, `agent run` and `service on-change` do not outlive their turn."""
 
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import pty
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,7 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from kvstore.cli.commands import lock_elect
+from kvstore.cli.commands.service import on_change
+from kvstore.cli.exits import INTERRUPTED
+from kvstore.cli.main import cli
 from kvstore.client import Client
 from tests.support.agents import is_alive
 from tests.support.builds import ROOT
@@ -205,6 +212,18 @@ def test_command_that_cannot_run_releases_the_lock(
     assert not client.get_prefix("bad/").kvs
 
 
+def test_interruption_before_the_command_starts_is_no_success(
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(lock_elect, "_own_key", interrupt)
+    argv = [f"--endpoints={cluster.endpoints}", "lock", "early", "--", "true"]
+    assert CliRunner().invoke(cli, argv).exit_code == INTERRUPTED
+    assert not client.get_prefix("early/").kvs
+
+
 # ---- agent --------------------------------------------------------------------------------------
 
 AGENT = ("agent", "run", "--service=tree", "--port=9000", "--drain=0s", "--stop-timeout=1s")
@@ -228,6 +247,28 @@ def test_descendants_stop_when_the_application_exits(jobs: Jobs) -> None:
     assert (len(jobs.pids()), jobs.alive()) == (1, [])
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="needs root, setpriv")
+def test_descendant_that_cannot_be_killed_does_not_prevent_a_restart(jobs: Jobs) -> None:
+    script = """
+    [ -s "$0" ] && touch "$0.restarted" && exec sleep 300
+    setpriv --reuid=65534 sleep 300 &
+    echo $! > "$0"
+    until [ "$(stat -c %u /proc/$!)" = 65534 ]; do sleep 0.05; done
+    """
+    service = {
+        "service": "unkillable",
+        "port": 9000,
+        "command": ["sh", "-c", script, str(jobs.pid_file)],
+    }
+    config = jobs.pid_file.with_name("agent.yaml")
+    config.write_text(json.dumps({"restart": True, "stop_timeout": "1s", "services": [service]}))
+    command = [*COMMAND, f"--endpoints={jobs.endpoints}", "agent", "run", f"--config={config}"]
+    jobs.processes.append(subprocess.Popen(["setpriv", "--bounding-set=-kill", *command], cwd=ROOT))
+    until(jobs.pid_file.with_suffix(".restarted").exists, "the restart", timeout_s=40.0)
+    assert len(jobs.alive()) == 1
+
+
 # ---- on-change ----------------------------------------------------------------------------------
 
 
@@ -246,6 +287,27 @@ def test_timeout_is_a_failure_even_if_the_command_then_exits_with_zero(jobs: Job
     argv = ("service", "on-change", "slow", "--once", "--exec-timeout=500ms")
     process = jobs.start(*argv, script='trap "exit 0" TERM; sleep 300 & wait')
     assert process.wait(within_s(15)) == 124
+
+
+@pytest.mark.parametrize(
+    ("flags", "timeout_s"), [([], 30), (["--once"], 0), (["--once", "--exec-timeout=2s"], 2)]
+)
+def test_default_timeout_applies_only_if_later_changes_wait(
+    flags: list[str], timeout_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts = []
+    monkeypatch.setattr(
+        on_change, "_run", lambda _, settings, __: timeouts.append(settings.exec_timeout_s)
+    )
+    CliRunner().invoke(cli, ["service", "on-change", "web", *flags, "--", "true"])
+    assert timeouts == [timeout_s]
+
+
+def test_on_change_stops_the_children_of_a_killed_command(jobs: Jobs) -> None:
+    argv = ("service", "on-change", "crash", "--once")
+    process = jobs.start(*argv, script='sleep 300 & echo $! > "$0"; kill -KILL $$')
+    assert process.wait(within_s(15)) == 128 + signal.SIGKILL
+    assert (len(jobs.pids()), jobs.alive()) == (1, [])
 
 
 def test_on_change_leaves_the_daemon_that_its_command_has_started(jobs: Jobs) -> None:

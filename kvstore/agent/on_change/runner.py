@@ -223,4 +223,5 @@ class OnChangeRunner:
             return TIMED_OUT
         if code:
             _LOG.warning("%s %s", process.name, process.exit_description)
+            await process.wait_for_descendants()  # they must not overlap with the retry
         return code

@@ -50,7 +50,7 @@ def lock(session: Session, /, name: str, *command: str, ttl: int) -> None:
     cannot renew its session, COMMAND and its descendants are stopped before the lock passes on.
     """
     session.reject_formats("table")
-    code: int | None = 0
+    code: int | None = None
     with termination_interrupts():
         held = session.client.lock(as_bytes(name), ttl=ttl).acquire()
         try:
@@ -70,7 +70,8 @@ def lock(session: Session, /, name: str, *command: str, ttl: int) -> None:
                 held.lease.wait_lost()
                 raise CliError("session expired")
         except KeyboardInterrupt:
-            pass
+            if command and code is None:  # the command has not run, so this is no success
+                raise
         finally:
             if not held.lost:
                 held.release()

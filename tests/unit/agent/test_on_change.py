@@ -265,6 +265,9 @@ class Command:
             raise code
         return code
 
+    async def wait_for_descendants(self) -> None:
+        pass
+
     async def stop(self, *_: object) -> int:
         return 0
 

@@ -75,9 +75,8 @@ class _OnChangeCommand(RunsCommand, ServiceCommand):
 @click.option(
     "--exec-timeout",
     type=DURATION,
-    default=f"{EXEC_TIMEOUT_S:g}s",
-    show_default=True,
-    help="Stop COMMAND and count it as failed if it runs longer than this (0s for no limit).",
+    help="Stop COMMAND and count it as failed if it runs longer than this (0s for no limit).  "
+    f"[default: {EXEC_TIMEOUT_S:g}s, or no limit with --once]",
 )
 @click.option("--once", is_flag=True, help="Run once and exit with the command's exit code.")
 @LOG_LEVEL
@@ -93,7 +92,7 @@ def on_change(
     outs: tuple[Path, ...],
     debounce: float,
     max_wait: float,
-    exec_timeout: float,
+    exec_timeout: float | None,
     once: bool,
     log_level: str,
     **options: Any,
@@ -123,6 +122,8 @@ def on_change(
         service_names = parse_services(services, namespace)
     except ConfigError as error:
         raise bad_args(f"{error}; put the command after --") from None
+    if exec_timeout is None:  # with --once, no later change waits for the command
+        exec_timeout = 0.0 if once else EXEC_TIMEOUT_S
     settings = Settings(
         service_names,
         tuple(command),
