@@ -177,6 +177,7 @@ def test_registers_behind_a_protocol_router(command, cluster, client, tmp_path) 
         pytest.param(GUNICORN, marks=slow),
         pytest.param(UVICORN, marks=slow),
         pytest.param(f"{SINGLE_UVICORN} --loop=asyncio", marks=slow),
+        pytest.param(f"gunicorn -k uvicorn.workers.UvicornWorker {APPS}:plain_asgi()", marks=slow),
     ],
 )
 def test_blocked_worker_does_not_delay_deregistration(command, cluster, client, tmp_path) -> None:

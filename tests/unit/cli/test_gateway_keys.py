@@ -193,7 +193,8 @@ def test_apply_from_a_file(
         ("clients: {x: {plan: p, keys: [{file: none}]}}", "No such file"),
         ("clients: {x: {plan: p}, X: {plan: p}}\nplans: {p: {per_day: 1}}", "duplicate client x"),
         ("- 5", "expected a mapping"),
-        ("", "contains no plans"),
+        ("", "standard input is empty"),
+        ("plans: {}", "contains no plans"),
     ],
 )
 def test_file_errors_are_reported(member: MemberThread, text: str, message: str) -> None:
