@@ -19,8 +19,9 @@ from tests.support.zookeeper import frames as zk
 from tests.support.zookeeper.raw import RawZooKeeper
 from tests.unit.extensions.eureka.eureka import record
 
-WHOLE_STORE = frozenset(("restore", "salvage", "force"))
-KEYS = WHOLE_STORE | {"mirror", "restore_prefix"}
+SESSIONS = frozenset(("migrate", "force"))
+"""The tools that continue the history. For the others, see test_restored_clients.py."""
+KEYS = SESSIONS | {"restore", "salvage", "mirror", "restore_prefix"}
 CONSUL = KEYS | {"consul_restore"}
 _REGISTRY = "/kvstore.registry.v1.Registry/"
 
@@ -71,6 +72,7 @@ class LeasedKey(Tenant):
     """A mirror does not keep lease IDs, so the owner writes its key again if it lost the lease."""
 
     driver = drivers.Keys
+    carried_by = SESSIONS | {"mirror", "restore_prefix"}
     lease = 0
 
     def create(self, member: Member) -> None:
@@ -227,7 +229,7 @@ class ConsulCheckedService(CheckedInstance, ConsulService):
 
 class ConsulLock(Tenant):
     driver = drivers.ConsulKeys
-    carried_by = WHOLE_STORE
+    carried_by = SESSIONS
 
     @property
     def fails_after_s(self) -> int:
@@ -244,7 +246,7 @@ class ConsulLock(Tenant):
 
 class EphemeralNode(Tenant):
     driver = drivers.ZooKeeper
-    carried_by = WHOLE_STORE
+    carried_by = SESSIONS
     session = None
 
     def _call(self, member: Member, request: bytes) -> None:

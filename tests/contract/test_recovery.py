@@ -162,7 +162,9 @@ def lost(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 @contextmanager
-def _started(directory: Path, data: Path, *flags: str) -> Iterator[Member]:
+def _started(
+    directory: Path, data: Path, *flags: str, restore_flags: Sequence[str] = ()
+) -> Iterator[Member]:
     """Starts a member from a copy of a data directory, or from a backup."""
     cluster = make_cluster(directory, extra=(*FLAGS, *flags))
     (server,) = cluster.servers
@@ -170,7 +172,7 @@ def _started(directory: Path, data: Path, *flags: str) -> Iterator[Member]:
         shutil.copytree(data, server.data_dir)
     else:
         run(
-            *("snapshot", "restore", data, f"--data-dir={server.data_dir}"),
+            *("snapshot", "restore", data, f"--data-dir={server.data_dir}", *restore_flags),
             *(f"--name={server.name}", f"--initial-cluster={server.cluster}"),
             f"--initial-advertise-peer-urls={server.peer_url}",
         )
@@ -180,6 +182,10 @@ def _started(directory: Path, data: Path, *flags: str) -> Iterator[Member]:
 
 def restore(lost: Lost, directory: Path):
     return _started(directory, lost.backup)
+
+
+def migrate(lost: Lost, directory: Path):
+    return _started(directory, lost.backup, restore_flags=["--continue-history"])
 
 
 def salvage(lost: Lost, directory: Path):
@@ -230,7 +236,7 @@ def mirror(lost: Lost, directory: Path) -> Iterator[Member]:
         yield member
 
 
-TOOLS = (restore, salvage, force, restore_prefix, consul_restore, mirror)
+TOOLS = (restore, migrate, salvage, force, restore_prefix, consul_restore, mirror)
 
 
 def test_every_api_has_a_tenant_and_every_tool_carries_one() -> None:

@@ -116,7 +116,7 @@ def test_blocking_queries_return_the_restored_state(restored):
 
 def test_owner_registers_again_with_its_current_data(restored):
     def statuses():
-        return [each.status for each in restored.member.etcd.registry.instances("web")]
+        return [each.status for each in restored.member.etcd.registry.get_instances("web")]
 
     until(lambda: statuses() == [Status.DEGRADED], "the instance is registered again")
 

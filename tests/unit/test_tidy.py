@@ -321,7 +321,7 @@ def test_request_bodies_are_read_in_one_module() -> None:
 
 
 NODE_MEMBERS = {
-    "kv", "leases", "renewals", "cluster", "maintenance", "status", "users",
+    "kv", "leases", "renewals", "cluster", "maintenance", "status", "users", "restored",
     "start", "stop", "wait_stopped", "stopped", "waits_for", "attach_overlay",
     "config", "member_id", "term", "leader_id", "is_leader", "peer_rpc", "clock", "wall_ms",
     "machine", "revision", "header", "write", "write_async", "linearize",

@@ -170,7 +170,8 @@ class BackupSource(BackupFile):
         for name in names:
             _OPTIONS[name](command)
         if command.name == "save":
-            command.params[0].metavar = "FILE|DESTINATION"
+            (file,) = (each for each in command.params if isinstance(each, click.Argument))
+            file.metavar = "FILE|DESTINATION"
         command.help = f"{inspect.cleandoc(command.help or '')}\n\n{paragraph}"
         command.examples += (f"kvstore snapshot {command.name} {example}",)
 

@@ -71,8 +71,9 @@ def latest_of(
     if highest.revision > latest.revision:
         raise BackupError(
             f"cannot choose a backup: {latest.name} has the latest time, but {highest.name} has a "
-            "higher revision; a clock was wrong, a member was stale, or the cluster was restored "
-            f"or recreated; replace --latest with a name, as in {location.rstrip('/')}/NAME"
+            "higher revision; a clock was wrong, a member was stale, or the cluster was "
+            "recreated or restored with --continue-history; replace --latest with a name, as in "
+            f"{location.rstrip('/')}/NAME"
         )
     return latest
 

@@ -81,10 +81,7 @@ NEVER_RESTORED: Final = Incarnation()
 
 def is_lost(lost_revisions: LostRevisions, revision: int) -> bool:
     """Returns whether a restore has skipped the revision."""
-    for last_before, first_after in lost_revisions:
-        if last_before < revision < first_after:
-            return True
-    return False
+    return any(before < revision < after for before, after in lost_revisions)
 
 
 def join_payload(member_id: int, directory_id: int, time_us: int) -> bytes:

@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -74,6 +75,7 @@ def hash_of(server: Server) -> int:
 def test_restored_cluster_has_the_keys_and_accepts_writes(
     backup: Path, tmp_path: Path, size: int
 ) -> None:
+    started_us = time.time_ns() // 1000
     with restored(tmp_path, backup, size) as cluster:
         for server in cluster.servers:
             where = f"--endpoints={server.endpoint}"
@@ -85,11 +87,30 @@ def test_restored_cluster_has_the_keys_and_accepts_writes(
         assert sorted(line.split(", ")[2] for line in members) == [
             server.name for server in cluster.servers
         ]
-        assert '"Revision" : 12' in kvstore(where, "put", "after", "1", "-w", "fields")
+        header = json.loads(kvstore(where, "put", "after", "1", "-w", "json"))["header"]
+        assert started_us < header["revision"] < time.time_ns() // 1000
+        assert kvstore(where, "get", "key", "--prefix", "--count-only", "--rev=3").strip() == "2"
         cluster.servers[0].stop()
         cluster.servers[0].start()
         where = f"--endpoints={cluster.servers[0].endpoint}"
         assert kvstore(where, "get", "after", "--print-value-only") == "1\n"
+
+
+def test_continued_history_has_no_jump_and_keeps_leases(backup: Path, tmp_path: Path) -> None:
+    with (
+        restored(tmp_path, backup, 1, "--continue-history") as cluster,
+        Client(cluster.endpoints) as client,
+        client.watch("after", start_revision=12) as watch,
+    ):
+        assert client.put("after", "1").header.revision == 12
+        assert next(watch).events[0].kv.value == b"1"
+        assert client.keep_alive_once(client.get("leased").lease).ttl_s == 3600
+
+
+@pytest.mark.parametrize("flags", [["--to-revision=3"], ["--bump-revision=5", "--mark-compacted"]])
+def test_history_cannot_continue_from_another_revision(flags: list[str], backup: Path) -> None:
+    output = kvstore("snapshot", "restore", str(backup), "--continue-history", *flags, code=128)
+    assert "--continue-history needs the whole backup" in output
 
 
 def test_watches_before_a_bumped_revision_are_compacted(backup: Path, tmp_path: Path) -> None:
@@ -102,8 +123,9 @@ def test_watches_before_a_bumped_revision_are_compacted(backup: Path, tmp_path: 
             watching = client.watch("key", prefix=True, start_revision=start)
             with watching as watch, pytest.raises(CompactedError):
                 next(watch)
-        assert client.put("after", "1").header.revision == 1012
-        with client.watch("after", start_revision=1012) as watch:
+        revision = client.put("after", "1").header.revision
+        assert revision >= 1012
+        with client.watch("after", start_revision=revision) as watch:
             assert next(watch).events[0].kv.value == b"1"
         assert len(client.get_prefix("key").kvs) == 9
         hashes = {hash_of(server) for server in cluster.servers}
@@ -196,7 +218,6 @@ def at(server: Server, *argv: str) -> str:
 
 
 def test_caches_reload_after_a_restore(tmp_path: Path) -> None:
-    """Also works without a bump, while the restored revision is below the cached one."""
     with make_cluster(tmp_path) as cluster:
         server = cluster.servers[0]
         with Client(server.endpoint) as client:
@@ -230,7 +251,7 @@ def test_caches_reload_after_a_restore(tmp_path: Path) -> None:
                 ]
 
 
-def test_stale_backup_to_stdout_is_valid_and_warns(tmp_path: Path) -> None:
+def test_stale_backup_needs_an_option_and_warns(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster:
         (server,) = cluster.servers
         at(server, "put", "k", "v")
@@ -240,7 +261,12 @@ def test_stale_backup_to_stdout_is_valid_and_warns(tmp_path: Path) -> None:
         with (tmp_path / "redirected").open("wb") as file:
             subprocess.run([*command, str(tmp_path / "link")], stdout=file, check=True)
         at(server, "member", "add", "absent", f"--peer-urls=http://127.0.0.1:{free_ports(1)[0]}")
-        piped = subprocess.run([*command, "-"], capture_output=True, check=True)
+        for target in (tmp_path / "stale.db", f"{tmp_path}/stale/"):
+            refused = subprocess.run([*command, target], capture_output=True, check=False)
+            assert refused.returncode == 1 and b"--allow-stale" in refused.stderr
+        assert not [each for each in tmp_path.glob("*stale*") if each.is_file()]
+        assert not list(tmp_path.glob("stale/*"))
+        piped = subprocess.run([*command, "--allow-stale", "-"], capture_output=True, check=True)
     assert b"Warning: the backup may be stale" in piped.stderr
     assert (tmp_path / "link").is_symlink()
     (tmp_path / "piped").write_bytes(piped.stdout)
@@ -258,7 +284,8 @@ def test_stale_backup_is_stored_even_if_the_warning_cannot_be_printed(tmp_path: 
         at(server, "put", "k", "v")
         at(server, "member", "add", "absent", f"--peer-urls=http://127.0.0.1:{free_ports(1)[0]}")
         command = [sys.executable, "-m", "kvstore.cli.main", f"--endpoints={server.endpoint}"]
-        subprocess.run([*command, "snapshot", "save", f"{tmp_path}/d/"], stderr=full, check=False)
+        command += ["snapshot", "save", "--allow-stale", f"{tmp_path}/d/"]
+        subprocess.run(command, stderr=full, check=False)
     flags = ("--latest", f"--data-dir={tmp_path}/restored")
     output = kvstore("snapshot", "restore", f"{tmp_path}/d/", *flags)
     assert "Restored revision 2 " in output

@@ -58,6 +58,8 @@ def test_command_kind_numbers_are_stable() -> None:
         ("FEATURES", 12),
         ("LEADER_CHECKPOINTS", 13),
         ("RAISE_REVISION", 14),
+        ("JOIN_INCARNATION", 15),
+        ("ALLOW_SESSIONS", 16),
         ("AS_USER", 20),
         ("AUTH_CHANGE", 21),
         ("LOGIN", 22),

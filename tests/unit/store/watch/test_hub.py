@@ -393,12 +393,11 @@ def test_huge_revision_replay_matches_live_delivery(
             received.setdefault(message.watch_id, []).append(message)
     for watch_id, form in enumerate(forms):
         responses = received[watch_id]
+        if form.get("start_revision") == 3:
+            assert [event.kv.value for event in responses.pop(0).events] == [b"newer", b"newer"]
         assert (len(responses) > 1) == fragment
         assert [piece.fragment for piece in responses] == [True] * (len(responses) - 1) + [False]
         events = [event for piece in responses for event in piece.events]
-        if form.get("start_revision") == 3:
-            assert [event.kv.value for event in events[:2]] == [b"newer", b"newer"]
-            events = events[2:]
         dropped = {int(kind) for kind in form.get("filters", [])}
         expected = [change for change in huge if change.kind not in dropped]
         assert [event.kv.SerializeToString() for event in events] == [c.kv for c in expected]
