@@ -225,7 +225,10 @@ def peek_view(machine: StateMachine) -> StateView:
     txn = _Copy(held._store, dict(held._tables))
     save_state(txn, machine._stored, machine._state)
     revision = machine.revision
-    return StateView(txn, revision, machine.compact_revision, CountCache(), RangeCache(revision))
+    lost = machine.incarnation.lost_revisions
+    return StateView(
+        txn, revision, machine.compact_revision, lost, CountCache(), RangeCache(revision)
+    )
 
 
 def is_readable(p: Process) -> bool:
