@@ -37,7 +37,7 @@ def run_fork_hooks_in_subprocess(is_needed: Callable[[], bool]) -> None:
                 args = (*args[:_PREEXEC_POSITION], _do_nothing, *args[_PREEXEC_POSITION + 1 :])
         initialize(self, *args, **options)
 
-    subprocess.Popen.__init__ = with_fork_hooks  # type: ignore[method-assign]
+    subprocess.Popen.__init__ = with_fork_hooks  # type: ignore[method-assign, assignment]
 
 
 def _do_nothing() -> None:
