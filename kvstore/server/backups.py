@@ -11,10 +11,12 @@ from kvstore.store.node.data.restore import (
     snapshot_status,
 )
 from kvstore.store.node.data.salvage import salvage
+from kvstore.store.node.membership.restored import SESSION_DELAY_S
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.errors import StorageError
 
 __all__ = (
+    "SESSION_DELAY_S",
     "TABLES",
     "RestoreError",
     "RestoreResult",

@@ -76,6 +76,9 @@ def restored(tmp_path_factory):
         member.server.start()
         until(lambda: member.server.log().count("ready to serve client requests") == 2)
 
+        with pytest.raises(AssertionError, match="invalid session"):
+            member.consul("PUT", f"kv/held?acquire={it.sessions[1]}", b"")
+
         # The contenders do not wait for each other.
         pool = stack.enter_context(ThreadPoolExecutor(4))
         it.contenders = {name: pool.submit(take_lock, member, name) for name in it.locks}

@@ -199,7 +199,8 @@ def status(session: Session, /, file: str, **options: Any) -> None:
     type=click.IntRange(min=0),
     default=0,
     metavar="N",
-    help="Increase the restored revision by at least N, as in etcd. Requires --mark-compacted.",
+    help="Skip at least the N revisions that clients may have seen, as in etcd. Requires "
+    "--mark-compacted.",
 )
 @click.option(
     "--mark-compacted",
@@ -231,6 +232,7 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
     Its revision jumps ahead, every watcher must reload, and the sessions in the backup end.
     """
     from kvstore.registry.restored_leases import keeps_lease
+    from kvstore.server.backups import SESSION_DELAY_S
     from kvstore.server.backups import restore as restore_backup
 
     if bool(options["bump_revision"]) != options["mark_compacted"]:
@@ -282,7 +284,7 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
     if not options["continue_history"]:
         click.echo(
             "The cluster will start a new history: its revision jumps ahead, watchers reload, and"
-            " sessions end.",
+            f" sessions end. New leases and sessions wait for its first {SESSION_DELAY_S:g} s.",
             err=True,
         )
 

@@ -173,9 +173,9 @@ class AsyncKV:
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
+        await self._node.restored.wait_for_sessions()
         if lease_id:
             return lease_id
-        await self._node.restored.wait_for_sessions()
         request = rpc_pb2.LeaseGrantRequest(ID=self._node.leases.new_id(), TTL=SESSION_TTL_S)
         response = rpc_pb2.LeaseGrantResponse()
         await self._write(CommandKind.LEASE_GRANT, request, response)

@@ -34,6 +34,9 @@ SCHEMA: Final = b"3.6.0"
 AUTH_ENABLED: Final = b"authEnabled"
 AUTH_REVISION: Final = b"authRevision"
 
+ENDED_LEASES: Final = b"ended_leases"
+"""In the KVSTORE bucket: the IDs of the leases that a restore has ended."""
+
 NUMBER: Final = struct.Struct(">Q")
 
 _MAIN_BYTES: Final = 8

@@ -47,7 +47,7 @@ def exported_buckets(txn: ReadTxn, time_marks: bytes = b"") -> list[Bucket]:
         in_memory(buckets.LEASE, _leases(txn)),
         *_auth(state.auth),
         *(in_memory(name, ()) for name in buckets.EMPTY),
-        in_memory(buckets.KVSTORE, load_carried(txn)),
+        in_memory(buckets.KVSTORE, sorted([*load_carried(txn), *_ended_leases(txn)])),
         in_memory(buckets.KVSTORE_JOURNAL, list(_journal(txn))),
         *([in_memory(buckets.KVSTORE_MARKS, [(b"marks", time_marks)])] if time_marks else []),
     ]
@@ -85,6 +85,11 @@ def _conf_state(voters: Sequence[int], learners: Sequence[int]) -> bytes:
     """Encodes the membership as Go does, omitting empty lists."""
     fields = {"voters": list(voters), "learners": list(learners)}
     return json.dumps({k: v for k, v in fields.items() if v} | {"auto_leave": False}).encode()
+
+
+def _ended_leases(txn: ReadTxn) -> list[Record]:
+    ids = b"".join(lease_id(lease.id) for lease in load_leases(txn) if lease.ended)
+    return [(buckets.ENDED_LEASES, ids)] if ids else []
 
 
 def _leases(txn: ReadTxn) -> list[Record]:

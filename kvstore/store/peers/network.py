@@ -359,8 +359,9 @@ class Peers:
 
     def _other_restore_rejection(self, peer_id: int, restore: RestoreIdentity) -> str:
         """Returns the reason to reject a peer whose data comes from another restore, or ""."""
-        if not self.local.incarnation().excludes(peer_id, restore):
-            return ""
+        incarnation = self.local.incarnation()
+        if not incarnation.excludes(peer_id, restore):
+            return self._late_restore_rejection(peer_id, restore)
         text = (
             f"members {self.member_id:x} and {peer_id:x} come from different restores of a backup"
         )
@@ -369,6 +370,20 @@ class Peers:
         if peer is None or not self._has_majority():
             return text
         return _with_advice(f"{text}, and {self.member_id:x} is in the majority. ", peer, members)
+
+    def _late_restore_rejection(self, peer_id: int, restore: RestoreIdentity) -> str:
+        """Keeps a member that missed a later restore from reviving its cluster with a peer of that
+        restore. A peer that is merely late joins as soon as the others have a majority."""
+        if not restore.directory_id:
+            return ""
+        voters = sum(not each.is_learner for each in self.local.cluster().members)
+        if not self.local.incarnation().is_late(peer_id, restore, voters) or self._has_majority():
+            return ""
+        return (
+            f"the restored cluster of member {self.member_id:x} has run without member "
+            f"{peer_id:x}, which may come from a later restore, and has no majority now; start its "
+            "other members, or stop this one if the backup has been restored again"
+        )
 
     def _has_majority(self) -> bool:
         """Returns whether this member and its connected peers include a majority of the voters."""

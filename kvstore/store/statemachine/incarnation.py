@@ -31,6 +31,9 @@ from kvstore.store.statemachine.command import CommandError
 LostRevisions: TypeAlias = tuple[tuple[int, int], ...]
 """For each restore, the last revision before the jump and the first one after it, in order."""
 
+JUMPED_REVISION_MIN: Final = 10**15
+"""A cluster does not reach this revision by writing, and every jump exceeds it."""
+
 _JOIN: Final = struct.Struct(">QQQ")
 _LOST: Final = struct.Struct(">qq")
 
@@ -67,6 +70,15 @@ class Incarnation(NamedTuple):
         if peer.incarnation_id:
             return self.id not in (0, peer.incarnation_id)
         return self.directories.get(member_id, peer.directory_id) != peer.directory_id
+
+    def is_late(self, member_id: int, peer: RestoreIdentity, voters: int) -> bool:
+        """Returns whether a peer was restored, but a majority of the voters joined without it.
+
+        It may have missed the start, or come from a later restore, and nothing tells which.
+        """
+        is_unused = bool(peer.directory_id) and not peer.incarnation_id
+        has_joined = member_id in self.directories
+        return is_unused and not has_joined and 2 * len(self.directories) > voters
 
     def first_revision(self, revision: int, time_us: int) -> int:
         """Returns the revision to jump to from `revision`, given the proposer's clock."""

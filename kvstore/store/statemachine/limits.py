@@ -142,6 +142,9 @@ ZNODE_MAGIC = b"\xffZK\x01"
 LOCK_DELAY_MAX_NS = 60 * 10**9
 """Longer lock delays are capped, because a delay cannot be canceled."""
 
+INTERNAL_PREFIX = b"/kvstore/"
+"""The prefix of the keys that members and their APIs manage."""
+
 JOURNAL_PREFIX = b"/kvstore/services/"
 """The key prefix of service instances, whose changes are journaled."""
 

@@ -21,7 +21,12 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.store.statemachine.jobs import Job, joined
-from kvstore.store.statemachine.limits import SLICE_BYTES, SLICE_OPERATIONS, SLICE_VALUES
+from kvstore.store.statemachine.limits import (
+    INTERNAL_PREFIX,
+    SLICE_BYTES,
+    SLICE_OPERATIONS,
+    SLICE_VALUES,
+)
 from kvstore.store.statemachine.mvcc import fetch, newest, stored
 from kvstore.store.statemachine.reads.ranges import RangeReader, select
 from kvstore.store.statemachine.tables import Version, range_bounds, read_version
@@ -211,6 +216,9 @@ def write_txn(pending: PendingState, request: TxnRequest, payload: bytes) -> byt
     Most transactions only compare and put keys. Those take a fast path without a job.
     """
     compare_result = _compare_fast(pending, request)
+    incarnation = pending.state.incarnation
+    if incarnation.must_exceed and (incarnation.delays_sessions or not compare_result):
+        _check_lock_after_restore(pending, request)
     puts = None if compare_result is None else simple_puts(payload, compare_result)
     if puts is None:
         return _write_txn(pending, request, compare_result)
@@ -223,6 +231,23 @@ def write_txn(pending: PendingState, request: TxnRequest, payload: bytes) -> byt
         return b""
     response = _response_start(_PUT_FIELD, _nested_header(pending.reading_revision), 0) * len(puts)
     return _SUCCEEDED + response if compare_result else response
+
+
+def _check_lock_after_restore(pending: PendingState, request: TxnRequest) -> None:
+    """Keeps a transaction from acquiring a lock that a client of the former cluster may hold.
+
+    A client whose key is in the backup takes the failure branch and believes that it has the lock,
+    so a lease that has ended is rejected even if its put does not run. While new sessions are
+    delayed, the only usable leases are the registry's, which must not stand in for one.
+    """
+    delays_sessions = pending.state.incarnation.delays_sessions
+    for operation in request.success:
+        put = operation.request_put
+        lease = pending.lease(put.lease) if put.lease else None
+        if lease is None:
+            continue
+        if lease.ended or (delays_sessions and not put.key.startswith(INTERNAL_PREFIX)):
+            raise errors.LEASE_NOT_FOUND
 
 
 def _compare_fast(pending: PendingState, request: TxnRequest) -> bool | None:

@@ -230,8 +230,9 @@ class CanonicalHistory:
         for entry, result in zip(entries, results, strict=True):
             changes = tuple(
                 change
-                for revision in range(before + 1, result.revision + 1)
-                for change in by_revision.get(revision, ())
+                for revision, of_revision in by_revision.items()
+                if before < revision <= result.revision
+                for change in of_revision
             )
             first = entry.index not in self.outcomes
             if first:

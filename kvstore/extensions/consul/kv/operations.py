@@ -262,6 +262,8 @@ def _check_session(pending: PendingKeys, op: KvOperation) -> Sequence[ConsulEntr
             f"failed session check for key {_quoted(op.key)}, "
             f"current session {json.dumps(entry.session)} != {json.dumps(op.session)}"
         )
+    if op.session and op.session not in pending.sessions:
+        raise PreconditionError(f"invalid session {json.dumps(op.session)}")
     return (entry,)
 
 

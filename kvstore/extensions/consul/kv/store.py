@@ -463,7 +463,9 @@ class KeyStore:
     async def _read_state(self, operations: Sequence[KvOperation]) -> tuple[int, PendingKeys]:
         """Reads all the local state that the operations refer to."""
         keys = {each.key: None for each in operations if each.verb not in TREES}
-        sessions = {each.session: None for each in operations if each.verb == "lock"}
+        sessions = {
+            each.session: None for each in operations if each.verb in ("lock", "check-session")
+        }
         cleared = {each.key: None for each in operations if each.verb == "delete-tree"}
         prefixes = [start + key for key in cleared for start in (NOTES, LOCKS)]
         prefixes = [each for each in prefixes if self._may_write(each, prefix_end(each))]
@@ -487,6 +489,7 @@ class KeyStore:
             id_: session
             for id_ in sessions
             if (record := next(rest)) is not None
+            and not self._node.restored.has_ended(record.lease)
             and (session := Session.read(record.value)) is not None
         }
         delayed = {key for key in locked if self._delays.is_delayed(key, next(rest))}

@@ -45,6 +45,7 @@ from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.auth.records import delete_auth
 from kvstore.store.statemachine.features import INCARNATIONS
 from kvstore.store.statemachine.jobs import run
+from kvstore.store.statemachine.incarnation import JUMPED_REVISION_MIN
 from kvstore.store.statemachine.leases import end_lease
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.statemachine.meta import bump_revision, prepare_incarnation, put_member
@@ -400,7 +401,11 @@ def _fill(
     fill = _fill_from_etcd if is_bolt(OsDisk(), backup) else _fill_from_snapshot
     store, (index, term), content, rewound_to, omitted = fill(files, backup, check_hash, target)
     machine = StateMachine(store, files.machine_config)
-    bump = changes.bump_revision + omitted if changes.bump_revision else 0
+    bump = 0
+    if changes.bump_revision:
+        # A revision that follows the clock must not pass it, or a later restore could lower it.
+        follows_clock = machine.revision >= JUMPED_REVISION_MIN
+        bump = omitted + (1 if follows_clock else changes.bump_revision)
     revision = machine.revision + bump
     if revision > _REVISION_MAX:
         raise RestoreError(

@@ -58,6 +58,11 @@ class RestoredStart:
         """Whether a request for a lease or session must call `wait_for_sessions` first."""
         return self._node.machine.incarnation.delays_sessions
 
+    def has_ended(self, lease_id: int) -> bool:
+        """Returns whether a restore has ended a lease that has not expired yet."""
+        lease = self._node.machine.leases.get(lease_id)
+        return lease is not None and lease.ended
+
     async def wait_for_sessions(self) -> None:
         """Waits until clients may start sessions, with which they could acquire locks."""
         if self.delays_sessions:

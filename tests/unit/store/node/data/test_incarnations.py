@@ -134,6 +134,23 @@ async def test_member_that_is_restored_again_cannot_join_its_running_cluster(tmp
 
 
 @on_loop
+async def test_member_that_missed_the_first_start_does_not_revive_that_cluster(tmp_path):
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        backup = await save(nodes.by_name["a"], tmp_path / "backup")
+        await stop(nodes, "abc")
+        leftover = await start_restored(nodes, backup, "cb", members="abc")
+        await put(leftover, b"k", b"first restore")
+        await stop(nodes, "b")
+
+        cluster = nodes.urls(*"abc")
+        restore_to(tmp_path / "a", backup, "a", cluster)
+        current = await nodes.start("a", cluster)
+        await assert_isolated(leftover, [current])
+        await start_restored(nodes, backup, "b", members="abc")
+        assert await value(current, b"k") is None
+
+
+@on_loop
 async def test_late_restarted_and_added_members_join(tmp_path):
     network = TcpNetwork()
     async with running(tmp_path, *"abc", network=network, strict_reconfig_check=False) as nodes:
@@ -291,6 +308,46 @@ async def test_restored_lease_cannot_be_renewed_but_keeps_its_keys_for_its_ttl(t
             assert node.clock() - started < 35
             await asyncio.sleep(0.5)
         assert node.clock() - started > 29
+
+
+def acquire(node, key: bytes, lease: int):
+    """Sends the transaction of etcd's Go mutex, which also finds the lease's earlier key."""
+    request = rpc_pb2.TxnRequest(
+        compare=[{"key": key, "target": "CREATE", "create_revision": 0}],
+        success=[{"request_put": {"key": key, "lease": lease}}],
+        failure=[{"request_range": {"key": key}}],
+    )
+    return node.write_async(CommandKind.TXN, request.SerializeToString())
+
+
+@on_loop
+async def test_no_lease_acquires_a_lock_right_after_a_restore(tmp_path):
+    async with running(tmp_path, "a") as nodes:
+        ended, kept = [await grant(nodes.by_name["a"], 300) for _ in range(2)]
+        await acquire(nodes.by_name["a"], b"lock/1", ended)
+        await put(nodes.by_name["a"], b"kept", lease=kept)
+        backup = await save(nodes.by_name["a"], tmp_path / "backup")
+        node = await start_restored(nodes, backup, "a", keeps_lease=lambda kv: kv.key == b"kept")
+        for key, lease in ((b"lock/1", ended), (b"lock/2", kept)):
+            with pytest.raises(EtcdError, match=LEASE_NOT_FOUND.message):
+                await acquire(node, key, lease)
+        await node.restored.wait_for_sessions()
+        await acquire(node, b"lock/2", kept)
+
+        # A migration does not revive the lease.
+        backup = await save(node, tmp_path / "second backup")
+        node = await start_restored(nodes, backup, "a", continue_history=True)
+        assert [await keep_alive(node, each) for each in (ended, kept)] == [0, 300]
+
+
+@on_loop
+async def test_bump_does_not_put_the_revision_ahead_of_later_restores(tmp_path):
+    async with running(tmp_path, "a") as nodes:
+        oldest = await save(nodes.by_name["a"], tmp_path / "oldest")
+        newer = await save(await start_restored(nodes, oldest, "a"), tmp_path / "newer")
+        bumped = await put(await start_restored(nodes, newer, "a", bump_revision=10**9), b"k")
+        await asyncio.sleep(1)
+        assert await put(await start_restored(nodes, oldest, "a"), b"k") > bumped
 
 
 @on_loop
