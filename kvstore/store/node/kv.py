@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from kvstore import errors
 from kvstore.base.protobuf_wire import int_field
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import Code, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited, converted
 from kvstore.store.node.interfaces import StateReader, WritingMember
@@ -230,11 +230,12 @@ class KeyValues:
             done(None, errors.REQUEST_TOO_LARGE)
             return
         cost = batch_cost(items)
-        if cost and self._disk.low_on_space:
-            done(None, errors.DISK_SPACE_LOW)
-            return
-        if cost and self._over_quota(cost):
-            done(None, errors.NO_SPACE)
+        try:
+            if cost and self._over_quota(cost):
+                raise errors.NO_SPACE
+        except EtcdError as error:
+            detach(error)
+            done(None, error)
             return
         items = with_final_ttls(items, self._node.machine.config.min_lease_ttl_s)
         payload = batch_payload(self._node.wall_ms(), if_term, items, final_ttls=True)

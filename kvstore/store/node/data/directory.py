@@ -139,6 +139,10 @@ class MemberFiles:
         """Returns the free space in `fullest_dir`."""
         return self.disk.free_bytes(self.fullest_dir)
 
+    def data_free_bytes(self) -> int:
+        """Returns the free space for the store and its snapshots, ignoring a separate WAL disk."""
+        return min(map(self.disk.free_bytes, (self._layout.db, self._snapshot_volume)))
+
     def scratch_dir(self) -> Path:
         """Returns a directory on the data disk for large temporary files. It is cleared at
         startup."""

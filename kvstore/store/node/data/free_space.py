@@ -82,6 +82,8 @@ class DiskMonitor:
         self.free_bytes = ENOUGH_FREE_DISK_BYTES
         self._fullest: object = ""
         """The directory with the least free space at the last measurement."""
+        self.data_free_bytes: int | None = None
+        """The free space for the store and its snapshots, once it has been measured."""
         self.fenced = False
         self.leader_ignored_at = float("-inf")
         """The time at which fencing last dropped a message from the current leader."""
@@ -138,17 +140,17 @@ class DiskMonitor:
         if self._query_started_at is None:
             self._query_started_at = asyncio.get_running_loop().time()
             self._measured.clear()
-            runtime = self._runtime
-            runtime.submit_disk_read(
-                lambda: (runtime.free_disk_bytes(), runtime.opened.files.fullest_dir),
-                self._on_measured,
-            )
+            self._runtime.submit_disk_read(self._query, self._on_measured)
+
+    def _query(self) -> tuple[int, object, int]:
+        files = self._runtime.opened.files
+        return self._runtime.free_disk_bytes(), files.fullest_dir, files.data_free_bytes()
 
     def _on_measured(self, result: Any, error: BaseException | None) -> None:
         self._query_started_at = None
         self._measured.set()
         if error is None:
-            self.free_bytes, self._fullest = result
+            self.free_bytes, self._fullest, self.data_free_bytes = result
         else:
             _LOG.error("cannot determine the free disk space: %s", error)
 

@@ -158,6 +158,7 @@ class Maintenance:
             self._node,
             self.quota,
             self.features,
+            self.disk,
             self._compact,
             self._is_store_usable,
             self._is_down,
@@ -348,6 +349,7 @@ class Maintenance:
         Raises DISK_SPACE_LOW if disk space, not the quota, is exhausted.
         """
         if self.disk.low_on_space:
+            self.quota.space_wanted.set()
             raise DISK_SPACE_LOW
         if is_full := self.quota.is_full(cost_bytes):
             self.alarm_soon(rpc_pb2.NOSPACE)

@@ -4,7 +4,8 @@ With compaction by size, the quota counts the bytes in use. Part of them is hist
 can free by itself, so it rejects writes only once it has measured that the rest fills the quota.
 
 By default, the history may fill the quota. The oldest part is then discarded in small steps, and
-only while writes arrive, so a member that is merely running discards nothing.
+only while writes arrive, so a member that is merely running discards nothing. The history also
+gives way if the disk would be full first (see `disk_headroom`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
+from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import (
     HISTORY_SLICE_CHANGES,
@@ -26,6 +28,7 @@ from kvstore.store.node.limits import (
     SPACE_CHECK_S,
     SPACE_WARNING_INTERVAL_S,
 )
+from kvstore.store.node.maintenance.disk_headroom import KEPT_BYTES, DiskHeadroom
 from kvstore.store.node.maintenance.features import FeatureNegotiator
 from kvstore.store.node.maintenance.size_compaction import SizeCompaction
 from kvstore.store.node.writes.quota_tracker import QuotaTracker
@@ -83,6 +86,7 @@ class SpaceManager:
         node: WritingMember,
         quota: QuotaTracker,
         features: FeatureNegotiator,
+        disk: DiskMonitor,
         compact: Callable[[int], Awaitable[None]],
         is_usable: Callable[[], bool],
         is_down: Callable[[int], bool],
@@ -91,6 +95,7 @@ class SpaceManager:
         whether another member is disconnected or has a disk problem."""
         self._node, self._quota, self._features = node, quota, features
         self._compact, self._is_usable, self._is_down = compact, is_usable, is_down
+        self._disk, self._headroom = disk, DiskHeadroom()
         config = node.config
         self._quota_bytes = config.quota_bytes if config.quota_bytes > 0 else DEFAULT_QUOTA_BYTES
         percent = config.auto_compaction_quota_percent if config.quota_bytes >= 0 else 0
@@ -99,6 +104,7 @@ class SpaceManager:
         self._journal_limit_bytes = records_limit_bytes(self._quota_bytes, percent)
         self._full_at_bytes: int | None = None
         """The size at which the store was first seen above its quota, as long as it stays there."""
+        self._is_making_room = False
         self._unmarked_alarms: set[int] = set()
         """The members whose quota raised NOSPACE before alarms could be marked as automatic."""
         self._demand_at = self._warn_at = self._warn_journal_at = 0.0
@@ -201,14 +207,17 @@ class SpaceManager:
         if is_over and node.machine.swept:
             await node.linearize()  # The state of a member that is catching up proves nothing.
         self._note_unmarked_alarms()
+        if self._may_have_reached_quota:
+            await self._enable_feature()  # From then on, an operator's alarm is told apart.
         machine = node.machine
         if not (machine.swept and self._is_usable()):
             return  # Compacted versions would be taken for live data.
         revision, compacted, used = machine.revision, machine.compact_revision, machine.used_bytes
-        if not policy.may_be_due(used):
+        self._headroom.update(used, self._disk.data_free_bytes)
+        if not (policy.may_be_due(used) or self._headroom.is_short):
             self._quota.history_bytes, self._quota.live_bytes = 0, used
             self._quota.space_wanted.clear()
-            self._full_at_bytes = None
+            self._full_at_bytes, self._is_making_room = None, False
             self._quota.measured(0)
             await self._clear_alarms(used)
             return
@@ -228,26 +237,33 @@ class SpaceManager:
             self._quota.live_bytes = max(kept - history, 0)
             is_known = machine.sparse_bytes is not None or not is_over
             if kept - history > self._quota_bytes // 2:
-                await self._enable_feature()
                 self._warn(kept - 2 * history)
             self._quota.measured(kept - _HISTORY_MARGIN * history if is_known else 0)
         await self._clear_alarms(kept - history)
+        is_wanted = self._is_space_wanted(used)
         if not self._only_when_full:
             await self._compact_to(policy.target(used, compacted))
-        elif self._is_space_wanted(used) and node.machine.compact_revision == compacted:
+        elif is_wanted and node.machine.compact_revision == compacted:
             await self._make_room(used, history, spare_journal)
+        if node.machine.compact_revision == compacted:
+            await self._relieve_disk(self._headroom.take_step(used, is_wanted), history)
 
     def _is_space_wanted(self, used_bytes: int) -> bool:
-        """Returns whether a write has found the store full since the last call, on any member."""
+        """Returns whether a write has found the store full, on any member.
+
+        That holds until the store is within its quota, because one compaction may not free enough.
+        """
         is_wanted = self._quota.space_wanted.is_set()
         self._quota.space_wanted.clear()
         if used_bytes < self._quota_bytes:
-            self._full_at_bytes = None
-        elif self._full_at_bytes is None:
+            self._full_at_bytes, self._is_making_room = None, False
+            return is_wanted
+        if self._full_at_bytes is None:
             self._full_at_bytes = used_bytes
         elif used_bytes > self._full_at_bytes + self._quota_bytes // _GROWTH_DIVISOR:
-            self._full_at_bytes, is_wanted = used_bytes, True
-        return is_wanted
+            is_wanted = True
+        self._is_making_room |= is_wanted
+        return self._is_making_room
 
     async def _make_room(self, used_bytes: int, history_bytes: int, journal_bytes: int) -> None:
         """Frees the excess over the quota and one step, from the larger of the two histories."""
@@ -262,10 +278,24 @@ class SpaceManager:
             await self._trim_journal_to(limit, 0)
             size -= journal_bytes
         if size > 0:
-            # Versions can take twice their size in pages. If this frees too little, the next write
-            # asks again, whereas discarded history is gone.
+            # Versions can take twice their size in pages. If this frees too little, another step
+            # follows, whereas discarded history is gone.
             density = min(max(history_bytes / used_bytes, 0.5), 1)
             await self._compact_to(self._policy.revision_freeing(size * density))
+
+    async def _relieve_disk(self, size_bytes: int, history_bytes: int) -> None:
+        """Frees up to this much, beginning with the larger of the two histories."""
+        if not size_bytes:
+            return
+        journal_bytes = self._node.machine.journal_bytes
+        limit = max(journal_bytes - size_bytes, history_bytes, KEPT_BYTES)
+        if journal_bytes > limit:
+            await self._enable_feature()
+            await self._trim_journal_to(limit, 0)
+            size_bytes -= journal_bytes - self._node.machine.journal_bytes
+        if (size_bytes := min(size_bytes, history_bytes - KEPT_BYTES)) > 0:
+            _LOG.info("discarding history, because the disk would be full before the quota")
+            await self._compact_to(self._policy.revision_freeing(size_bytes))
 
     async def _compact_to(self, revision: int) -> None:
         if revision:
@@ -273,11 +303,15 @@ class SpaceManager:
             if self._node.machine.compact_revision < revision:
                 await asyncio.sleep(1.0)
 
+    @property
+    def _may_have_reached_quota(self) -> bool:
+        return self._node.machine.file_bytes > self._quota_bytes // 2
+
     def _note_unmarked_alarms(self) -> None:
         """Without the feature, only a large store file tells an alarm from an operator's."""
         machine = self._node.machine
         alarmed = {member_id for member_id, alarm in machine.alarms if alarm == NOSPACE}
-        if SPACE_MANAGEMENT not in machine.features and machine.file_bytes > self._quota_bytes // 2:
+        if SPACE_MANAGEMENT not in machine.features and self._may_have_reached_quota:
             self._unmarked_alarms = alarmed
         else:
             self._unmarked_alarms &= alarmed

@@ -66,6 +66,7 @@ async def test_history_gives_way_in_small_steps_once_it_fills_the_quota(tmp_path
             await rewrite(node, SIZE)
             assert QUOTA * 0.85 < node.machine.used_bytes < QUOTA * 1.1
         assert (await get(node, b"k", revision=node.revision - QUOTA * 3 // 4 // SIZE)).kvs
+        await asyncio.sleep(1)
         assert node.maintenance.quota.has_room_for(QUOTA // 2)
         assert not node.maintenance.quota.has_room_for(QUOTA)
 
@@ -110,10 +111,11 @@ async def test_live_data_raises_an_alarm_that_clears_itself(tmp_path: Path) -> N
         await rewrite(node, QUOTA // 2)
 
 
+@pytest.mark.parametrize("share", [0.25, 0.75])
 @on_loop
-async def test_an_operators_alarm_stays_and_costs_no_history(tmp_path: Path) -> None:
+async def test_an_operators_alarm_stays_and_costs_no_history(tmp_path: Path, share: float) -> None:
     async with running(tmp_path, "a", **DEFAULT) as nodes:
-        await rewrite(node := nodes.by_name["a"], QUOTA // 4)
+        await rewrite(node := nodes.by_name["a"], QUOTA * share)
         await activate(node, rpc_pb2.NOSPACE)
         node.maintenance.over_quota(SIZE)
         await asyncio.sleep(5)
