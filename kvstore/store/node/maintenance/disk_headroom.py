@@ -11,7 +11,7 @@ from typing import Final
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, SNAPSHOT_MIN_WAL_BYTES
 
 KEPT_BYTES: Final = 16 * 1024**2
-"""This much history stays however full the disk is, because watchers need it and it frees little."""
+"""This much history stays however full the disk is, because lagging watchers need it."""
 _RESERVED_BYTES: Final = ENOUGH_FREE_DISK_BYTES + 2 * SNAPSHOT_MIN_WAL_BYTES
 _COPIES: Final = 2
 """The number of further copies of the store for which there must be space."""
