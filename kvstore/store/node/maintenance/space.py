@@ -105,6 +105,9 @@ class SpaceManager:
         self._full_at_bytes: int | None = None
         """The size at which the store was first seen above its quota, as long as it stays there."""
         self._is_making_room = False
+        self._before_compaction: tuple[int, int, int] | None = None
+        """The compact revision, the used bytes and the history's size at the last check."""
+        self._are_gaps_estimated = False
         self._unmarked_alarms: set[int] = set()
         """The members whose quota raised NOSPACE before alarms could be marked as automatic."""
         self._demand_at = self._warn_at = self._warn_journal_at = 0.0
@@ -149,12 +152,14 @@ class SpaceManager:
             changes = abs(machine.puts - puts) + abs(machine.versions - versions)
             if (
                 machine.sparse_bytes is None
+                or self._are_gaps_estimated
                 or changes > versions // 16
                 or in_use_bytes > measured_bytes + self._quota_bytes // 32
                 or machine.alarms != alarms
             ):
                 puts, versions = machine.puts, machine.versions
                 measured_bytes, alarms = in_use_bytes, machine.alarms
+                self._are_gaps_estimated = False
                 await measure()
 
     async def trim_journal(self) -> None:
@@ -212,6 +217,8 @@ class SpaceManager:
         machine = node.machine
         if not (machine.swept and self._is_usable()):
             return  # Compacted versions would be taken for live data.
+        self._estimate_new_gaps()
+        are_gaps_known = machine.sparse_bytes is not None  # Otherwise, they count as data.
         revision, compacted, used = machine.revision, machine.compact_revision, machine.used_bytes
         self._headroom.update(used, self._disk.data_free_bytes)
         if not (policy.may_be_due(used) or self._headroom.is_short):
@@ -232,6 +239,7 @@ class SpaceManager:
         if node.machine.compact_revision != compacted:
             return
         history = policy.history_bytes(compacted)
+        self._before_compaction = compacted, used, history
         self._quota.history_bytes = history + spare_journal
         if policy.measured_revision >= revision:
             self._quota.live_bytes = max(kept - history, 0)
@@ -243,10 +251,29 @@ class SpaceManager:
         is_wanted = self._is_space_wanted(used)
         if not self._only_when_full:
             await self._compact_to(policy.target(used, compacted))
-        elif is_wanted and node.machine.compact_revision == compacted:
+        elif is_wanted and are_gaps_known and node.machine.compact_revision == compacted:
             await self._make_room(used, history, spare_journal)
         if node.machine.compact_revision == compacted:
             await self._relieve_disk(self._headroom.take_step(used, is_wanted), history)
+
+    def _estimate_new_gaps(self) -> None:
+        """Counts what a compaction has freed within pages, until the gaps are measured again.
+
+        Removing small versions empties few pages. The store would seem as full as before, and
+        further compactions would discard history for nothing.
+        """
+        machine, before = self._node.machine, self._before_compaction
+        self._before_compaction = None
+        if before is None or machine.sparse_bytes is None or not self._only_when_full:
+            return
+        compacted, used_bytes, history_bytes = before
+        if compacted == machine.compact_revision:
+            return
+        freed_bytes = history_bytes - self._policy.history_bytes(machine.compact_revision)
+        gap_bytes = freed_bytes - max(used_bytes - machine.used_bytes, 0)
+        if gap_bytes > 0:
+            machine.sparse_bytes += min(gap_bytes, self._quota_bytes // _STEP_DIVISOR)
+            self._are_gaps_estimated = True
 
     def _is_space_wanted(self, used_bytes: int) -> bool:
         """Returns whether a write has found the store full, on any member.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from tests.unit.store.node.maintenance.test_space import (
     QUOTA,
     SIZE,
     activate,
+    commit,
     delete_all,
     fill,
     write,
@@ -69,6 +71,24 @@ async def test_history_gives_way_in_small_steps_once_it_fills_the_quota(tmp_path
         await asyncio.sleep(1)
         assert node.maintenance.quota.has_room_for(QUOTA // 2)
         assert not node.maintenance.quota.has_room_for(QUOTA)
+
+
+@pytest.mark.integration
+@on_loop
+async def test_gaps_in_pages_cost_no_history(tmp_path: Path) -> None:
+    """Compacting scattered small versions empties few pages, and a restart forgets the gaps."""
+    keys, rng = [b"key/%d" % number for number in range(2_500)], random.Random(0)
+    async with running(tmp_path, "a", **DEFAULT) as nodes:
+        node, kept = nodes.by_name["a"], []
+        for count in range(400):
+            if count == 300:
+                node = await restart(nodes)
+            assert not node.maintenance.over_quota(10_000)
+            await commit(node, "request_put", rng.sample(keys, 40), value=bytes(200))
+            await asyncio.sleep(0.2)
+            if node.machine.compact_revision > 0:
+                kept.append(node.revision - node.machine.compact_revision)
+        assert min(kept) > 0.6 * max(kept), kept
 
 
 @on_loop
