@@ -14,6 +14,13 @@ x-mesh: &mesh
 x-user: &user                             # demo only; see docs/how-to/authentication.md for per-service users
   environment: {KVSTORE_ENDPOINTS: "registry:2379", KVSTORE_USER: root, KVSTORE_PASSWORD: trial}
 
+x-network: &network                       # owns the network, so that it outlives a sidecar that crashes
+  <<: *mesh
+  user: nobody
+  entrypoint: [sleep, infinity]
+  stop_signal: SIGKILL
+  healthcheck: {disable: true}
+
 x-sidecar: &sidecar
   <<: [*mesh, *user]
   cap_add: [NET_ADMIN, SYS_PTRACE]        # to intercept connections and close those that policy denies
@@ -21,8 +28,7 @@ x-sidecar: &sidecar
     test: ss -Htln sport = 15001 | grep -q .
     interval: 1s
     retries: 30
-  depends_on:
-    users: {condition: service_completed_successfully}
+  restart: on-failure
 
 services:
   registry:
@@ -54,20 +60,32 @@ services:
     depends_on:
       registry: {condition: service_healthy}
 
+  payment-network: *network
   payment-sidecar:                        # other ports are closed; see --exclude-inbound-ports
     <<: *sidecar
     command: [agent, run, --service=payment, --port=80, --mesh, --transparent]
+    network_mode: "service:payment-network"
+    depends_on:
+      users: {condition: service_completed_successfully}
+      payment-network: {condition: service_started, restart: true}
   payment:
     image: nginx:alpine
-    network_mode: "service:payment-sidecar"
+    network_mode: "service:payment-network"
     depends_on:
-      payment-sidecar: {condition: service_healthy, restart: true}
+      payment-sidecar: {condition: service_healthy}
+      payment-network: {condition: service_started, restart: true}
 
+  shop-network: *network
   shop-sidecar:
     <<: *sidecar
     command: [agent, run, --service=shop, --port=80, --mesh, --transparent]
+    network_mode: "service:shop-network"
+    depends_on:
+      users: {condition: service_completed_successfully}
+      shop-network: {condition: service_started, restart: true}
   shop:
     image: nginx:alpine
-    network_mode: "service:shop-sidecar"
+    network_mode: "service:shop-network"
     depends_on:
-      shop-sidecar: {condition: service_healthy, restart: true}
+      shop-sidecar: {condition: service_healthy}
+      shop-network: {condition: service_started, restart: true}

@@ -96,12 +96,12 @@ def make_certificate(
     purpose: KeyPurpose,
     hosts: Sequence[str] = (),
     key: PrivateKey | None = None,
+    lifetime: timedelta = timedelta(days=CERTIFICATE_DAYS),
 ) -> KeyPair:
     """Issues a certificate for `hosts` (see `normalize_host`). Generates a key if `key` is None."""
     key = key or new_key()
     now = datetime.now(UTC)
     names = [general_name(each) for each in hosts]
-    lifetime = timedelta(days=CERTIFICATE_DAYS)
     certificate = _sign(
         authority, _name(common_name), key.public_key(), purpose, names, now, lifetime
     )

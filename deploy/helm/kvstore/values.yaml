@@ -19,12 +19,15 @@ image:
 replicas: 3
 # The number of members that `kvstore member list` shows. Needed only in the upgrade that changes `replicas`.
 confirmMembers: 0
-# Change this to `existing` after the first start, so that members with empty volumes join and never bootstrap.
+# With `new`, the members bootstrap a cluster once. A Job then records that it exists, so that members with empty volumes
+# only join it. With `existing`, they never bootstrap.
 initialClusterState: new
+# Lets an upgrade replace pods although that interrupts the quorum. Set it only to repair a member that is down.
+allowQuorumLoss: false
 # The Kubernetes cluster's DNS domain, for generated certificates.
 clusterDomain: cluster.local
 
-# Each Secret has the keys tls.crt, tls.key and ca.crt. Without a name, the chart generates a Secret with its own CA.
+# Each Secret has the keys tls.crt, tls.key and ca.crt. Without a name, a Job generates a Secret with its own CA.
 tls:
   peer:
     secretName: ""
@@ -71,15 +74,15 @@ zookeeper:
 
 # One volume per member. Kubernetes does not allow these to change after installation.
 persistence:
-  # A nearly full store can need eight times the quota (2 GiB by default), plus 2 GiB.
+  # Also determines the quota of a new cluster: 1 GiB for 10Gi, and 2 GiB for 18Gi or more.
   size: 10Gi
   # Default: the cluster's default class.
   storageClass: ""
 
-# History to retain: --auto-compaction-retention. "0" disables automatic compaction, also by size.
+# History to retain: --auto-compaction-retention. With backups, `1h` is extended to twice their interval, and any other value
+# is used as it is. "0" disables automatic compaction, also by size unless compactionQuotaPercent is set.
 compactionRetention: 1h
-# Compaction by size: --auto-compaction-quota-percent. 0 disables it. Default: 50 for a new cluster, and otherwise what
-# the members have, so that an upgrade never starts to discard history.
+# Compaction by size: --auto-compaction-quota-percent. 0 disables it. Default: only when writes need the space.
 compactionQuotaPercent: ""
 # Additional flags of `kvstore serve`, such as --quota-backend-bytes=4294967296.
 extraArgs: []

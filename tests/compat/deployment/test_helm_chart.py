@@ -8,9 +8,7 @@ import os
 import shutil
 import socket
 import ssl
-import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -19,13 +17,13 @@ import dns.message
 import dns.query
 import pytest
 import yaml
+from cryptography import x509
 
-from tests.support import commits
 from tests.support.builds import ROOT
 from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
 from tests.support.external.s3 import AWS_ENVIRONMENT, s3_server
-from tests.support.kubernetes.helm import CHART, Release, helm, render
+from tests.support.kubernetes.helm import CHART, Release, chart_at, helm, render
 from tests.support.kubernetes.real import Api, api_server, write_kubeconfig
 from tests.support.servers import make_cluster
 from tests.support.time_limits import until
@@ -34,6 +32,7 @@ from tests.support.tools import require
 pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.timeout(900)]
 
 OPENSHIFT = "security.openshift.io/v1"
+RBAC = "rbac.authorization.k8s.io"
 PODS = ("kvstore-0", "kvstore-1", "kvstore-2")
 EVERYTHING: dict[str, Any] = {
     "image": {"repository": "kvstore", "tag": "1", "pullSecrets": ["pull"]},
@@ -111,6 +110,14 @@ def test_lint(values: dict[str, Any]) -> None:
         ({"extraEnv": [{"name": "KVSTORE_WAL_DIR"}]}, "extraEnv cannot contain"),
         ({"extraEnv": [{"name": "KVSTORE_AUTO_COMPACTION_RETENTION"}]}, "has no effect"),
         ({"extraEnv": [{"name": "ETCD_PEER_CLIENT_CERT_AUTH"}]}, "has no effect"),
+        ({"compactionQuotaPercent": 95}, "compactionQuotaPercent"),
+        (
+            {
+                "compactionQuotaPercent": 9,
+                "extraEnv": [{"name": "ETCD_QUOTA_BACKEND_BYTES", "value": "-1"}],
+            },
+            "without a quota",
+        ),
         ({"agent": {"enabled": True}}, "nothing to synchronize"),
         ({"agent": {"register": ["*"]}}, "agent.enabled"),
         ({"enabled": False}, "condition: kvstore.enabled"),
@@ -217,15 +224,13 @@ def test_openshift_assigns_the_ids(setting: object, api: str, has_ids: bool) -> 
 
 
 def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> None:
-    commits.require("a012ac6f", tmp_path / "sources")
-    archive = subprocess.check_output([require("git"), "archive", "a012ac6f", "deploy"], cwd=ROOT)
-    subprocess.run([require("tar"), "x"], input=archive, cwd=tmp_path, check=True)
     release = Release(port, "earlier", tmp_path)
     image = {"repository": "kvstore", "tag": "same"}  # the default is each chart's own version
     values = {"image": image, "backup": {"existingClaim": "b", "encryptionSecret": "k"}}
-    release.apply(values, chart=tmp_path / "deploy/helm/kvstore")
-    members = release.get("statefulsets", "kvstore", "apps")["spec"]
+    release.apply(values, chart=chart_at("a012ac6f", tmp_path))
     certificate = release.secret("kvstore-client-tls")
+    release.apply(values)
+    members = release.get("statefulsets", "kvstore", "apps")["spec"]
 
     aliased = {"db": values}
     parent = parent_chart(tmp_path, "db")
@@ -235,50 +240,59 @@ def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> N
     assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
 
     consul = {"consul": {"enabled": True, "tls": True}}
-    assert "was not generated for the Consul" in release.apply(consul, fails=True)
+    assert "not generated for the names kvstore-consul," in release.apply(consul, fails=True)
     release.apply({"consul": {"enabled": True}, "podLabels": {"a": "b"}, "openShift": True})
     assert release.secret("kvstore-client-tls") == certificate
 
 
-def quota_percents(members: Any) -> list[str]:
+def flag_values(members: Any, flag: str) -> list[str]:
     (container,) = members["spec"]["template"]["spec"]["containers"]
-    return [each.partition("=")[2] for each in container["args"] if "quota-percent" in each]
+    return [each.partition("=")[2] for each in container["args"] if each.startswith(f"--{flag}=")]
+
+
+OWN_PERCENT = [{"name": "KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT", "value": "20"}]
 
 
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
-        ({}, ["50"]),
-        ({"compactionQuotaPercent": None}, ["50"]),
+        ({}, []),
+        ({"compactionQuotaPercent": None}, []),
         ({"compactionQuotaPercent": 30}, ["30"]),
-        ({"compactionQuotaPercent": 0}, []),
-        ({"compactionRetention": "0", "compactionQuotaPercent": "50"}, []),
-        ({"compactionRetention": 0}, []),
-        ({"compactionRetention": "0h0m"}, []),
+        ({"compactionQuotaPercent": 100}, ["100"]),
+        ({"compactionQuotaPercent": 0}, ["0"]),
+        ({"compactionQuotaPercent": "0"}, ["0"]),
+        ({"compactionRetention": "0", "compactionQuotaPercent": "50"}, ["50"]),
+        ({"compactionRetention": 0}, ["0"]),
+        ({"compactionRetention": "0h0m"}, ["0"]),
+        ({"compactionRetention": 0, "extraEnv": OWN_PERCENT}, []),
         ({"extraArgs": ["--auto-compaction-quota-percent=20"]}, ["20"]),
         ({"extraArgs": ["--quota-backend-bytes=-1"]}, []),
-        ({"extraEnv": [{"name": "KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT", "value": "0"}]}, []),
     ],
 )
-def test_a_new_cluster_compacts_by_size(values: dict[str, Any], expected: list[str]) -> None:
-    (members,) = (each for each in render(values) if each["kind"] == "StatefulSet")
-    assert quota_percents(members) == expected
+def test_compaction_by_size_is_left_to_the_server_unless_it_is_set(
+    values: dict[str, Any], expected: list[str]
+) -> None:
+    members = named(render(values))["StatefulSet", "kvstore"]
+    assert flag_values(members, "auto-compaction-quota-percent") == expected
 
 
-def test_an_upgrade_never_starts_to_discard_history(port: int, tmp_path: Path) -> None:
-    release = Release(port, "history", tmp_path)
-
-    def apply(**values: Any) -> list[str]:
-        release.apply(values)
-        return quota_percents(release.get("statefulsets", "kvstore", "apps"))
-
-    assert apply() == apply() == ["50"]
-    assert apply(compactionQuotaPercent=0) == apply() == []
-    release.uninstall()
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    claim = {"metadata": {"name": "data-kvstore-0"}, "spec": spec}
-    release.api.create("/api/v1/namespaces/history/persistentvolumeclaims", claim)
-    assert apply() == []
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, "1h"),
+        ({"backup": {"existingClaim": "b"}}, "2h0m0s"),
+        ({"backup": {"destination": "s3://b", "interval": "24h"}}, "48h0m0s"),
+        ({"backup": {"existingClaim": "b", "interval": "1.5h10m"}}, "3h20m0s"),
+        ({"backup": {"existingClaim": "b", "interval": "5m"}}, "1h0m0s"),
+        ({"extraArgs": ["--backup-destination=/b", "--backup-interval=3h"]}, "6h0m0s"),
+        ({"backup": {"existingClaim": "b"}, "compactionRetention": "60m"}, "60m"),
+        ({"backup": {"existingClaim": "b"}, "compactionRetention": 0}, "0"),
+    ],
+)
+def test_the_default_history_covers_two_backups(values: dict[str, Any], expected: str) -> None:
+    members = named(render(values))["StatefulSet", "kvstore"]
+    assert flag_values(members, "auto-compaction-retention") == [expected]
 
 
 def test_alert_rules_are_the_shipped_ones() -> None:
@@ -301,8 +315,9 @@ def test_every_pod_is_admitted_at_the_restricted_level(port: int, tmp_path: Path
     agent = release.get("deployments", "kvstore-agent", "apps")["spec"]["template"]["spec"]
     job = release.get("jobs", "kvstore-restore-2", "batch")["spec"]["template"]["spec"]
     path = "/api/v1/namespaces/everything/pods?dryRun=All"
-    hook = named(render({**EVERYTHING, "restore": {}}))["Job", "kvstore-auth"]
-    for spec in (member, agent, job, hook["spec"]["template"]["spec"]):
+    jobs = [each for each in render({**EVERYTHING, "restore": {}}) if each["kind"] == "Job"]
+    assert len(jobs) == 3
+    for spec in (member, agent, job, *(each["spec"]["template"]["spec"] for each in jobs)):
         status, body = release.api.request("POST", path, {"metadata": {"name": "p"}, "spec": spec})
         assert status == 201, body
     root = {"metadata": {"name": "p"}, "spec": {**job, "securityContext": {}}}
@@ -378,18 +393,7 @@ class Members(ExitStack):
 
     def apply_with_hook(self, values: dict[str, Any], *pods: str) -> None:
         """Applies the values, starts the pods, and runs the Job for which Helm waits."""
-        release = self._release
-        with ThreadPoolExecutor() as pool:
-            applied = pool.submit(release.apply, values)
-            until(lambda: applied.done() or release.exists("jobs", "kvstore-auth", "batch"), "", 90)
-            assert not applied.done(), applied.result()
-            try:
-                with release.run(release.get("jobs", "kvstore-auth", "batch"), "auth") as job:
-                    self.start(*pods)
-                    assert job.wait(90) == 0, self.log("auth")
-            finally:
-                release.complete("kvstore-auth")
-            applied.result()
+        self._release.apply(values, during_auth=lambda: self.start(*pods))
 
     def reconfigure(self, *arguments: str) -> None:
         """Retries, because members must have been connected for five seconds."""
@@ -416,11 +420,12 @@ def test_replacing_and_scaling_members(port: int, tmp_path: Path) -> None:
     peer, client = release.secret("kvstore-peer-tls"), release.secret("kvstore-client-tls")
     assert peer["ca.crt"] != client["ca.crt"]
     template = release.get("statefulsets", "kvstore", "apps")["spec"]["template"]
-    existing = {"initialClusterState": "existing"}
+    larger = {"replicas": 4, "confirmMembers": 4}
+    assert "before the cluster has formed" in release.apply(larger, fails=True)
     with Members(release) as members:
         members.start(*PODS)
         members.cli("put", "k", "v")
-        release.apply(existing)
+        release.report_ready()
 
         old_id = members.member_id("kvstore-1")
         members.lose_volume("kvstore-1")
@@ -431,26 +436,212 @@ def test_replacing_and_scaling_members(port: int, tmp_path: Path) -> None:
         members.start("kvstore-1")
         assert members.cli("get", "k", pod="kvstore-1") == "k\nv\n"
 
-        for values in (
-            {"replicas": 4, **existing},
-            {"replicas": 4, "confirmMembers": 4},
-            {"replicas": 1, "confirmMembers": 1, **existing},
-        ):
+        for values in ({"replicas": 4}, {"replicas": 1, "confirmMembers": 1}):
             assert "cannot change replicas from 3" in release.apply(values, fails=True)
         url = release.peer_url("kvstore-3")
         members.reconfigure("add", "kvstore-3", f"--peer-urls={url}", "--learner")
-        release.apply({"replicas": 4, "confirmMembers": 4, **existing})
+        release.apply(larger)
         members.start("kvstore-3", ready=False)
         members.wait_for("kvstore-3", "/readyz?exclude=non_learner")
         members.reconfigure("promote", members.member_id("kvstore-3"))
         assert members.cli("get", "k", pod="kvstore-3") == "k\nv\n"
 
         members.reconfigure("remove", members.member_id("kvstore-3"))
-        release.apply({"confirmMembers": 3, **existing})
+        release.apply({"confirmMembers": 3})
         members.cli("put", "k", "w")
     # No upgrade restarted a member or replaced a certificate.
     assert release.get("statefulsets", "kvstore", "apps")["spec"]["template"] == template
     assert release.secret("kvstore-peer-tls") == peer
+
+
+# ---- what depends on the state of the cluster ---------------------------------------------------
+
+GIB = 1024**3
+SECRETS = ("kvstore-peer-tls", "kvstore-client-tls")
+RELEASE_1_1 = "ee2d8c3c"
+
+
+def deploy(release: Release, tool: str, values: dict[str, Any], chart: Path = CHART) -> None:
+    if tool == "helm":
+        release.apply(values, chart=chart)
+    else:
+        assert release.sync(values, chart=chart, waits=tool == "argo") == ""
+
+
+def member_variables(release: Release) -> dict[str, str]:
+    return release.variables(release.get("statefulsets", "kvstore", "apps"), "kvstore-0")
+
+
+def quota_bytes(release: Release) -> int:
+    return int(member_variables(release)["KVSTORE_QUOTA_BACKEND_BYTES"])
+
+
+def create_claim(release: Release) -> None:
+    """Stands in for the StatefulSet controller."""
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}
+    claim = {"metadata": {"name": "data-kvstore-1"}, "spec": spec}
+    release.api.create(release.path("persistentvolumeclaims"), claim)
+
+
+def test_rendering_is_repeatable_and_contains_no_secret() -> None:
+    resources = render({})
+    assert render({}) == resources
+    assert "Secret" not in {each["kind"] for each in resources}
+
+
+@pytest.mark.parametrize("tool", ["helm", "argo", "kubectl"])
+def test_a_new_release_keeps_its_state(port: int, tmp_path: Path, tool: str) -> None:
+    release = Release(port, f"new-{tool}", tmp_path)
+    deploy(release, tool, {})
+    create_claim(release)
+    secrets = [release.secret(each) for each in SECRETS]
+    for each in secrets:
+        certificate = x509.load_pem_x509_certificate(each["tls.crt"].encode())
+        assert (certificate.not_valid_after_utc - certificate.not_valid_before_utc).days >= 3649
+    assert quota_bytes(release) == GIB
+    release.report_ready()
+
+    deploy(release, tool, {"image": {"repository": "kvstore", "tag": "next"}})
+    assert [release.secret(each) for each in SECRETS] == secrets
+    assert quota_bytes(release) == GIB
+    assert member_variables(release)["KVSTORE_INITIAL_CLUSTER_STATE"] == "existing"
+    roles = {each["metadata"]["name"] for each in release.get("roles", "", RBAC)["items"]}
+    assert "kvstore-prep" not in roles
+
+
+@pytest.mark.parametrize("tool", ["helm", "reuse-values", "argo", "kubectl"])
+def test_upgrading_from_1_1(port: int, tmp_path: Path, tool: str) -> None:
+    release = Release(port, f"old-{tool}", tmp_path)
+    values = {"backup": {"existingClaim": "b"}}
+    deploy(release, tool.replace("reuse-values", "helm"), values, chart_at(RELEASE_1_1, tmp_path))
+    create_claim(release)
+    secrets = [release.secret(each) for each in SECRETS]
+    for _ in range(2):
+        if tool == "reuse-values":
+            release.apply({}, "--reuse-values")
+        else:
+            deploy(release, tool, values)
+        assert [release.secret(each) for each in SECRETS] == secrets
+        assert quota_bytes(release) == 2 * GIB
+        members = release.get("statefulsets", "kvstore", "apps")
+        assert flag_values(members, "auto-compaction-quota-percent") == []
+        assert flag_values(members, "auto-compaction-retention") == ["2h0m0s"]
+    annotations = release.get("secrets", SECRETS[0])["metadata"]["annotations"]
+    assert "Prune=false" in annotations["argocd.argoproj.io/sync-options"]
+    release.report_ready()
+    assert member_variables(release)["KVSTORE_INITIAL_CLUSTER_STATE"] == "existing"
+
+
+def test_the_quota_fits_new_volumes_and_never_shrinks_for_data(port: int, tmp_path: Path) -> None:
+    release = Release(port, "quota", tmp_path)
+
+    def install(size: str, **values: Any) -> int:
+        release.apply({"persistence": {"size": size}, **values})
+        quota = quota_bytes(release)
+        release.uninstall()
+        return quota
+
+    assert install("1Ti") == install("18Gi") == 2 * GIB
+    restore = {"backup": {"existingClaim": "b"}, "restore": {"from": "latest", "id": "a"}}
+    assert install("10Gi", **restore) == 2 * GIB
+    for each in release.get("persistentvolumeclaims", "")["items"]:
+        path = release.path("persistentvolumeclaims", each["metadata"]["name"])
+        release.api.request("PATCH", path, {"metadata": {"finalizers": None}})
+        release.api.request("DELETE", path)
+    assert install("512Mi") == GIB // 32
+    assert install("6.5G") == (6_500_000_000 - 2 * GIB) // 8
+    create_claim(release)
+    assert install("10Gi") == install("4Gi") == GIB
+
+    release.apply({"extraArgs": ["--quota-backend-bytes=4294967296"]})
+    assert "KVSTORE_QUOTA_BACKEND_BYTES" not in member_variables(release)
+
+
+def test_members_bootstrap_only_once(port: int, tmp_path: Path) -> None:
+    release = Release(port, "once", tmp_path)
+    release.apply({"image": {"repository": "mistyped"}})
+    release.apply({})
+    with release.run(release.bootstrap_job(), "init") as job, Members(release) as members:
+        until(lambda: "waiting" in members.log("init"), "the Job has started", timeout_s=90)
+        members.start("kvstore-0", "kvstore-1")
+        members.cli("put", "k", "v")
+        assert "KVSTORE_INITIAL_CLUSTER_STATE" not in member_variables(release)
+        release.set_status("statefulsets", "kvstore", "apps", replicas=3, readyReplicas=2)
+        assert job.wait(90) == 0, members.log("init")
+
+        members.start("kvstore-2")
+        assert members.cli("get", "k", pod="kvstore-2") == "k\nv\n"
+
+        members.processes["kvstore-2"].kill()
+        for pod in PODS[:2]:
+            members.lose_volume(pod)
+        members.start(*PODS[:2], ready=False)
+        for pod in PODS[:2]:
+            process = members.processes[pod]
+            until(
+                lambda pod=pod, process=process: (
+                    process.poll() is not None or release.responds(pod, "/readyz")
+                ),
+                f"{pod} exits or becomes ready",
+                timeout_s=180,
+            )
+            assert process.poll(), f"{pod} has bootstrapped an empty cluster"
+
+    release.uninstall()
+    release.apply({})
+    assert "KVSTORE_INITIAL_CLUSTER_STATE" not in member_variables(release)
+
+
+def set_ready(release: Release, states: str) -> None:
+    """Creates one pod per character: `+` is ready, `-` is not, and a space does not exist."""
+    spec = release.get("statefulsets", "kvstore", "apps")["spec"]["template"]["spec"]
+    spec["volumes"].append({"name": "data", "emptyDir": {}})
+    for number, state in enumerate(states):
+        pod = f"kvstore-{number}"
+        if state == " ":
+            release.api.request("DELETE", release.path("pods", pod))
+            continue
+        release.api.create(release.path("pods"), {"metadata": {"name": pod}, "spec": spec})
+        release.set_status("pods", pod, conditions=[{"type": "Ready", "status": str(state == "+")}])
+
+
+@pytest.mark.parametrize(
+    ("allowed", "rejected"),
+    [
+        (["+", "-"], []),
+        (["+++", "++-", "++ ", "---"], ["-++", "+-+", " ++"]),
+        (["-++++", "-+++-"], ["--+++", "+- ++"]),
+    ],
+    ids=["one", "three", "five"],
+)
+def test_an_upgrade_does_not_interrupt_the_quorum(
+    port: int, tmp_path: Path, allowed: list[str], rejected: list[str]
+) -> None:
+    replicas = len(allowed[0])
+    release = Release(port, f"quorum-{replicas}", tmp_path)
+    assert release.sync({"replicas": replicas}) == ""
+    for number, states in enumerate(allowed + rejected):
+        set_ready(release, states)
+        failure = release.sync({"replicas": replicas, "podLabels": {"change": str(number)}})
+        assert "would interrupt the quorum" in failure if states in rejected else not failure, (
+            states
+        )
+
+
+def test_upgrading_while_a_member_is_down(port: int, tmp_path: Path) -> None:
+    release = Release(port, "down", tmp_path)
+    release.apply({})
+    members = release.get("statefulsets", "kvstore", "apps")["spec"]
+    set_ready(release, "-++")
+    repair = {"resources": {"limits": {"memory": "4Gi"}}}
+    assert "not ready: kvstore-0" in release.apply(repair, fails=True)
+    release.apply({"service": {"labels": {"replaces": "no-pod"}}})
+    assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
+    release.apply({**repair, "allowQuorumLoss": True})
+    assert release.get("statefulsets", "kvstore", "apps")["spec"] != members
+
+
+# ---- features -----------------------------------------------------------------------------------
 
 
 def test_every_api_and_operation_with_authentication(port: int, tmp_path: Path) -> None:

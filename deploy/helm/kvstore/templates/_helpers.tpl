@@ -200,32 +200,67 @@ storageClassName: {{ quote . }}
 {{- end }}
 {{- end }}
 
-{{/* The chart's value for --auto-compaction-quota-percent, or nothing to omit the flag. */}}
+{{/* The value that extraArgs or extraEnv gives to a flag, `unknown` for a valueFrom, or nothing. Takes (list $ FLAG). */}}
+{{- define "kvstore.extraSetting" -}}
+{{- $flag := last . }}
+{{- $value := "" }}
+{{- range (first .).Values.extraEnv }}
+{{- if toString .name | regexMatch (printf "^(KVSTORE|ETCD)_%s$" (upper $flag | replace "-" "_")) }}
+{{- $value = .valueFrom | empty | ternary .value "unknown" }}
+{{- end }}
+{{- end }}
+{{- range (first .).Values.extraArgs }}
+{{- if hasPrefix (printf "--%s=" $flag) . }}
+{{- $value = trimPrefix (printf "--%s=" $flag) . }}
+{{- end }}
+{{- end }}
+{{- $value }}
+{{- end }}
+
+{{/* Not empty if the cluster is known to exist. During `helm template`, only the value can tell. */}}
+{{- define "kvstore.hasBootstrapped" -}}
+{{- $config := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-cluster" (include "kvstore.name" .)) }}
+{{- if has "existing" (list .Values.initialClusterState (dig "data" "KVSTORE_INITIAL_CLUSTER_STATE" "" $config)) }}true{{ end }}
+{{- end }}
+
+{{/*
+The largest quota that fits persistence.size, up to the server's default of 2 GiB. A member can need eight times its quota
+plus 2 GiB. A volume of less than 4 GiB keeps half of its size in reserve instead.
+*/}}
+{{- define "kvstore.quotaBytes" -}}
+{{- $size := .Values.persistence.size }}
+{{- $units := dict "M" 1e6 "G" 1e9 "T" 1e12 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $bytes := mulf (regexFind "^[0-9.]+" $size) (get $units (regexFind "[A-Za-z]+$" $size)) | int64 }}
+{{- $twoGiB := 2147483648 }}
+{{- $reserve := min $twoGiB (div $bytes 2) }}
+{{- min $twoGiB (div (sub $bytes $reserve) 8) }}
+{{- end }}
+
+{{/*
+The value for --auto-compaction-retention. The default covers two backup intervals, so that each backup's history reaches
+back to the previous backup even if it is late.
+*/}}
+{{- define "kvstore.compactionRetention" -}}
+{{- $retention := .Values.compactionRetention }}
+{{- if not (kindIs "string" $retention) }}
+{{- $retention = int64 $retention | toString }}
+{{- end }}
+{{- $hasBackups := or (include "kvstore.location" .Values.backup) (include "kvstore.extraSetting" (list . "backup-destination")) }}
+{{- if and (eq $retention "1h") $hasBackups }}
+{{- $interval := include "kvstore.extraSetting" (list . "backup-interval") | default .Values.backup.interval | default "1h" }}
+{{- $start := toDate "2006" "2000" }}
+{{- $seconds := sub (dateModify $interval $start | unixEpoch) (unixEpoch $start) }}
+{{- $retention = mul 2 ($seconds | default 3600) | max 3600 | duration }}
+{{- end }}
+{{- $retention }}
+{{- end }}
+
+{{/* The value for --auto-compaction-quota-percent, or nothing for the server's default. */}}
 {{- define "kvstore.compactionPercent" -}}
-{{- $name := include "kvstore.name" . }}
-{{- $flag := "--auto-compaction-quota-percent=" }}
-{{- $percent := 0 }}
-{{- $members := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $isRetentionOff := regexMatch "^[0.smh]+$" (toString .Values.compactionRetention) }}
 {{- if regexMatch "^[0-9]" (toString .Values.compactionQuotaPercent) }}
-{{- $percent = .Values.compactionQuotaPercent }}
-{{- else if $members }}
-{{- range $members.spec.template.spec.containers }}
-{{- range .args }}
-{{- if hasPrefix $flag . }}
-{{- $percent = trimPrefix $flag . }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- else if and .Release.IsInstall (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name))) }}
-{{- $percent = 50 }}
-{{- end }}
-{{- /* The user's own setting takes precedence, and the flag requires a quota. */}}
-{{- $own := join " " .Values.extraArgs }}
-{{- range .Values.extraEnv }}
-{{- $own = printf "%s %s=%v" $own (toString .name | lower | replace "_" "-") .value }}
-{{- end }}
-{{- $isOff := regexMatch "^[0.smh]+$" (toString .Values.compactionRetention) }}
-{{- if and (int $percent) (not $isOff) (not (regexMatch "auto-compaction-quota-percent|quota-backend-bytes[= ]-" $own)) }}
-{{- int $percent }}
+{{- int .Values.compactionQuotaPercent }}
+{{- else if and $isRetentionOff (not (include "kvstore.extraSetting" (list . "auto-compaction-quota-percent"))) -}}
+0
 {{- end }}
 {{- end }}

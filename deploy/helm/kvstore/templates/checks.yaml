@@ -41,6 +41,10 @@
 {{- end }}
 {{- end }}
 
+{{- if and (include "kvstore.compactionPercent" . | int) (include "kvstore.extraSetting" (list . "quota-backend-bytes") | hasPrefix "-") }}
+{{- fail "compactionQuotaPercent has no effect without a quota: remove it, or remove the negative --quota-backend-bytes" }}
+{{- end }}
+
 {{- $auth := .Values.auth }}
 {{- if $auth.enabled }}
 {{- if not $auth.rootPasswordSecret }}
@@ -120,8 +124,11 @@
 {{- with lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-cluster" $name) }}
 {{- $old := splitList "," .data.KVSTORE_INITIAL_CLUSTER | len }}
 {{- $new := int $.Values.replicas }}
-{{- if and (ne $old $new) (not (and (has (sub $new $old | int) (list -1 1)) (eq $new (int $.Values.confirmMembers)) (eq $.Values.initialClusterState "existing"))) }}
-{{- fail (printf "cannot change replicas from %d to %d: run `kvstore member add` or `kvstore member remove` for one member at a time, then set replicas and confirmMembers to the new number and initialClusterState to existing" $old $new) }}
+{{- if and (ne $old $new) (not (and (has (sub $new $old | int) (list -1 1)) (eq $new (int $.Values.confirmMembers)))) }}
+{{- fail (printf "cannot change replicas from %d to %d: run `kvstore member add` or `kvstore member remove` for one member at a time, then set replicas and confirmMembers to the new number" $old $new) }}
+{{- end }}
+{{- if and (ne $old $new) (not (include "kvstore.hasBootstrapped" $)) }}
+{{- fail (printf "cannot change replicas from %d to %d before the cluster has formed: wait until the members are ready, or set initialClusterState to existing if they are" $old $new) }}
 {{- end }}
 {{- end }}
 

@@ -12,7 +12,10 @@ metadata:
   {{- include "kvstore.metadata" (list . "-cluster") | nindent 2 }}
 data:
   KVSTORE_INITIAL_CLUSTER: {{ include "kvstore.initialCluster" . | quote }}
-  KVSTORE_INITIAL_CLUSTER_STATE: {{ .Values.initialClusterState }}
+  {{- /* Otherwise the manifest omits the entry, so that applying it again keeps what the Job in bootstrap.yaml writes. */}}
+  {{- if include "kvstore.hasBootstrapped" . }}
+  KVSTORE_INITIAL_CLUSTER_STATE: existing
+  {{- end }}
 {{- if gt (int .Values.replicas) 1 }}
 ---
 # Keeps a quorum while nodes are drained.
@@ -30,7 +33,9 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  {{- include "kvstore.metadata" (list . "") | nindent 2 }}
+  {{- /* Tells files/prepare.py whether an upgrade replaces the pods. */}}
+  {{- $checksum := dict "kvstore/pod-checksum" (include "kvstore.memberPod" . | sha256sum) }}
+  {{- include "kvstore.metadata" (list . "" (dict "annotations" $checksum)) | nindent 2 }}
 spec:
   serviceName: {{ include "kvstore.name" . }}-members
   replicas: {{ if .Values.restore.from }}0{{ else }}{{ .Values.replicas }}{{ end }}
@@ -41,75 +46,82 @@ spec:
     matchLabels:
       {{- include "kvstore.selector" (list . "member") | nindent 6 }}
   template:
-    metadata:
-      labels: {{ include "kvstore.podLabels" (list . "member") }}
-      annotations: {{ toJson .Values.podAnnotations }}
-    spec:
-      serviceAccountName: {{ include "kvstore.name" . }}
-      terminationGracePeriodSeconds: 60
-      {{- include "kvstore.pod" . | nindent 6 }}
-      {{- include "kvstore.placement" (list . "member") | nindent 6 }}
-      containers:
-        - name: kvstore
-          {{- include "kvstore.container" . | nindent 10 }}
-          args:
-            - serve
-            {{- include "kvstore.memberFlags" . | nindent 12 }}
-            {{- range .Values.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
-          env:
-            - name: POD
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            {{- range .Values.extraEnv }}
-            - {{ toJson . }}
-            {{- end }}
-          envFrom:
-            - configMapRef: {name: {{ include "kvstore.name" . }}-cluster}
-            {{- with .Values.backup.s3.credentialsSecret }}
-            - secretRef: {name: {{ quote . }}}
-            {{- end }}
-          ports:
-            - {name: client, containerPort: 2379}
-            - {name: peer, containerPort: 2380}
-            - {name: metrics, containerPort: 2381}
-            {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
-            - {name: {{ $api }}, containerPort: {{ $port }}}
-            {{- if eq $api "dns" }}
-            - {name: dns-udp, containerPort: {{ $port }}, protocol: UDP}
-            {{- end }}
-            {{- end }}
-          # Allows ten minutes to open a large database.
-          startupProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 300
-          livenessProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 5
-            timeoutSeconds: 5
-          resources: {{ toJson .Values.resources }}
-          volumeMounts:
-            - {name: client-tls, mountPath: /etc/kvstore/client, readOnly: true}
-            - {name: peer-tls, mountPath: /etc/kvstore/peer, readOnly: true}
-            {{- include "kvstore.mounts" (list . .Values.backup) | nindent 12 }}
-      volumes:
-        - name: client-tls
-          secret: {secretName: {{ include "kvstore.tlsSecret" (list . "client") }}, defaultMode: 0440}
-        - name: peer-tls
-          secret: {secretName: {{ include "kvstore.tlsSecret" (list . "peer") }}, defaultMode: 0440}
-        {{- include "kvstore.volumes" (list . .Values.backup) | nindent 8 }}
+    {{- include "kvstore.memberPod" . | nindent 4 }}
   volumeClaimTemplates:
     - metadata:
         name: data
       spec:
         {{- include "kvstore.claim" . | nindent 8 }}
+
+{{- define "kvstore.memberPod" -}}
+metadata:
+  labels: {{ include "kvstore.podLabels" (list . "member") }}
+  annotations: {{ toJson .Values.podAnnotations }}
+spec:
+  serviceAccountName: {{ include "kvstore.name" . }}
+  terminationGracePeriodSeconds: 60
+  {{- include "kvstore.pod" . | nindent 2 }}
+  {{- include "kvstore.placement" (list . "member") | nindent 2 }}
+  containers:
+    - name: kvstore
+      {{- include "kvstore.container" . | nindent 6 }}
+      args:
+        - serve
+        {{- include "kvstore.memberFlags" . | nindent 8 }}
+        {{- range .Values.extraArgs }}
+        - {{ quote . }}
+        {{- end }}
+      env:
+        - name: POD
+          valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        {{- range .Values.extraEnv }}
+        - {{ toJson . }}
+        {{- end }}
+      envFrom:
+        - configMapRef: {name: {{ include "kvstore.name" . }}-cluster}
+        {{- if not (include "kvstore.extraSetting" (list . "quota-backend-bytes")) }}
+        - configMapRef: {name: {{ include "kvstore.name" . }}-quota}
+        {{- end }}
+        {{- with .Values.backup.s3.credentialsSecret }}
+        - secretRef: {name: {{ quote . }}}
+        {{- end }}
+      ports:
+        - {name: client, containerPort: 2379}
+        - {name: peer, containerPort: 2380}
+        - {name: metrics, containerPort: 2381}
+        {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
+        - {name: {{ $api }}, containerPort: {{ $port }}}
+        {{- if eq $api "dns" }}
+        - {name: dns-udp, containerPort: {{ $port }}, protocol: UDP}
+        {{- end }}
+        {{- end }}
+      # Allows ten minutes to open a large database.
+      startupProbe:
+        httpGet: {path: /livez, port: metrics}
+        periodSeconds: 2
+        timeoutSeconds: 2
+        failureThreshold: 300
+      livenessProbe:
+        httpGet: {path: /livez, port: metrics}
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 6
+      readinessProbe:
+        httpGet: {path: /readyz, port: metrics}
+        periodSeconds: 5
+        timeoutSeconds: 5
+      resources: {{ toJson .Values.resources }}
+      volumeMounts:
+        - {name: client-tls, mountPath: /etc/kvstore/client, readOnly: true}
+        - {name: peer-tls, mountPath: /etc/kvstore/peer, readOnly: true}
+        {{- include "kvstore.mounts" (list . .Values.backup) | nindent 8 }}
+  volumes:
+    - name: client-tls
+      secret: {secretName: {{ include "kvstore.tlsSecret" (list . "client") }}, defaultMode: 0440}
+    - name: peer-tls
+      secret: {secretName: {{ include "kvstore.tlsSecret" (list . "peer") }}, defaultMode: 0440}
+    {{- include "kvstore.volumes" (list . .Values.backup) | nindent 4 }}
+{{- end }}
 
 {{- /* The flags that the chart passes to a member, as a YAML list. */}}
 {{- define "kvstore.memberFlags" -}}
@@ -123,7 +135,7 @@ spec:
 {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
 - --listen-{{ $api }}={{ if (get $.Values $api).tls }}https://{{ end }}0.0.0.0:{{ $port }}
 {{- end }}
-- --auto-compaction-retention={{ if kindIs "string" .Values.compactionRetention }}{{ .Values.compactionRetention }}{{ else }}{{ int64 .Values.compactionRetention }}{{ end }}
+- --auto-compaction-retention={{ include "kvstore.compactionRetention" . }}
 {{- with include "kvstore.compactionPercent" . }}
 - --auto-compaction-quota-percent={{ . }}
 {{- end }}

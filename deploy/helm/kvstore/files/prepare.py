@@ -1,0 +1,230 @@
+"""Prepares an installation or upgrade from what is already in the namespace. Idempotent.
+
+It rejects an upgrade that would interrupt the quorum, chooses the members' quota, and generates the
+Secrets that do not exist yet.
+
+Argument: a JSON object with the fields of `Settings`.
+"""
+
+import asyncio
+import json
+import sys
+from base64 import b64decode, b64encode
+from dataclasses import dataclass
+from datetime import timedelta
+from http import HTTPStatus
+from typing import Any
+
+from cryptography import x509
+
+from kvstore.agent.importer.source import SourceError
+from kvstore.agent.kubernetes.access import load_access
+from kvstore.agent.kubernetes.api import Api, ApiStatusError, Object
+from kvstore.security import certificates
+
+CHECKSUM = "kvstore/pod-checksum"
+QUOTA = "KVSTORE_QUOTA_BACKEND_BYTES"
+SERVER_DEFAULT_QUOTA_BYTES = 2 * 1024**3
+
+KEEP = {
+    "helm.sh/resource-policy": "keep",
+    "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+    "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
+}
+"""What this script stores is in no manifest, and must last as long as the volumes."""
+LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
+"""`kubectl apply --prune` deletes only objects that have this annotation."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The values of the release."""
+
+    namespace: str
+    name: str
+    metadata: Object
+    """The labels and annotations of new objects."""
+    certificates: dict[str, Any]
+    """The `kind`, and the `required` and `optional` hosts, by the name of the Secret."""
+    quota_bytes: int
+    """The quota that fits the volumes."""
+    is_restoring: bool
+    replicas: int
+    pod_checksum: str
+    allow_quorum_loss: bool
+
+
+class Namespace:
+    """Reads and writes the objects in the release's namespace."""
+
+    def __init__(self, api: Api, settings: Settings) -> None:
+        self._api = api
+        self._settings = settings
+
+    def _path(self, plural: str) -> str:
+        group = "/apis/apps/v1" if plural == "statefulsets" else "/api/v1"
+        return f"{group}/namespaces/{self._settings.namespace}/{plural}"
+
+    async def get(self, plural: str, name: str) -> Object | None:
+        try:
+            return await self._api.request("GET", f"{self._path(plural)}/{name}")
+        except ApiStatusError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return None
+
+    async def create(self, plural: str, name: str, fields: Object) -> None:
+        metadata = self._settings.metadata | {"name": name}
+        metadata["annotations"] = metadata.get("annotations", {}) | KEEP
+        await self._api.request("POST", self._path(plural), {"metadata": metadata, **fields})
+
+    async def keep(self, plural: str, stored: Object, fields: Object) -> None:
+        """Updates some fields of an object, and protects it from being pruned."""
+        annotations = stored["metadata"].get("annotations", {}) | KEEP
+        annotations.pop(LAST_APPLIED, None)
+        wanted = stored | fields | {"metadata": stored["metadata"] | {"annotations": annotations}}
+        if wanted != stored:
+            path = f"{self._path(plural)}/{stored['metadata']['name']}"
+            await self._api.request("PUT", path, wanted)
+
+
+def checksum_of(members: Object) -> str | None:
+    return members["metadata"].get("annotations", {}).get(CHECKSUM)
+
+
+def is_ready(pod: Object | None) -> bool:
+    if pod is None or "deletionTimestamp" in pod["metadata"]:
+        return False
+    conditions = pod["status"].get("conditions", ())
+    return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
+
+
+async def check_quorum(namespace: Namespace, settings: Settings, members: Object) -> None:
+    """Exits if replacing the pods would interrupt a quorum that the cluster has now.
+
+    Kubernetes replaces the pods from the highest number down, and waits for each to become ready.
+    It does not look at the pods with lower numbers.
+    """
+    if checksum_of(members) == settings.pod_checksum or settings.allow_quorum_loss:
+        return
+    # A member that is being added or removed does not vote.
+    voters = min(members["spec"]["replicas"], settings.replicas)
+    pods = [f"{settings.name}-{number}" for number in range(voters)]
+    ready = [
+        number for number in range(voters) if is_ready(await namespace.get("pods", pods[number]))
+    ]
+    if not ready:
+        return
+    down = [pods[number] for number in range(ready[-1]) if number not in ready]
+    if down and voters - len(down) - 1 <= voters // 2:
+        sys.exit(
+            f"cannot upgrade: replacing {pods[ready[-1]]} would interrupt the quorum, because "
+            f"these members are not ready: {', '.join(down)}. Repair them first, or set "
+            "allowQuorumLoss=true if they need this upgrade to recover"
+        )
+
+
+def was_created_empty(members: Object | None, claims: list[Object]) -> bool:
+    """Returns whether this chart has just created the StatefulSet, and the volumes through it.
+
+    `kubectl apply` does that without waiting for hooks. The pods then wait for their quota.
+    """
+    if members is None or checksum_of(members) is None or members["metadata"]["generation"] > 1:
+        return False
+    created_at = members["metadata"]["creationTimestamp"]
+    return all(each["metadata"]["creationTimestamp"] >= created_at for each in claims)
+
+
+async def choose_quota(namespace: Namespace, settings: Settings, members: Object | None) -> None:
+    """Stores the quota that fits the volumes, but never lowers the quota of existing data."""
+    name = f"{settings.name}-quota"
+    stored = await namespace.get("configmaps", name)
+    found = [
+        await namespace.get("persistentvolumeclaims", f"data-{settings.name}-{number}")
+        for number in range(settings.replicas)
+    ]
+    claims = [each for each in found if each]
+
+    if not (members or claims or settings.is_restoring):
+        previous_bytes = 0
+    elif stored:
+        previous_bytes = int(stored["data"][QUOTA])
+    elif was_created_empty(members, claims) and not settings.is_restoring:
+        previous_bytes = 0
+    else:
+        previous_bytes = SERVER_DEFAULT_QUOTA_BYTES
+    quota_bytes = max(settings.quota_bytes, previous_bytes)
+
+    fields = {"data": {QUOTA: str(quota_bytes)}}
+    if stored:
+        await namespace.keep("configmaps", stored, fields)
+    else:
+        await namespace.create("configmaps", name, fields)
+    print(f"the default quota is {quota_bytes} bytes")
+
+
+def generate_certificate(kind: str, hosts: list[str]) -> Object:
+    """Returns the fields of a TLS Secret. It has its own CA, whose key is discarded."""
+    authority = certificates.make_authority(f"kvstore {kind} CA")
+    pair = certificates.make_certificate(
+        authority,
+        f"kvstore-{kind}",
+        certificates.KeyPurpose.BOTH,
+        hosts,
+        lifetime=timedelta(days=certificates.AUTHORITY_DAYS),
+    )
+    entries = {
+        "ca.crt": certificates.pem([authority.certificate]).encode(),
+        "tls.crt": certificates.pem([pair.certificate]).encode(),
+        "tls.key": certificates.private_pem(pair.key),
+    }
+    data = {name: b64encode(value).decode() for name, value in entries.items()}
+    return {"type": "kubernetes.io/tls", "data": data}
+
+
+def check_hosts(secret: Object, kind: str, hosts: list[str]) -> None:
+    """Exits unless the Secret's certificate is valid for all of the hosts."""
+    try:
+        certificate = x509.load_pem_x509_certificate(b64decode(secret["data"]["tls.crt"]))
+    except (KeyError, ValueError):
+        problem = "has no certificate in tls.crt"
+    else:
+        names = certificates.extension(certificate, x509.SubjectAlternativeName) or ()
+        present = {str(each.value) for each in names}
+        missing = [each for each in hosts if each not in present]
+        if not missing:
+            return
+        problem = f"was not generated for the names {', '.join(missing)}"
+    sys.exit(
+        f"the Secret {secret['metadata']['name']} {problem}: set tls.{kind}.secretName to use your "
+        "own certificate, or delete the Secret to generate a new certificate and CA"
+    )
+
+
+async def provide_certificates(namespace: Namespace, settings: Settings) -> None:
+    for name, wanted in settings.certificates.items():
+        if stored := await namespace.get("secrets", name):
+            check_hosts(stored, wanted["kind"], wanted["required"])
+            await namespace.keep("secrets", stored, {})
+        else:
+            fields = generate_certificate(wanted["kind"], wanted["required"] + wanted["optional"])
+            await namespace.create("secrets", name, fields)
+            print(f"generated the Secret {name}")
+
+
+async def main(settings: Settings) -> None:
+    api = Api(load_access("", ""))
+    try:
+        namespace = Namespace(api, settings)
+        members = await namespace.get("statefulsets", settings.name)
+        if members:
+            await check_quorum(namespace, settings, members)
+        await choose_quota(namespace, settings, members)
+        await provide_certificates(namespace, settings)
+    except SourceError as error:
+        sys.exit(f"cannot prepare the release: {error}")
+    finally:
+        await api.close()
+
+
+asyncio.run(main(Settings(**json.loads(sys.argv[1]))))
