@@ -79,9 +79,9 @@ persistence:
   # Default: the cluster's default class.
   storageClass: ""
 
-# History to retain: --auto-compaction-retention. With backups, `1h` is extended to twice their interval, and any other value
-# is used as it is. "0" disables automatic compaction, also by size unless compactionQuotaPercent is set.
-compactionRetention: 1h
+# History to retain: --auto-compaction-retention. Default: an hour, or two backup intervals if that is longer.
+# "0" disables automatic compaction, also by size unless compactionQuotaPercent is set.
+compactionRetention: ""
 # Compaction by size: --auto-compaction-quota-percent. 0 disables it. Default: only when writes need the space.
 compactionQuotaPercent: ""
 # Additional flags of `kvstore serve`, such as --quota-backend-bytes=4294967296.
@@ -138,10 +138,12 @@ restore:
     s3:
       endpoint: ""
       credentialsSecret: ""
-  # Required with `from`: a name that no earlier restore has used. It distinguishes the new cluster from earlier ones.
+  # Lets revisions, watches and leases continue. Only for the final backup of a stopped cluster, as in a migration.
+  continueHistory: false
+  # Optional: --initial-cluster-token.
   id: ""
-  # Must exceed the number of writes since the backup, so that watchers resynchronize. 0 keeps the backup's history.
-  bumpRevision: 1000000000
+  # Optional: --bump-revision with --mark-compacted, which discards the backup's history.
+  bumpRevision: 0
   # Additional flags of `kvstore snapshot restore`, such as --cluster-id=ID.
   extraArgs: []
 

@@ -50,7 +50,7 @@ EVERYTHING: dict[str, Any] = {
     "extraVolumes": [{"name": "audit", "emptyDir": {}}],
     "extraVolumeMounts": [{"name": "audit", "mountPath": "/audit"}],
     "backup": {"existingClaim": "b", "retainCount": 0, "retainAge": "9h", "encryptionSecret": "k"},
-    "restore": {"from": "latest", "id": "first"},
+    "restore": {"from": "latest", "id": "first", "bumpRevision": 1000000000},
     "commonLabels": {"team": "a"},
     "commonAnnotations": {"note": "a: b"},
     "podLabels": {"tier": "1"},
@@ -102,7 +102,14 @@ def test_lint(values: dict[str, Any]) -> None:
         ({"backup": {"destination": "/backups"}}, "destination"),
         ({"backup": {"retainCount": 0}}, "need a destination"),
         ({"backup": {"destination": "s3://b", "existingClaim": "b"}}, "choose one"),
-        ({"backup": {"destination": "s3://b"}, "restore": {"from": "latest"}}, "needs restore.id"),
+        ({"restore": {"continueHistory": True, "bumpRevision": 1}}, "keeps the backup's revision"),
+        (
+            {
+                "backup": {"existingClaim": "b"},
+                "extraEnv": [{"name": "KVSTORE_BACKUP_INTERVAL", "valueFrom": {"fieldRef": {}}}],
+            },
+            "set compactionRetention",
+        ),
         ({"tls": {"peer": {"secretName": "a"}, "client": {"secretName": "a"}}}, "separate CAs"),
         ({"tls": {"client": {"requireCertificates": True}}}, "needs tls.client.secretName"),
         ({"extraArgs": ["--force-new-cluster"]}, "extraArgs cannot contain"),
@@ -286,7 +293,7 @@ def test_compaction_by_size_is_left_to_the_server_unless_it_is_set(
         ({"backup": {"existingClaim": "b", "interval": "1.5h10m"}}, "3h20m0s"),
         ({"backup": {"existingClaim": "b", "interval": "5m"}}, "1h0m0s"),
         ({"extraArgs": ["--backup-destination=/b", "--backup-interval=3h"]}, "6h0m0s"),
-        ({"backup": {"existingClaim": "b"}, "compactionRetention": "60m"}, "60m"),
+        ({"backup": {"existingClaim": "b"}, "compactionRetention": "1h"}, "1h"),
         ({"backup": {"existingClaim": "b"}, "compactionRetention": 0}, "0"),
     ],
 )
@@ -324,15 +331,25 @@ def test_every_pod_is_admitted_at_the_restricted_level(port: int, tmp_path: Path
     assert release.api.request("POST", path, root)[0] == 403
 
 
-def test_members_do_not_start_before_every_volume_is_restored(port: int, tmp_path: Path) -> None:
-    release = Release(port, "unfinished", tmp_path)
+@pytest.mark.parametrize("tool", ["helm", "argo"])
+def test_unsafe_restores_and_scaling_are_rejected(port: int, tmp_path: Path, tool: str) -> None:
+    release = Release(port, f"unsafe-{tool}", tmp_path)
+
+    def rejection(values: dict[str, Any]) -> str:
+        return release.apply(values, fails=True) if tool == "helm" else release.sync(values)
+
     values = {"backup": {"existingClaim": "backups"}}
-    release.apply({**values, "restore": {"from": "latest", "id": "first"}})
+    restore = {**values, "restore": {"from": "latest"}}
+    deploy(release, tool, restore)
     for number in range(3):
         job = f"kvstore-restore-{number}"
-        assert f"{job} has not succeeded" in release.apply(values, fails=True)
+        assert f"{job} has not succeeded" in rejection(values)
         release.mark_succeeded(job)
-    release.apply(values)
+    deploy(release, tool, values)
+
+    assert "cannot restore while 3 members exist" in rejection(restore)
+    assert "cannot change replicas from 3 to 1" in rejection({"replicas": 1, "confirmMembers": 1})
+    assert release.get("statefulsets", "kvstore", "apps")["spec"]["replicas"] == 3
 
 
 def test_a_rolling_update_cannot_switch_to_an_untrusted_peer_ca(port: int, tmp_path: Path) -> None:
@@ -408,6 +425,9 @@ class Members(ExitStack):
             return True
 
         until(accepted, f"member {arguments[0]} succeeds", timeout_s=60)
+
+    def revision(self) -> int:
+        return int(json.loads(self.cli("get", "k", "-w", "json"))["header"]["revision"])
 
     def member_id(self, pod: str) -> str:
         members = json.loads(self.cli("member", "list", "-w", "json"))["members"]
@@ -525,7 +545,9 @@ def test_upgrading_from_1_1(port: int, tmp_path: Path, tool: str) -> None:
         assert quota_bytes(release) == 2 * GIB
         members = release.get("statefulsets", "kvstore", "apps")
         assert flag_values(members, "auto-compaction-quota-percent") == []
-        assert flag_values(members, "auto-compaction-retention") == ["2h0m0s"]
+        # --reuse-values passes the earlier chart's defaults as if the user had set them.
+        retention = "1h" if tool == "reuse-values" else "2h0m0s"
+        assert flag_values(members, "auto-compaction-retention") == [retention]
     annotations = release.get("secrets", SECRETS[0])["metadata"]["annotations"]
     assert "Prune=false" in annotations["argocd.argoproj.io/sync-options"]
     release.report_ready()
@@ -542,7 +564,7 @@ def test_the_quota_fits_new_volumes_and_never_shrinks_for_data(port: int, tmp_pa
         return quota
 
     assert install("1Ti") == install("18Gi") == 2 * GIB
-    restore = {"backup": {"existingClaim": "b"}, "restore": {"from": "latest", "id": "a"}}
+    restore = {"backup": {"existingClaim": "b"}, "restore": {"from": "latest"}}
     assert install("10Gi", **restore) == 2 * GIB
     for each in release.get("persistentvolumeclaims", "")["items"]:
         path = release.path("persistentvolumeclaims", each["metadata"]["name"])
@@ -762,32 +784,34 @@ def test_restoring_after_losing_every_volume(port: int, tmp_path: Path, storage:
         with Members(release) as members:
             members.start(*PODS)
             members.cli("put", "k", "v")
+            revision = members.revision()
             before = len(backups())
             until(lambda: len(backups()) >= before + 3, "later backups exist", timeout_s=90)
             for pod in PODS:
                 members.lose_volume(pod)
 
         source = "latest" if storage == "s3" else backups()[-2]
-        settings: dict[str, Any] = {"from": source, "id": "drill"}
+        settings: dict[str, Any] = {"from": source, "continueHistory": storage == "claim"}
         if storage == "source":
             settings["source"] = {"existingClaim": "backups", "encryptionSecret": "key"}
             backup = {"existingClaim": "rehearsal", "interval": "2s"}
         restore = {"backup": backup, "restore": settings}
         stored = backups()
-        assert "cannot restore while 3 members exist" in release.apply(restore, fails=True)
         release.uninstall()
         release.apply(restore)
         for number, pod in enumerate(PODS):
             with release.run(release.get("jobs", f"kvstore-restore-{number}", "batch"), pod) as job:
                 assert job.wait(90) == 0, members.log(pod)
             release.mark_succeeded(f"kvstore-restore-{number}")
-        release.apply({"backup": backup, "initialClusterState": "existing"})
+        release.apply({"backup": backup})
         assert release.secret("kvstore-client-tls")["ca.crt"] == authority
         with Members(release) as members:
             members.start(*PODS)
             for pod in PODS:
                 release.get("persistentvolumeclaims", f"data-{pod}")
                 assert members.cli("get", "k", pod=pod) == "k\nv\n"
+            assert members.cli("get", "k", f"--rev={revision}") == "k\nv\n"
+            assert (members.revision() > revision + 10**9) != settings["continueHistory"]
             if storage == "source":
                 until(lambda: any((tmp_path / "rehearsal").glob("*.json")), "a new backup", 90)
                 assert backups() == stored

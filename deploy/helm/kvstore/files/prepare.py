@@ -1,7 +1,7 @@
 """Prepares an installation or upgrade from what is already in the namespace. Idempotent.
 
-It rejects an upgrade that would interrupt the quorum, chooses the members' quota, and generates the
-Secrets that do not exist yet.
+It rejects a change that would lose data or the quorum, chooses the members' quota, and generates
+the Secrets that do not exist yet.
 
 Argument: a JSON object with the fields of `Settings`.
 """
@@ -25,6 +25,7 @@ from kvstore.security import certificates
 CHECKSUM = "kvstore/pod-checksum"
 QUOTA = "KVSTORE_QUOTA_BACKEND_BYTES"
 SERVER_DEFAULT_QUOTA_BYTES = 2 * 1024**3
+API_GROUPS = {"statefulsets": "/apis/apps/v1", "jobs": "/apis/batch/v1"}
 
 KEEP = {
     "helm.sh/resource-policy": "keep",
@@ -50,6 +51,8 @@ class Settings:
     """The quota that fits the volumes."""
     is_restoring: bool
     replicas: int
+    confirmed_members: int
+    initial_cluster_state: str
     pod_checksum: str
     allow_quorum_loss: bool
 
@@ -62,7 +65,7 @@ class Namespace:
         self._settings = settings
 
     def _path(self, plural: str) -> str:
-        group = "/apis/apps/v1" if plural == "statefulsets" else "/api/v1"
+        group = API_GROUPS.get(plural, "/api/v1")
         return f"{group}/namespaces/{self._settings.namespace}/{plural}"
 
     async def get(self, plural: str, name: str) -> Object | None:
@@ -86,6 +89,51 @@ class Namespace:
         if wanted != stored:
             path = f"{self._path(plural)}/{stored['metadata']['name']}"
             await self._api.request("PUT", path, wanted)
+
+
+async def check_restore(namespace: Namespace, settings: Settings, members: Object | None) -> None:
+    """Exits if a restore would replace running members, or if members would start before it ends.
+
+    Members with empty volumes could then bootstrap an empty cluster.
+    """
+    running = members["spec"]["replicas"] if members else 0
+    if running and settings.is_restoring:
+        sys.exit(
+            f"cannot restore while {running} members exist: uninstall the release and delete its "
+            "volumes first"
+        )
+    if running or settings.is_restoring:
+        return
+    for number in range(settings.replicas):
+        name = f"{settings.name}-restore-{number}"
+        job = await namespace.get("jobs", name)
+        if job and not job["status"].get("succeeded"):
+            sys.exit(
+                f"cannot start the members: the Job {name} has not succeeded. Wait for it, or read "
+                "its log and restore again"
+            )
+
+
+async def check_replicas(namespace: Namespace, settings: Settings) -> None:
+    """Exits if the number of pods changes without a change of the membership."""
+    config = await namespace.get("configmaps", f"{settings.name}-cluster")
+    if config is None:
+        return
+    old, new = len(config["data"]["KVSTORE_INITIAL_CLUSTER"].split(",")), settings.replicas
+    if old == new:
+        return
+    if abs(new - old) > 1 or new != settings.confirmed_members:
+        sys.exit(
+            f"cannot change replicas from {old} to {new}: run `kvstore member add` or `kvstore "
+            "member remove` for one member at a time, then set replicas and confirmMembers to the "
+            "new number"
+        )
+    recorded_state = config["data"].get("KVSTORE_INITIAL_CLUSTER_STATE")
+    if "existing" not in (settings.initial_cluster_state, recorded_state):
+        sys.exit(
+            f"cannot change replicas from {old} to {new} before the cluster has formed: wait until "
+            "the members are ready, or set initialClusterState to existing if they are"
+        )
 
 
 def checksum_of(members: Object) -> str | None:
@@ -217,6 +265,8 @@ async def main(settings: Settings) -> None:
     try:
         namespace = Namespace(api, settings)
         members = await namespace.get("statefulsets", settings.name)
+        await check_restore(namespace, settings, members)
+        await check_replicas(namespace, settings)
         if members:
             await check_quorum(namespace, settings, members)
         await choose_quota(namespace, settings, members)

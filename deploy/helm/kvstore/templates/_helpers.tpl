@@ -243,16 +243,20 @@ back to the previous backup even if it is late.
 {{- define "kvstore.compactionRetention" -}}
 {{- $retention := .Values.compactionRetention }}
 {{- if not (kindIs "string" $retention) }}
-{{- $retention = int64 $retention | toString }}
-{{- end }}
-{{- $hasBackups := or (include "kvstore.location" .Values.backup) (include "kvstore.extraSetting" (list . "backup-destination")) }}
-{{- if and (eq $retention "1h") $hasBackups }}
+{{- int64 $retention }}
+{{- else if $retention }}
+{{- $retention }}
+{{- else if or (include "kvstore.location" .Values.backup) (include "kvstore.extraSetting" (list . "backup-destination")) }}
 {{- $interval := include "kvstore.extraSetting" (list . "backup-interval") | default .Values.backup.interval | default "1h" }}
 {{- $start := toDate "2006" "2000" }}
 {{- $seconds := sub (dateModify $interval $start | unixEpoch) (unixEpoch $start) }}
-{{- $retention = mul 2 ($seconds | default 3600) | max 3600 | duration }}
+{{- if not $seconds }}
+{{- fail (printf "cannot derive the retention from the backup interval %q: set compactionRetention to twice the interval" $interval) }}
 {{- end }}
-{{- $retention }}
+{{- mul 2 $seconds | max 3600 | duration }}
+{{- else -}}
+1h
+{{- end }}
 {{- end }}
 
 {{/* The value for --auto-compaction-quota-percent, or nothing for the server's default. */}}

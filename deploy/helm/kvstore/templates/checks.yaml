@@ -97,8 +97,8 @@
 {{- if and (not (include "kvstore.location" $source)) (or $source.encryptionSecret (and .Values.restore.from (not (include "kvstore.location" $backup)))) }}
 {{- fail "restore settings need a destination: set restore.source.destination or restore.source.existingClaim" }}
 {{- end }}
-{{- if and .Values.restore.from (not .Values.restore.id) }}
-{{- fail "restore.from needs restore.id: set it to a name that no earlier restore has used" }}
+{{- if and .Values.restore.continueHistory .Values.restore.bumpRevision }}
+{{- fail "restore.continueHistory keeps the backup's revision: remove it, or set restore.bumpRevision to 0" }}
 {{- end }}
 
 {{- if $agent.enabled }}
@@ -115,35 +115,12 @@
 {{- fail "agent.register and agent.publish have no effect: set agent.enabled=true" }}
 {{- end }}
 
-{{- /* `lookup` finds nothing during `helm template`. */}}
+{{- /*
+A member that the others do not trust never becomes ready, which would stop the rolling update but keep the quorum.
+The other checks of upgrades are in files/prepare.py, which may not read the user's Secrets.
+*/}}
 {{- $members := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $running := dig "spec" "replicas" 0 $members | int }}
-{{- if and $running .Values.restore.from }}
-{{- fail (printf "cannot restore while %d members exist: uninstall the release and delete its volumes first" $running) }}
-{{- end }}
-{{- with lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-cluster" $name) }}
-{{- $old := splitList "," .data.KVSTORE_INITIAL_CLUSTER | len }}
-{{- $new := int $.Values.replicas }}
-{{- if and (ne $old $new) (not (and (has (sub $new $old | int) (list -1 1)) (eq $new (int $.Values.confirmMembers)))) }}
-{{- fail (printf "cannot change replicas from %d to %d: run `kvstore member add` or `kvstore member remove` for one member at a time, then set replicas and confirmMembers to the new number" $old $new) }}
-{{- end }}
-{{- if and (ne $old $new) (not (include "kvstore.hasBootstrapped" $)) }}
-{{- fail (printf "cannot change replicas from %d to %d before the cluster has formed: wait until the members are ready, or set initialClusterState to existing if they are" $old $new) }}
-{{- end }}
-{{- end }}
-
-{{- /* Members with empty volumes could bootstrap an empty cluster. */}}
-{{- if and (not $running) (not .Values.restore.from) }}
-{{- range $number := until (int .Values.replicas) }}
-{{- with lookup "batch/v1" "Job" $.Release.Namespace (printf "%s-restore-%d" $name $number) }}
-{{- if not (dig "status" "succeeded" 0 .) }}
-{{- fail (printf "cannot start the members: the Job %s has not succeeded. Wait for it, or read its log and restore again" .metadata.name) }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end }}
-
-{{- /* A member that the others do not trust never becomes ready, which would stop the rolling update. */}}
 {{- $wanted := include "kvstore.tlsSecret" (list . "peer") | trimAll "\"" }}
 {{- range dig "spec" "template" "spec" "volumes" list $members }}
 {{- if and (gt $running 1) (eq .name "peer-tls") (ne .secret.secretName $wanted) }}

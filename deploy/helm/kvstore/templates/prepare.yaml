@@ -32,7 +32,9 @@ A hook makes the decisions that depend on what is already in the cluster, becaus
 {{- $rules := list
   (dict "apiGroups" (list "apps") "resources" (list "statefulsets") "resourceNames" (list $name) "verbs" (list "get"))
   (dict "apiGroups" (list "") "resources" (list "pods" "persistentvolumeclaims") "verbs" (list "get"))
+  (dict "apiGroups" (list "batch") "resources" (list "jobs") "verbs" (list "get"))
   (dict "apiGroups" (list "") "resources" (list "configmaps") "verbs" (list "create"))
+  (dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list (print $name "-cluster")) "verbs" (list "get"))
   (dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list (print $name "-quota")) "verbs" (list "get" "update"))
 }}
 {{- if $certificates }}
@@ -50,6 +52,8 @@ A hook makes the decisions that depend on what is already in the cluster, becaus
   "quota_bytes" (include "kvstore.quotaBytes" . | int64)
   "is_restoring" (not (empty .Values.restore.from))
   "replicas" (int .Values.replicas)
+  "confirmed_members" (int .Values.confirmMembers)
+  "initial_cluster_state" .Values.initialClusterState
   "pod_checksum" (include "kvstore.memberPod" . | sha256sum)
   "allow_quorum_loss" (not (empty .Values.allowQuorumLoss))
 }}

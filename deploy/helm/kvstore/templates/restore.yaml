@@ -56,8 +56,13 @@ spec:
             - --name={{ $pod }}
             - --data-dir=/var/lib/kvstore/data
             - --initial-cluster={{ include "kvstore.initialCluster" . }}
-            - --initial-cluster-token={{ .Values.restore.id }}
+            {{- with .Values.restore.id }}
+            - --initial-cluster-token={{ . }}
+            {{- end }}
             - --initial-advertise-peer-urls=https://{{ $pod }}.{{ include "kvstore.domain" . }}:2380
+            {{- if .Values.restore.continueHistory }}
+            - --continue-history
+            {{- end }}
             {{- with .Values.restore.bumpRevision }}
             - --bump-revision={{ int64 . }}
             - --mark-compacted
