@@ -321,7 +321,7 @@ def test_request_bodies_are_read_in_one_module() -> None:
 
 
 NODE_MEMBERS = {
-    "kv", "leases", "renewals", "cluster", "maintenance", "status", "users",
+    "kv", "leases", "renewals", "cluster", "maintenance", "status", "users", "restored",
     "start", "stop", "wait_stopped", "stopped", "waits_for", "attach_overlay",
     "config", "member_id", "term", "leader_id", "is_leader", "peer_rpc", "clock", "wall_ms",
     "machine", "revision", "header", "write", "write_async", "linearize",
@@ -462,7 +462,7 @@ PURE_MODULES = {
     "kvstore/model": "instances limits names times foreign_names",
     "kvstore/model/checks": "limits spec thresholds",
     "kvstore/registry": "lifecycle",
-    "kvstore/registry/health": "liveness self_preservation",
+    "kvstore/registry/health": "held_instances liveness self_preservation",
     "kvstore/frontends/dns": "answers limits records settings wire",
     "kvstore/extensions/zookeeper": "jute messages",
     "kvstore/extensions/eureka": "model",

@@ -78,12 +78,19 @@ class InstanceEvent:
     time_ms: int = 0
     """The time of the event in history results, or 0 if the server did not report it."""
 
+    @property
+    def is_final(self) -> bool:
+        """Whether the instance was removed: the event is `deregistered` or `expired`."""
+        return self.event in ("deregistered", "expired")
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The self-preservation settings of a service. None selects the server's default."""
 
     guard_enabled: bool | None = None
+    """Whether self-preservation covers all instances or none. By default, it covers only those
+    registered through Eureka."""
     guard_percent: int | None = None
     """The percentage of instances that missed heartbeats must exceed to trigger
     self-preservation."""

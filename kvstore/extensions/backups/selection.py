@@ -71,8 +71,9 @@ def latest_of(
     if highest.revision > latest.revision:
         raise BackupError(
             f"cannot choose a backup: {latest.name} has the latest time, but {highest.name} has a "
-            "higher revision; a clock was wrong, a member was stale, or the cluster was restored "
-            f"or recreated; replace --latest with a name, as in {location.rstrip('/')}/NAME"
+            "higher revision; a clock was wrong, a member was stale, or the cluster was "
+            "recreated or restored with --continue-history; replace --latest with a name, as in "
+            f"{location.rstrip('/')}/NAME"
         )
     return latest
 
@@ -109,8 +110,9 @@ def _is_successor(backups: Sequence[Manifest], source: Sequence[Manifest]) -> bo
 
 
 def _lacks_lineage(backups: Sequence[Manifest]) -> bool:
-    """Returns whether one of the clusters has no backup with a lineage."""
-    known = {each.cluster_id for each in backups if each.lineage}
+    """Returns whether one of the clusters has no scheduled backup with a lineage. Manual backups
+    do not show whether a cluster has stopped."""
+    known = {each.cluster_id for each in backups if each.lineage and not each.manual}
     return any(each.cluster_id not in known for each in backups)
 
 
