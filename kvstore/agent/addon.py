@@ -60,6 +60,9 @@ class AgentAddon:
         """Takes its fields from one service in the configuration file."""
         return service
 
+    def prepare_process(self, config: AgentConfig) -> None:
+        """Changes the agent's process before it first uses the network."""
+
     def check(self, config: AgentConfig) -> None:
         """Validates the complete configuration, before default addresses are filled in."""
 

@@ -187,7 +187,11 @@ def test_sidecar_commands_parse() -> None:
         words = compose[f"{name}-sidecar"]["command"]
         params = run.make_context("run", list(words[2:]), parent=context).params
         assert (params["service"], params["transparent"], params["command"]) == (name, True, ())
-        assert compose[name]["network_mode"] == f"service:{name}-sidecar"
+        # The network outlives a sidecar that crashes, and the engine starts the sidecar again.
+        sidecar = compose[f"{name}-sidecar"]
+        assert compose[name]["network_mode"] == sidecar["network_mode"] == f"service:{name}-network"
+        assert compose[f"{name}-network"]["entrypoint"] == ["sleep", "infinity"]
+        assert sidecar["restart"] == "on-failure"
     flags = {
         each.removeprefix("--").partition("=")[0] for each in compose["registry"]["command"][1:]
     }

@@ -216,6 +216,8 @@ def run(session: Session, /, **options: Any) -> None:
         source = next((each for each in _SOURCES if options[each.source]), None)
         config = _config(options, session, warnings, source, hosting)
         _apply_cluster_config(config.cluster, session)
+        for addon in _ADDONS:
+            addon.prepare_process(config)
         config = _with_defaults(config, session.endpoints)
         login = _login(config, session)
         parts: dict[str, Any] = {}

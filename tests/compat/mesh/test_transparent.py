@@ -119,6 +119,19 @@ for name, kind in (("tcp", socket.SOCK_STREAM), ("udp", socket.SOCK_DGRAM)):
 """
 
 
+RELAY = """
+import asyncio, sys
+async def copy(reader, writer):
+    while data := await reader.read(65536):
+        writer.write(data)
+    writer.close()
+async def relay(reader, writer):
+    responses, requests = await asyncio.open_unix_connection(sys.argv[1])
+    await asyncio.gather(copy(reader, requests), copy(responses, writer))
+async def main():
+    await (await asyncio.start_server(relay, "0.0.0.0", 2379)).serve_forever()
+asyncio.run(main())
+"""
 CLOSED = """
 apiVersion: networking.istio.io/v1
 kind: Sidecar
@@ -439,29 +452,66 @@ def check_unnamed_ports(container: tuple[str, ...], client: tuple[str, ...]) -> 
             server.kill()
 
 
+def connected_containers(stack: contextlib.ExitStack, *names: str) -> dict[str, tuple[str, ...]]:
+    """Simulates two containers, 10.77.0.1 and 10.77.0.2, with network namespaces that a veth pair
+    connects. Returns the command prefix that enters each."""
+    namespaces: dict[str, tuple[str, ...]] = {}
+    for name in names:
+        container = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; exec sleep 600"])
+        stack.enter_context(container)
+        stack.callback(container.kill)
+        until(lambda pid=container.pid: network_of(pid) != network_of("self"))
+        namespaces[name] = ("nsenter", f"--target={container.pid}", "--net")
+    first, second = namespaces.values()
+    cable = f"ip link add eth0 type veth peer name eth0 netns {first[1].rpartition('=')[2]}"
+    subprocess.run([*second, *cable.split()], check=True)
+    for number, where in enumerate(namespaces.values(), 1):
+        up = f"ip link set lo up; ip link set eth0 up; ip address add 10.77.0.{number}/24 dev eth0; "
+        up += f"ip route add default dev eth0; ip address add fd77::{number}/64 dev eth0 nodad"
+        subprocess.run([*where, "sh", "-c", up], check=True)
+    return namespaces
+
+
+def test_a_sidecar_container_recovers_from_a_crash(tmp_path: Path) -> None:
+    """The rules of the crashed agent remain, and must not cut the next one off from the cluster."""
+    require_networks()
+    cluster = cluster_with_ca(tmp_path)
+    path = with_socket(cluster, tmp_path).removeprefix("unix://")
+    with cluster, contextlib.ExitStack() as stack:
+        payment, registry = connected_containers(stack, "payment", "registry").values()
+        for where, program in (
+            (registry, (RELAY, path)),
+            (payment, (CALLING_SERVICE, "payment", "0.0.0.0")),
+        ):
+            command = [*where, sys.executable, "-S", "-c", *program]
+            started = stack.enter_context(subprocess.Popen(command, env={"PORT": "8080"}))
+            stack.callback(started.kill)
+
+        def fetch(where: tuple[str, ...], host: str) -> str:
+            command = [*where, *CURL, f"http://{host}:8080/caller"]
+            return subprocess.run(command, capture_output=True, text=True, timeout=60).stdout
+
+        for run in ("first", "second"):
+            args = ("--service=payment", "--port=8080", "--mesh", "--transparent")
+            agent = AgentAt(payment, tmp_path / run, "10.77.0.2:2379", *args)
+            stack.callback(agent.close)
+            until(lambda each=agent: "is UP" in each.log(), f"the {run} agent is UP", timeout_s=30)
+            assert fetch(registry, "10.77.0.1").strip() == "anonymous"
+            assert "sa/payment" in fetch(payment, "payment.default.svc")
+            agent.close()
+            until(lambda: not fetch(registry, "10.77.0.1"), "the application's port is closed")
+
+
 def test_containers_that_share_their_network_with_a_sidecar(tmp_path: Path) -> None:
-    """Two network namespaces connected by a veth pair simulate two containers."""
     require_networks()
     cluster = cluster_with_ca(tmp_path)
     path = with_socket(cluster, tmp_path)
     with cluster, contextlib.ExitStack() as stack:
         client = stack.enter_context(Client(cluster.endpoints))
         (port,) = free_ports(1)
-        namespaces: dict[str, tuple[str, ...]] = {}
-        for name in ("payment", "order"):
-            container = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; exec sleep 600"])
-            stack.enter_context(container)
-            stack.callback(container.kill)
-            until(lambda pid=container.pid: network_of(pid) != network_of("self"))
-            namespaces[name] = ("nsenter", f"--target={container.pid}", "--net")
-        other = namespaces["payment"][1].rpartition("=")[2]
-        cable = f"ip link add eth0 type veth peer name eth0 netns {other}".split()
-        subprocess.run([*namespaces["order"], *cable], check=True)
+        namespaces = connected_containers(stack, "payment", "order")
         for number, (name, where) in enumerate(namespaces.items(), 1):
             address = f"10.77.0.{number}"
-            up = f"ip link set lo up; ip link set eth0 up; ip address add {address}/24 dev eth0; "
-            up += f"ip route add default dev eth0; ip address add fd77::{number}/64 dev eth0 nodad"
-            subprocess.run([*where, "sh", "-c", up], check=True)
             args = (f"--service={name}", f"--port={port}", f"--address={address}", "--mesh")
             args += ("--exclude-inbound-ports=9091,9090/udp", f"--metrics-listen={address}:9100")
             agent = AgentAt(where, tmp_path / name, path, *args, "--transparent")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -190,6 +191,14 @@ class _Sidecars(AgentAddon):
         if "mesh" not in fields:
             return service
         return replace(service, mesh=fields.take("mesh", partial(_read_mesh, service.ports)))
+
+    def prepare_process(self, config: AgentConfig) -> None:
+        transparent = (each for each in config.services if each.mesh and each.mesh.transparent)
+        if any(not (each.command or config.command) for each in transparent):
+            from kvstore.extensions.mesh.agent.transparent.shared_namespace import join_group
+
+            with suppress(PermissionError):  # reported when the sidecar installs its rules
+                join_group()
 
     def check(self, config: AgentConfig) -> None:
         if config.metrics_listen:

@@ -4,7 +4,8 @@ The rules must distinguish Envoy's connections from the application's. The agent
 therefore run with a dedicated group ID, whose traffic is not redirected.
 
 The rules persist after the agent exits, so that an application whose traffic must be encrypted
-cannot continue without its sidecar. They are removed with the containers.
+cannot continue without its sidecar. They are removed with the containers. A restarted agent finds
+them in place, so it must join the group before it contacts the cluster.
 """
 
 from __future__ import annotations
@@ -27,6 +28,15 @@ from kvstore.model.checks.probe_interface import Prober, Target
 
 _HOST_ONLY_SYSCTL: Final = Path("/proc/sys/net/core/bpf_jit_enable")
 """This sysctl exists only in the host's initial network namespace."""
+
+
+def join_group() -> None:
+    """Exempts this process and its children from the rules. Raises PermissionError.
+
+    The real group ID changes too. If it differed, Linux would clear the signal that stops Envoy
+    when the agent dies.
+    """
+    os.setgid(limits.GROUP)
 
 
 class SharedNetwork:
@@ -53,7 +63,7 @@ class SharedNetwork:
                 "COMMAND, or run the agent in a sidecar container",
             )
         try:
-            os.setegid(limits.GROUP)
+            join_group()
         except PermissionError:
             raise StartError(
                 AgentExit.FAILED,
