@@ -51,7 +51,7 @@ spec:
   serviceName: kvstore-members
   replicas: 3
   # Bootstrapping requires a quorum, so the pods start in parallel. Upgrades still replace one member at a time and wait
-  # for it to become ready.
+  # for it to become ready. Unlike the chart, nothing here checks the others, so upgrade only while all are ready.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:
@@ -93,6 +93,8 @@ spec:
             - --listen-peer-urls=https://0.0.0.0:2380
             - --initial-advertise-peer-urls=https://$(POD).kvstore-members.kvstore.svc:2380
             - --initial-cluster=kvstore-0=https://kvstore-0.kvstore-members.kvstore.svc:2380,kvstore-1=https://kvstore-1.kvstore-members.kvstore.svc:2380,kvstore-2=https://kvstore-2.kvstore-members.kvstore.svc:2380
+            # Enable this once the members are ready, so that members with empty volumes never bootstrap again.
+            # - --initial-cluster-state=existing
             - --cert-file=/tls/client/tls.crt
             - --key-file=/tls/client/tls.key
             - --peer-cert-file=/tls/peer/tls.crt
@@ -142,4 +144,5 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 10Gi}
+          # Eight times the default quota of 2 GiB, plus 2 GiB.
+          requests: {storage: 18Gi}
