@@ -466,7 +466,8 @@ def connected_containers(stack: contextlib.ExitStack, *names: str) -> dict[str, 
     cable = f"ip link add eth0 type veth peer name eth0 netns {first[1].rpartition('=')[2]}"
     subprocess.run([*second, *cable.split()], check=True)
     for number, where in enumerate(namespaces.values(), 1):
-        up = f"ip link set lo up; ip link set eth0 up; ip address add 10.77.0.{number}/24 dev eth0; "
+        address = f"10.77.0.{number}"
+        up = f"ip link set lo up; ip link set eth0 up; ip address add {address}/24 dev eth0; "
         up += f"ip route add default dev eth0; ip address add fd77::{number}/64 dev eth0 nodad"
         subprocess.run([*where, "sh", "-c", up], check=True)
     return namespaces
