@@ -16,7 +16,7 @@ x-user: &user                             # demo only; see docs/how-to/authentic
 
 x-network: &network                       # owns the network, so that it outlives a sidecar that crashes
   <<: *mesh
-  user: nobody
+  user: "10001"
   entrypoint: [sleep, infinity]
   stop_signal: SIGKILL
   healthcheck: {disable: true}
