@@ -137,7 +137,8 @@ async def check_replicas(namespace: Namespace, settings: Settings) -> None:
 
 
 def checksum_of(members: Object) -> str | None:
-    return members["metadata"].get("annotations", {}).get(CHECKSUM)
+    annotations: dict[str, str] = members["metadata"].get("annotations", {})
+    return annotations.get(CHECKSUM)
 
 
 def is_ready(pod: Object | None) -> bool:
