@@ -19,12 +19,15 @@ image:
 replicas: 3
 # The number of members that `kvstore member list` shows. Needed only in the upgrade that changes `replicas`.
 confirmMembers: 0
-# Change this to `existing` after the first start, so that members with empty volumes join and never bootstrap.
+# With `new`, the members bootstrap a cluster once. A Job then records that it exists, so that members with empty volumes
+# only join it. With `existing`, they never bootstrap.
 initialClusterState: new
+# Lets an upgrade replace pods although that interrupts the quorum. Set it only to repair a member that is down.
+allowQuorumLoss: false
 # The Kubernetes cluster's DNS domain, for generated certificates.
 clusterDomain: cluster.local
 
-# Each Secret has the keys tls.crt, tls.key and ca.crt. Without a name, the chart generates a Secret with its own CA.
+# Each Secret has the keys tls.crt, tls.key and ca.crt. Without a name, a Job generates a Secret with its own CA.
 tls:
   peer:
     secretName: ""
@@ -71,15 +74,15 @@ zookeeper:
 
 # One volume per member. Kubernetes does not allow these to change after installation.
 persistence:
-  # A nearly full store can need eight times the quota (2 GiB by default), plus 2 GiB.
+  # Also determines the quota of a new cluster: 1 GiB for 10Gi, and 2 GiB for 18Gi or more.
   size: 10Gi
   # Default: the cluster's default class.
   storageClass: ""
 
-# History to retain: --auto-compaction-retention. "0" disables automatic compaction, also by size.
-compactionRetention: 1h
-# Compaction by size: --auto-compaction-quota-percent. 0 disables it. Default: 50 for a new cluster, and otherwise what
-# the members have, so that an upgrade never starts to discard history.
+# History to retain: --auto-compaction-retention. Default: an hour, or two backup intervals if that is longer.
+# "0" disables automatic compaction, also by size unless compactionQuotaPercent is set.
+compactionRetention: ""
+# Compaction by size: --auto-compaction-quota-percent. 0 disables it. Default: only when writes need the space.
 compactionQuotaPercent: ""
 # Additional flags of `kvstore serve`, such as --quota-backend-bytes=4294967296.
 extraArgs: []
@@ -135,10 +138,12 @@ restore:
     s3:
       endpoint: ""
       credentialsSecret: ""
-  # Required with `from`: a name that no earlier restore has used. It distinguishes the new cluster from earlier ones.
+  # Lets revisions, watches and leases continue. Only for the final backup of a stopped cluster, as in a migration.
+  continueHistory: false
+  # Optional: --initial-cluster-token.
   id: ""
-  # Must exceed the number of writes since the backup, so that watchers resynchronize. 0 keeps the backup's history.
-  bumpRevision: 1000000000
+  # Optional: --bump-revision with --mark-compacted, which discards the backup's history.
+  bumpRevision: 0
   # Additional flags of `kvstore snapshot restore`, such as --cluster-id=ID.
   extraArgs: []
 
