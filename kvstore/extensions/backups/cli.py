@@ -212,7 +212,12 @@ class BackupSource(BackupFile):
                 )
             return False
         destination = self.destination()
-        cluster_id = session.client.status(endpoint=session.endpoints[0]).header.cluster_id
+        status = session.client.status(endpoint=session.endpoints[0])
+        cluster_id = status.header.cluster_id
+        # Before the download, so that the backup contains its lineage and is the cluster's last
+        # state. A write would wait in vain without a leader, and cost a full store its history.
+        may_create = bool(status.leader) and not status.errors
+        lineage, lineage_warning = _lineage_of(session, may_create=may_create)
         with (
             termination_interrupts(),
             backup_errors(),
@@ -220,13 +225,10 @@ class BackupSource(BackupFile):
         ):
             file, started = Path(name) / "snapshot.db", time.time()
             warning = download(file)
-            # After the download, so that the backup is the state that the caller has left.
-            lineage = _lineage_of(session, may_create=not warning)
             manifest = destination.store(
                 file, cluster_id=cluster_id, time=started, lineage=lineage, manual=True
             )
-        if warning:
-            warn(warning)
+        warn(*filter(None, [warning, lineage_warning]))
         click.echo(f"Snapshot saved at {location.rstrip('/')}/{manifest.name}")
         return True
 
@@ -337,15 +339,15 @@ class BackupSource(BackupFile):
             yield as_file(keys.decrypt(read_chunks(file)))
 
 
-def _lineage_of(session: Session, *, may_create: bool) -> str:
-    """Returns the cluster's lineage, or "" after an error, which must not prevent a backup."""
+def _lineage_of(session: Session, *, may_create: bool) -> tuple[str, str]:
+    """Returns the cluster's lineage, and a warning after an error, which must not prevent a
+    backup."""
     from kvstore.extensions.backups.lineage import fetch_lineage
 
     try:
-        return fetch_lineage(session.client, session.endpoints[0], may_create=may_create)
+        return fetch_lineage(session.client, session.endpoints[0], may_create=may_create), ""
     except EtcdError as error:
-        warn(f"cannot record the cluster's lineage in the backup: {error.message}")
-        return ""
+        return "", f"cannot record the cluster's lineage in the backup: {error.message}"
 
 
 def _candidates(backups: Sequence[Manifest], target: Target) -> list[Manifest]:

@@ -1,4 +1,4 @@
-"""`--to-revision` among manual backups, when a cluster is recreated with the same ID."""
+"""The lineage of manual backups, which tells a cluster from one recreated with the same ID."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
+from kvstore.client.call import Effect, Unary, as_is
+from kvstore.extensions.backups.destination import open_destination
+from kvstore.extensions.backups.lineage import LINEAGE_KEY
+from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from tests.process.backups.test_point_in_time import snapshot
 from tests.support.servers import Cluster, make_cluster
 
@@ -41,3 +45,20 @@ def test_an_older_manual_backup_is_used_only_for_its_own_cluster(
         )
     assert restored.exists() != is_recreated, result.output
     assert result.output.count("--lineage=") == (2 if is_recreated else 0)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_the_first_backup_is_the_last_state_of_an_idle_cluster(
+    tmp_path: Path, is_full: bool
+) -> None:
+    destination = f"{tmp_path}/backups/"
+    with make_cluster(tmp_path) as cluster, Client(cluster.endpoints, timeout=60) as client:
+        member_id = client.put("key", "value").header.member_id
+        if is_full:
+            alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=NOSPACE)
+            client.call(Unary.of(alarm, Effect.REPEATABLE, as_is))
+        saved = snapshot(cluster, "save", destination)
+        assert saved.exit_code == 0, saved.output
+        (manifest,) = open_destination(destination).backups(pytest.fail)
+        assert manifest.revision == client.status().header.revision
+        assert bool(manifest.lineage) == bool(client.get(LINEAGE_KEY)) == (not is_full)
