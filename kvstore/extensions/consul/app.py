@@ -41,6 +41,7 @@ from kvstore.extensions.consul.http.response import (
     ConsulResult,
     Handler,
     error_response,
+    last_contact_ms,
     offer_result,
     respond,
     to_api_error,
@@ -207,8 +208,8 @@ class Router(AuthenticatedApi):
             return await self._respond(request)  # its token was ignored, so lists would be empty
         if not is_foreign:
             offer_result(req, result, self._registry)
-        has_leader, denies = self._registry.has_leader, self._authenticator.enabled
-        return await respond(req, result, has_leader=has_leader, denies=denies)
+        contact_ms, denies = last_contact_ms(self._registry), self._authenticator.enabled
+        return await respond(req, result, contact_ms=contact_ms, denies=denies)
 
     async def _has_foreign_index(self, req: ConsulRequest) -> bool:
         """Returns whether no member has reached the client's index, which then comes from Consul or

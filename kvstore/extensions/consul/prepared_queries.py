@@ -29,6 +29,7 @@ from kvstore.extensions.consul.http.response import (
     ConsulResult,
     bytes_of,
     json_body,
+    leader_fields,
     server_error,
 )
 from kvstore.extensions.consul.model import prepared_queries as model
@@ -208,8 +209,7 @@ class QueryEndpoints:
         fields = {
             **await build(req, query),
             "Index": revision,
-            "LastContact": 0,
-            "KnownLeader": self._context.registry.has_leader,
+            **leader_fields(self._context.registry),
         }
         return ConsulResult(fields, revision)
 

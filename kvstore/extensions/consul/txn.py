@@ -31,7 +31,13 @@ from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
 from kvstore.extensions.consul.http.consistency import may_be_stale
 from kvstore.extensions.consul.http.request import ConsulRequest, json_of
-from kvstore.extensions.consul.http.response import ConsulResult, bytes_of, json_body, to_api_error
+from kvstore.extensions.consul.http.response import (
+    ConsulResult,
+    bytes_of,
+    json_body,
+    leader_fields,
+    to_api_error,
+)
 from kvstore.extensions.consul.kv.operations import (
     READING,
     DeniedError,
@@ -193,8 +199,7 @@ class TxnEndpoint:
         )
         fields: dict[str, Any] = {"Results": [], "Errors": None}
         if all(each.verb in READING for each in operations):
-            has_leader = self._context.registry.has_leader
-            fields |= {"Index": revision, "LastContact": 0, "KnownLeader": has_leader}
+            fields |= {"Index": revision, **leader_fields(self._context.registry)}
         if not (outcome.results or objects):
             return ConsulResult(fields)
         results = merge(pairs, objects, key=itemgetter(0))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cache
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -107,6 +107,24 @@ class ConsulResult:
 Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
 EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
 """The response to a successful agent write."""
+_NEVER_IN_CONTACT_MS: Final = (2**63 - 1) // 10**6
+"""The longest duration that Go clients can represent."""
+
+
+def last_contact_ms(registry: RegistryService) -> int:
+    """Returns for how long the member has been without a leader, which is 0 only if it has one.
+
+    Clients such as Consul Template repeat a stale read in the default mode if this is too long.
+    """
+    if registry.has_leader:
+        return 0
+    return max(1, int(min(registry.node.cluster.out_of_contact_s * 1000, _NEVER_IN_CONTACT_MS)))
+
+
+def leader_fields(registry: RegistryService) -> dict[str, int | bool]:
+    """Returns the fields of a body that tell how stale it may be. Its durations are nanoseconds."""
+    contact_ms = last_contact_ms(registry)
+    return {"LastContact": contact_ms * 10**6, "KnownLeader": not contact_ms}
 
 
 def offer_result(req: ConsulRequest, result: ConsulResult, registry: RegistryService) -> None:
@@ -115,32 +133,32 @@ def offer_result(req: ConsulRequest, result: ConsulResult, registry: RegistrySer
     if is_current is None or exchange_of(req.request) is None:
         return
     if not req.index or (result.index or 0) > req.index:
-        has_leader = registry.has_leader
+        contact_ms = last_contact_ms(registry)
         offer(
             req.request,
-            lambda: registry.has_leader == has_leader and is_current(),
+            lambda: last_contact_ms(registry) == contact_ms and is_current(),
             result.barrier,
             result.skips_barrier,
         )
 
 
-@cache
-def _fixed_headers(consistency: str, has_leader: bool, denies: bool) -> str:
+@lru_cache
+def _fixed_headers(consistency: str, contact_ms: int, denies: bool) -> str:
     """`consistency` is empty for a response without an index."""
     headers = _COMMON_HEADERS | (DENY_BY_DEFAULT if denies else {})
     if consistency:
-        headers["X-Consul-Knownleader"] = "true" if has_leader else "false"
-        headers["X-Consul-Lastcontact"] = "0"
+        headers["X-Consul-Knownleader"] = "false" if contact_ms else "true"
+        headers["X-Consul-Lastcontact"] = str(contact_ms)
         headers["X-Consul-Effective-Consistency"] = consistency
         headers["X-Consul-Query-Backend"] = "blocking-query"
     return "".join(f"\r\n{name}: {value}" for name, value in headers.items())
 
 
 async def respond(
-    req: ConsulRequest, result: ConsulResult, *, has_leader: bool, denies: bool = False
+    req: ConsulRequest, result: ConsulResult, *, contact_ms: int = 0, denies: bool = False
 ) -> web.Response:
-    """Builds the HTTP response. Without a leader, the data may be stale. `denies` is whether
-    authentication is enabled."""
+    """Builds the HTTP response. `contact_ms` is the result of `last_contact_ms`, and `denies` is
+    whether authentication is enabled."""
     headers = {} if result.headers is NO_HEADERS else dict(result.headers)
     if result.content_type:
         headers["Content-Type"] = result.content_type
@@ -156,7 +174,7 @@ async def respond(
     if len(body) >= limits.GZIP_BYTES_MIN and accepts_gzip(req.request):
         body = await (content if isinstance(content, SharedBody) else SharedBody(body)).zipped()
         headers["Content-Encoding"] = "gzip"
-    fixed = _fixed_headers(mode, has_leader, denies)
+    fixed = _fixed_headers(mode, contact_ms, denies)
     return make_response(req.request, result.status, headers, body, fixed)
 
 

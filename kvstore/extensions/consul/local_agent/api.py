@@ -173,7 +173,7 @@ class LocalApi(HttpApi):
         raise ApiError(HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint")
 
     async def _response(self, req: ConsulRequest, result: ConsulResult) -> web.Response:
-        return await respond(req, result, has_leader=True, denies=self._state.has_acls)
+        return await respond(req, result, denies=self._state.has_acls)
 
     async def _forward(self, req: ConsulRequest, path: str) -> web.StreamResponse:
         request, node = req.request, self._sync.node.name

@@ -80,6 +80,26 @@ async def test_a_member_that_is_cut_off_serves_only_stale_reads(tmp_path, role):
 
 
 @either_role
+@on_loop
+async def test_a_stale_read_reports_the_time_without_a_leader(tmp_path, role):
+    async def last_contact_s():
+        response = await alone.request("GET", f"{LOOKUP}?stale")
+        return int(response.headers["x-consul-lastcontact"]) / 1000
+
+    async with serving(tmp_path, "a", "b", "c") as api:
+        node, alone, _ = await prepare(api, role)
+        assert await last_contact_s() == 0
+        api.opened.world.nodes.network.isolate(node.member_id)
+        await asyncio.sleep(5)
+        first_s = await last_contact_s()
+        assert 2 < first_s < 6
+        await asyncio.sleep(10)
+        assert await last_contact_s() == pytest.approx(first_s + 10, abs=1)
+        executed = await alone.get("query/web/execute?stale")
+        assert executed["LastContact"] / 1e9 == pytest.approx(first_s + 10, abs=1)
+
+
+@either_role
 @pytest.mark.parametrize("wait", ["2s", "5m"])
 @on_loop
 async def test_blocking_queries_fail_when_their_member_is_cut_off(tmp_path, role, wait):
