@@ -55,6 +55,10 @@ class NoMemberError(ApiError):
         super().__init__(HTTPStatus.INTERNAL_SERVER_ERROR, f"{NO_CLUSTER_LEADER}: {reason}")
 
 
+class _NoLeaderError(ConnectionError):
+    """A member has waited for a leader in vain, for as long as a request should be held."""
+
+
 class MemberRequest(NamedTuple):
     """A request for any member."""
 
@@ -166,6 +170,10 @@ class Members:
                     return url, await self._send_to(url, attempt)
                 except OSError as error:
                     errors[url] = f"{url}: {describe_os_error(error)}"
+                    has_waited = isinstance(error, _NoLeaderError)
+                if has_waited and not any(await asyncio.gather(*map(self._has_leader, self._urls))):
+                    self.are_down = True
+                    raise NoMemberError(errors[url])
                 self._urls.sort(key=url.__eq__)  # moves it to the end
                 now = time.monotonic()
                 if not deadline or started + limits.CONNECT_TIMEOUT_S * 2 < now < wait_until:
@@ -278,7 +286,7 @@ def _failure(request: MemberRequest, response: ApiError) -> Exception:
     if request.is_own and text.startswith(_OLD_MEMBER):
         return ConnectionError("this member does not support local agents; upgrade it")
     if text == NO_CLUSTER_LEADER and request.is_idempotent:
-        return ConnectionError("this member has no leader")
+        return _NoLeaderError("this member has no leader")
     error = CATALOGUE.get(text)
     if error is not None and error.code is Code.UNAVAILABLE:
         may_retry = request.is_idempotent or error.outcome_known
