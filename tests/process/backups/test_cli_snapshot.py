@@ -301,7 +301,7 @@ def test_save_to_a_destination_records_the_cluster_and_revision(tmp_path: Path) 
     [listed] = json.loads(kvstore("snapshot", "list", f"{tmp_path}/backups", "-wjson"))["backups"]
     assert int(listed["cluster_id"], 16) == header["cluster_id"]
     status = json.loads(kvstore("snapshot", "status", saved, keys, "-wjson"))
-    assert status["revision"] == listed["revision"] == header["revision"]
+    assert status["revision"] == listed["revision"] == header["revision"] + 1  # the lineage's write
 
 
 @pytest.mark.slow
