@@ -305,13 +305,14 @@ async def test_queries_on_a_member_that_loses_its_quorum(tmp_path: Path) -> None
         api = root("a")
         await api.put("kv/k", b"v")
         queries = [BlockingQuery(api, path, await api.index(path), "16s") for path in paths]
-        started_at = loop.time()
         await asyncio.sleep(1)
         for name in "bc":
             await api.opened.world.nodes.by_name.pop(name).stop()
+        lost_at = loop.time()
         responses = await asyncio.gather(*(each._task for each in queries))
         assert [each.status for each in responses] == [500] * len(paths)
-        assert loop.time() - started_at < 10
+        # The next probe starts within 1 s, and waits 7 s from when the leader steps down.
+        assert loop.time() - lost_at < 10
         for path in paths:
             path += "&" if "?" in path else "?"
             for query in ("", "index=1&wait=1s"):
