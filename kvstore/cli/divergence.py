@@ -11,7 +11,7 @@ class AppliedState(NamedTuple):
     """The revision that a member has after the entries up to an index."""
 
     cluster_id: int
-    index: int
+    applied_index: int
     revision: int
 
 
@@ -24,7 +24,7 @@ def applied_state(first: Any, read_status: Callable[[], Any]) -> AppliedState | 
         AppliedState(status.header.cluster_id, status.raftAppliedIndex, status.header.revision)
         for status in (first, read_status())
     )
-    return before if before == after and before.index else None
+    return before if before == after and before.applied_index else None
 
 
 def divergences(states: Mapping[str, AppliedState | None]) -> Iterator[str]:
@@ -32,7 +32,7 @@ def divergences(states: Mapping[str, AppliedState | None]) -> Iterator[str]:
     groups: defaultdict[tuple[int, int], dict[str, int]] = defaultdict(dict)
     for name, state in states.items():
         if state is not None:
-            groups[state.cluster_id, state.index][name] = state.revision
+            groups[state.cluster_id, state.applied_index][name] = state.revision
     for (_, index), revisions in groups.items():
         if len(set(revisions.values())) > 1:
             summary = ", ".join(f"{name} has {revision}" for name, revision in revisions.items())

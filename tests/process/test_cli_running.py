@@ -212,7 +212,7 @@ def test_lock_that_was_lost_before_the_command_exited_is_reported(
     (tmp_path / "exit").touch()
     _, err = process.communicate(timeout=within_s(15))
     assert process.returncode == 1
-    # The command's exit races with the news of the revocation.
+    # The command's exit races with the notice of the revocation.
     assert re.fullmatch(r"Error: lost the lock unnoticed; sh (exited with 0|was terminated)\n", err)
 
 

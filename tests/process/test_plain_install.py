@@ -55,7 +55,7 @@ put a b
 get a
 watch a --rev=1 -> PUT
 del b
-txn
+txn -> standard input
 compaction 2
 secret put a -> is empty
 secret get a -> Error

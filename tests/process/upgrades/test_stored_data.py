@@ -121,6 +121,16 @@ def test_stored_backup_and_a_current_backup_restore_completely(
         kvstore(f"--endpoints={cluster.endpoints}", "snapshot", "save", str(current))
     with restored(current, tmp_path / "second") as cluster:
         assert without_members(read(cluster.endpoints)) == expected
+        where = f"--endpoints={cluster.endpoints}"
+        latest = json.loads(kvstore(where, "get", "", "--prefix", "-w", "json"))
+
+    # A new history loses nothing either.
+    with restored(stored, tmp_path / "third", history="new") as cluster:
+        query = f"--endpoints={cluster.endpoints}", "get", "", "--prefix", "-w", "json"
+        revision = latest["header"]["revision"]
+        found = json.loads(kvstore(*query, f"--rev={revision}"))
+        assert found["header"]["revision"] > revision
+        assert found["kvs"] == latest["kvs"] == json.loads(kvstore(*query))["kvs"]
 
 
 @pytest.mark.slow
@@ -359,8 +369,10 @@ def test_secured_data_of_version_1_0(source, tmp_path):
     assert [" ".join(leased.split()), *lines] == (sample / "expected.txt").read_text().splitlines()
 
 
-def restored(backup: Path, directory: Path, *flags: str) -> Cluster:
+def restored(backup: Path, directory: Path, *flags: str, history: str = "continued") -> Cluster:
     """Returns a single-member cluster restored from the backup."""
+    if history == "continued":
+        flags += ("--continue-history",)
     cluster = make_cluster(directory)
     (server,) = cluster.servers
     words = (f"--name={server.name}", f"--data-dir={server.data_dir}")

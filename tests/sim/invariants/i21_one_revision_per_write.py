@@ -2,7 +2,8 @@
 
 A request that writes at least one key increments the revision by 1, and other requests leave it
 unchanged. The changes in a revision are numbered 0 … n-1. Each lease in an expiry counts as a
-separate request, and so does each of the pipelined ZooKeeper writes in an entry.
+separate request, and so does each of the pipelined ZooKeeper writes in an entry. The only
+exception is the jump with which a restored cluster begins.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ class OneRevisionPerWrite(Invariant):
     def _check(self, p: Process, item: AppliedEntry, before: int) -> None:
         index, revision, changes = item.entry.index, item.result.revision, item.changes
         if not changes:
-            if revision != before:
+            is_jump = item.canon.kind == CommandKind.JOIN_INCARNATION and revision > before
+            if revision != before and not is_jump:
                 raise self.violated(
                     f"{p.name}: entry {index} wrote nothing, but the revision went from {before} "
                     f"to {revision}"

@@ -44,8 +44,8 @@ from kvstore.store.node.membership.checks import cluster_id_of, member_id_of
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.auth.records import delete_auth
 from kvstore.store.statemachine.features import INCARNATIONS
-from kvstore.store.statemachine.jobs import run
 from kvstore.store.statemachine.incarnation import JUMPED_REVISION_MIN
+from kvstore.store.statemachine.jobs import run
 from kvstore.store.statemachine.leases import end_lease
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.statemachine.meta import bump_revision, prepare_incarnation, put_member

@@ -213,7 +213,7 @@ class SpaceManager:
             await node.linearize()  # The state of a member that is catching up proves nothing.
         self._note_unmarked_alarms()
         if self._may_have_reached_quota:
-            await self._enable_feature()  # From then on, an operator's alarm is told apart.
+            await self._enable_feature()  # From then on, an operator's alarm is distinguishable.
         machine = node.machine
         if not (machine.swept and self._is_usable()):
             return  # Compacted versions would be taken for live data.

@@ -216,13 +216,13 @@ async def test_no_copy_revives_an_instance(tmp_path: Path) -> None:
         await register(opened, "p1", 409, **own)
         await asyncio.sleep(0.5)
         assert (await read(opened, "p1"))["status"] == "DOWN"
-        anew = {**own, "revision": 0}
-        assert (await register(opened, "p1", 200, **anew))["instance"]["status"] == "UP"
+        unconditional = {**own, "revision": 0}
+        assert (await register(opened, "p1", 200, **unconditional))["instance"]["status"] == "UP"
 
         await asyncio.sleep(20)
         await fetch_json(opened, "PUT", f"{PAYMENT}/instances/p1/heartbeat", 404)
         await register(opened, "p1", 409, **own)
-        await register(opened, "p1", 201, **anew)
+        await register(opened, "p1", 201, **unconditional)
 
 
 @on_loop

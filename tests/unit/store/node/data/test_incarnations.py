@@ -214,7 +214,7 @@ def test_revision_that_is_ahead_of_the_clock_still_rises_with_each_restore():
 
 
 async def watch(node, start: int) -> tuple[list[bytes], int]:
-    """Returns the values that a watch replays, and the revision at which it is told to reload."""
+    """Returns the values that a watch replays, and the revision from which it must reload."""
     with closing(node.kv.watches.open(lambda: None)) as stream:
         stream.request(create(b"k", start_revision=start))
         await asyncio.sleep(0.1)
