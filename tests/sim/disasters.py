@@ -137,6 +137,8 @@ class Disasters:
                 token=config.initial_cluster_token,
                 advertise_peer_urls=config.advertise_peer_urls,
                 check_hash=False,
+                # The reference model numbers its revisions consecutively.
+                continue_history=True,
             )
         process.emptied, process.initialized = False, True
 

@@ -2,8 +2,7 @@
 
 A request that writes at least one key increments the revision by 1, and other requests leave it
 unchanged. The changes in a revision are numbered 0 … n-1. Each lease in an expiry counts as a
-separate request, and so does each of the pipelined ZooKeeper writes in an entry. The only
-exception is the jump with which a restored cluster begins.
+separate request, and so does each of the pipelined ZooKeeper writes in an entry.
 """
 
 from __future__ import annotations
@@ -55,8 +54,7 @@ class OneRevisionPerWrite(Invariant):
     def _check(self, p: Process, item: AppliedEntry, before: int) -> None:
         index, revision, changes = item.entry.index, item.result.revision, item.changes
         if not changes:
-            is_jump = item.canon.kind == CommandKind.JOIN_INCARNATION and revision > before
-            if revision != before and not is_jump:
+            if revision != before:
                 raise self.violated(
                     f"{p.name}: entry {index} wrote nothing, but the revision went from {before} "
                     f"to {revision}"

@@ -230,9 +230,8 @@ class CanonicalHistory:
         for entry, result in zip(entries, results, strict=True):
             changes = tuple(
                 change
-                for revision, of_revision in by_revision.items()
-                if before < revision <= result.revision
-                for change in of_revision
+                for revision in range(before + 1, result.revision + 1)
+                for change in by_revision.get(revision, ())
             )
             first = entry.index not in self.outcomes
             if first:
