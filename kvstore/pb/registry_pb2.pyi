@@ -521,7 +521,7 @@ class WatchRequest(_message.Message):
     def __init__(self, service: _Optional[_Union[ServiceName, _Mapping]] = ..., selection: _Optional[_Union[Selection, _Mapping]] = ..., after_revision: _Optional[int] = ..., subscriber_id: _Optional[str] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ("header", "is_snapshot", "snapshot", "events", "revision", "is_progress", "guard")
+    __slots__ = ("header", "is_snapshot", "snapshot", "events", "revision", "is_progress", "guard", "has_unknown_removals", "unselected")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     IS_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -529,6 +529,8 @@ class WatchResponse(_message.Message):
     REVISION_FIELD_NUMBER: _ClassVar[int]
     IS_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     GUARD_FIELD_NUMBER: _ClassVar[int]
+    HAS_UNKNOWN_REMOVALS_FIELD_NUMBER: _ClassVar[int]
+    UNSELECTED_FIELD_NUMBER: _ClassVar[int]
     header: Header
     is_snapshot: bool
     snapshot: _containers.RepeatedCompositeFieldContainer[Instance]
@@ -536,7 +538,9 @@ class WatchResponse(_message.Message):
     revision: int
     is_progress: bool
     guard: Guard
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., is_snapshot: bool = ..., snapshot: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[InstanceEvent, _Mapping]]] = ..., revision: _Optional[int] = ..., is_progress: bool = ..., guard: _Optional[_Union[Guard, _Mapping]] = ...) -> None: ...
+    has_unknown_removals: bool
+    unselected: _containers.RepeatedCompositeFieldContainer[InstanceName]
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., is_snapshot: bool = ..., snapshot: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[InstanceEvent, _Mapping]]] = ..., revision: _Optional[int] = ..., is_progress: bool = ..., guard: _Optional[_Union[Guard, _Mapping]] = ..., has_unknown_removals: bool = ..., unselected: _Optional[_Iterable[_Union[InstanceName, _Mapping]]] = ...) -> None: ...
 
 class InstanceEvent(_message.Message):
     __slots__ = ("event", "reason", "revision", "instance", "left", "time_ms")

@@ -3,7 +3,8 @@
 The source is the journal (`kvstore.store.statemachine.change_journal`), which outlives compaction.
 For a revision that is not compacted, instances are read from the store; for an earlier one, from
 each instance's last journal record. A query beyond the retained history fails with OUT_OF_RANGE,
-and the error reports where the journal starts.
+and the error reports where the journal starts. So does a query for a revision that a restore has
+skipped, because the journal does not have the changes that led to it.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.catalog_entries import CatalogEntry, Delta, recorded_reason
 from kvstore.registry.limits import CLOCK_STEP_S, HISTORY_SLICE_RECORDS
 from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
+from kvstore.store.statemachine.incarnation import is_lost
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS
 
 if TYPE_CHECKING:
@@ -65,7 +67,16 @@ class Removal(NamedTuple):
 
     delta: Delta
     earlier: CatalogEntry | None
-    """The instance at that revision, or None if the revision is compacted."""
+    """The instance at that revision, or None if the revision is compacted or lost."""
+
+
+class Removals(NamedTuple):
+    """The removals in a range of revisions."""
+
+    found: list[Removal]
+    """Oldest first."""
+    is_complete: bool
+    """False if there were too many, or if the journal lacks a part of the range."""
 
 
 class PastInstance(NamedTuple):
@@ -178,6 +189,10 @@ class History:
         def reading(view: StateView) -> Job[list[HistoryEvent]]:
             if revision:
                 _check_retained(view, revision)
+            for bound in (revision, until or 0):
+                # A bound lies between two revisions, so it can be at either edge of a restore.
+                if is_lost(view.lost_revisions, bound - 1):
+                    _check_not_lost(view, bound)
             found: list[JournalRecord] = []
             records = yield from self._records(view, of, revision, until, newest_first)
             for at, record in enumerate(records, 1):
@@ -197,17 +212,20 @@ class History:
 
         return await self._node.kv.read_async(reading, linearizable=False)
 
-    async def removals(self, of: HistoryScope, after: int, until: int) -> list[Removal]:
+    async def removals(self, of: HistoryScope, after: int, until: int) -> Removals:
         """Returns the removals up to revision `until` of the instances that existed at revision
-        `after`, oldest first, as far as the journal still has them.
+        `after`, as far as the journal still has them.
 
-        If `after` is compacted, the result can include instances that clients put after it.
+        If `after` is compacted, the result can include instances that clients put after it. If a
+        restore has skipped it, any instance may have existed, so the result has all later removals.
         """
 
-        def reading(view: StateView) -> Job[list[Removal]]:
+        def reading(view: StateView) -> Job[Removals]:
             found: dict[bytes, Removal] = {}
             registered_later: set[bytes] = set()
             prefix = _prefix(of)
+            is_skipped = is_lost(view.lost_revisions, after)
+            is_compacted = after < view.compact_revision and not is_skipped
             # Gaps are short, and many watches resume at once. Building the index would cost more.
             for at, record in enumerate(view.journal_of(prefix, after + 1, until + 1), 1):
                 if at % _DECODED_SLICE_RECORDS == 0:
@@ -215,7 +233,7 @@ class History:
                 if record is None or record.key in found or not _is_of(record.key, prefix, of):
                     continue
                 if record.op != DELETE:
-                    if after < view.compact_revision and recorded_reason(record) == REGISTERED:
+                    if is_compacted and recorded_reason(record) == REGISTERED:
                         registered_later.add(record.key)
                 elif record.key in registered_later:
                     registered_later.remove(record.key)
@@ -223,7 +241,9 @@ class History:
                     found[record.key] = removal
                     if len(found) == _REMOVALS_MAX:
                         break
-            return list(found.values())
+            oldest = view.journal_oldest()
+            is_retained = oldest is not None and oldest.revision <= after and not is_skipped
+            return Removals(list(found.values()), is_retained and len(found) < _REMOVALS_MAX)
 
         return await self._node.kv.read_async(reading, linearizable=False)
 
@@ -308,6 +328,7 @@ class History:
                 raise EtcdError(
                     Code.INVALID_ARGUMENT, f"invalid revision {at}: revisions start at 1"
                 )
+            _check_not_lost(view, at)
             if at < view.compact_revision:
                 values = yield from _from_journal(view, self._index, service, at)
             else:
@@ -357,6 +378,17 @@ def _check_retained(view: StateView, revision: int) -> None:
     oldest = view.journal_oldest()
     if oldest is not None and revision < oldest.revision:
         raise _too_old(oldest)
+
+
+def _check_not_lost(view: StateView, revision: int) -> None:
+    """Rejects a revision that a restore has skipped."""
+    for last_before, first_after in view.lost_revisions:
+        if last_before < revision < first_after:
+            raise EtcdError(
+                Code.OUT_OF_RANGE,
+                f"revision {revision} was lost in a restore from a backup; the history has the "
+                f"revisions up to {last_before} and from {first_after}",
+            )
 
 
 def _too_old(oldest: JournalRecord) -> EtcdError:
@@ -515,7 +547,7 @@ def _to_removal(view: StateView, record: JournalRecord, after: int) -> Removal |
     name = _instance_name(record.key)
     if name is None:
         return None
-    if after < view.compact_revision:
+    if after < view.compact_revision or is_lost(view.lost_revisions, after):
         return Removal(_to_delta(record, None), None)
     earlier = _stored_entry(view, name, after)
     if earlier is None:

@@ -264,6 +264,7 @@ def acknowledged(holder: Any) -> AckSummary | None:
 
 def update(message: Any, endpoint: str = "") -> Update:
     """Converts a WatchResponse message that was received from `endpoint`."""
+    unselected = tuple(map(instance_name, message.unselected))
     return results.Update(
         header=header(message.header),
         revision=message.revision,
@@ -273,6 +274,7 @@ def update(message: Any, endpoint: str = "") -> Update:
         is_progress=message.is_progress,
         guard=guard(message),
         endpoint=endpoint,
+        unselected=unselected if message.has_unknown_removals else None,
     )
 
 

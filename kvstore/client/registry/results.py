@@ -164,6 +164,9 @@ class Update:
     guard: SelfPreservationState | None = None
     endpoint: str = ""
     """The endpoint that sent the update, to which the acknowledgment must be sent."""
+    unselected: tuple[InstanceName, ...] | None = None
+    """The registered instances that a snapshot omits. It is set only if the cluster does not know
+    all removals that were missed, as after a restore from a backup."""
 
 
 @dataclass(frozen=True, slots=True)

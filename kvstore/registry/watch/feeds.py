@@ -12,7 +12,9 @@ Invariants:
    subscriber that falls further behind gets a new snapshot, so slow subscribers use no extra
    memory.
 4. A subscriber receives the removal of every instance that it was told of (see `events`). A
-   snapshot that follows a gap has the removals in that gap, which are read from the journal.
+   snapshot that follows a gap has the removals in that gap, which are read from the journal. If
+   the journal may lack some, the snapshot also names the instances outside the selection, so that
+   the subscriber can tell which are gone.
 """
 
 from __future__ import annotations
@@ -65,6 +67,7 @@ class Batch:
         "is_snapshot",
         "revision",
         "self_preservation",
+        "unselected",
     )
 
     def __init__(
@@ -74,6 +77,7 @@ class Batch:
         self_preservation: SelfPreservationRecord | None,
         events: Sequence[FeedEvent] = (),
         entries: Sequence[CatalogEntry] | None = None,
+        unselected: Sequence[InstanceName] | None = None,
     ) -> None:
         self.first = first
         """The revision of the first event, or 0 for a snapshot."""
@@ -83,6 +87,8 @@ class Batch:
         self.events = events
         self.is_snapshot = entries is not None
         self.entries = entries or ()
+        self.unselected = unselected
+        """The other instances in the scope, if this is a snapshot that may lack final events."""
         self.encoded: bytes | None = None
         """The batch's protobuf encoding, cached by the front end for all subscribers."""
         self.encoding = asyncio.Lock()
@@ -151,9 +157,10 @@ class Subscriber:
             if isinstance(message, Batch) and message.is_snapshot:
                 if not previous:
                     self.started_at = message.revision
+                registered = message.entries
                 message = await self.feed.filter_snapshot(message)
                 if 0 < previous < message.revision:
-                    message = await self.feed.add_removals(message, previous)
+                    message = await self.feed.add_removals(message, previous, registered)
             self.sent_at = asyncio.get_running_loop().time()
             return message
         raise STOPPED
@@ -523,9 +530,12 @@ class Feed:
         self._snapshot = Batch(0, snapshot.revision, snapshot.self_preservation, (), selected)
         return self._snapshot
 
-    async def add_removals(self, snapshot: Batch, after: int) -> Batch:
+    async def add_removals(
+        self, snapshot: Batch, after: int, registered: Sequence[CatalogEntry]
+    ) -> Batch:
         """Returns a filtered snapshot with the final events that a subscriber has missed since
-        revision `after`. Subscribers with the same gap share the result."""
+        revision `after`. `registered` has its entries before filtering. Subscribers with the same
+        gap share the result."""
         gap = self._gaps.get((after, snapshot.revision))
         if gap is None:
             if len(self._gaps) >= _VARIANTS_MAX:
@@ -533,20 +543,28 @@ class Feed:
             gap = self._gaps[after, snapshot.revision] = _Gap()
         await gap.building.acquire()  # Compiled code cannot use `async with`.
         try:
-            batch = gap.snapshot or await self._read_gap(snapshot, after)
+            batch = gap.snapshot or await self._read_gap(snapshot, after, registered)
             gap.snapshot = batch
         finally:
             gap.building.release()
         return batch
 
-    async def _read_gap(self, snapshot: Batch, after: int) -> Batch:
+    async def _read_gap(
+        self, snapshot: Batch, after: int, registered: Sequence[CatalogEntry]
+    ) -> Batch:
         scope = None if self.scope == ALL_NAMESPACES else self.scope
         removals = await self._history.removals(scope, after, snapshot.revision)
-        await read_entries([each.earlier for each in removals if each.earlier is not None])
-        events = self._builder.missed(removals, snapshot.entries)
-        if not events:
+        await read_entries([each.earlier for each in removals.found if each.earlier is not None])
+        events = self._builder.missed(removals.found, snapshot.entries)
+        unselected: list[InstanceName] | None = None
+        if not removals.is_complete:
+            selected = {entry.name for entry in snapshot.entries}
+            unselected = [entry.name for entry in registered if entry.name not in selected]
+        elif not events:
             return snapshot
-        return Batch(0, snapshot.revision, snapshot.self_preservation, events, snapshot.entries)
+        return Batch(
+            0, snapshot.revision, snapshot.self_preservation, events, snapshot.entries, unselected
+        )
 
     def progress(self) -> Progress:
         """Returns the progress notification for a subscriber that has read every batch."""

@@ -18,7 +18,7 @@ from kvstore.store.statemachine.auth.records import (
     put_auth_records,
     save_auth,
 )
-from kvstore.store.statemachine.change_journal import load_extent
+from kvstore.store.statemachine.change_journal import journal_oldest, load_extent
 from kvstore.store.statemachine.features import (
     INCARNATIONS,
     KNOWN,
@@ -205,10 +205,13 @@ def prepare_incarnation(txn: WriteTxn, must_exceed: int) -> None:
     `must_exceed` is the backup's revision, or 0 to continue the backup's history.
     """
     before = load_state(txn)
+    # The journal outlives compaction.
+    oldest = journal_oldest(txn)
+    start = min(before.compact_revision, before.revision if oldest is None else oldest.revision)
     still_in_history = tuple(
         (last_before, first_after)
         for last_before, first_after in before.incarnation.lost_revisions
-        if before.compact_revision < first_after <= before.revision
+        if start < first_after <= before.revision
     )
     incarnation = Incarnation(
         must_exceed=must_exceed, delays_sessions=must_exceed > 0, lost_revisions=still_in_history

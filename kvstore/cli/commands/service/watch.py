@@ -21,6 +21,7 @@ from kvstore.cli.service_output.arguments import (
 from kvstore.cli.service_output.columns import Style, sanitize
 from kvstore.cli.service_output.present import now_ms, print_notes, show_json
 from kvstore.cli.service_output.times import format_time
+from kvstore.client.registry.reported import GONE
 from kvstore.client.registry.results import Update
 from kvstore.client.registry.values import (
     Health,
@@ -31,7 +32,6 @@ from kvstore.client.registry.values import (
     Selection,
 )
 
-_GONE = Reason("gone", "removed while the watch was interrupted; see `history` for the cause")
 _LEFT = Reason("updated", "stopped matching the filter while the watch was interrupted")
 
 
@@ -148,7 +148,7 @@ def _after_gap(
     *,
     filtered: bool,
 ) -> Iterator[Line]:
-    missing, reason = ("updated", _LEFT) if filtered else ("deregistered", _GONE)
+    missing, reason = ("updated", _LEFT) if filtered else ("deregistered", GONE)
     for name, each in current.items():
         if name not in latest:
             yield Line(InstanceEvent(missing, reason, revision, each, left=True), snapshot=False)

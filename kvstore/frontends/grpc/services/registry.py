@@ -351,11 +351,14 @@ class RegistryApi(GrpcService):
             is_snapshot=batch.is_snapshot,
             revision=batch.revision,
             guard=messages.self_preservation_message(batch.self_preservation),
+            has_unknown_removals=batch.unselected is not None,
         )
         events = await messages.in_slices(
             lambda some: b"".join(messages.event_field(4, event) for event in some), batch.events
         )
-        return serialize(response) + await messages.encode_entries(batch.entries, 3) + events
+        unselected = await messages.in_slices(messages.unselected_field, batch.unselected or ())
+        snapshot = await messages.encode_entries(batch.entries, 3)
+        return serialize(response) + snapshot + events + unselected
 
     def _progress(self, progress: Progress) -> bytes:
         return serialize(

@@ -259,6 +259,13 @@ def _encoded_instance(entry: CatalogEntry) -> bytes:
     return entry.encoded
 
 
+def unselected_field(names: Sequence[InstanceName]) -> bytes:
+    """Encodes the field `unselected` of a WatchResponse."""
+    response = pb.WatchResponse(unselected=[pb.InstanceName(**name._asdict()) for name in names])
+    encoded: bytes = response.SerializeToString()
+    return encoded
+
+
 async def in_slices(encode: Callable[[Any], bytes], items: Sequence[Any]) -> bytes:
     """Encodes a repeated field, yielding to the event loop between slices of its items."""
     size = limits.READING_SLICE_INSTANCES

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from kvstore.client.registry.reported import ReportedInstances
+import pytest
+
+from kvstore.client.registry.reported import GONE, ReportedInstances
 from kvstore.client.registry.results import RegistryHeader, Update
 from kvstore.client.registry.values import Instance, InstanceEvent, Reason, Selection
 from kvstore.client.registry.view import EMPTY, apply_update
@@ -46,3 +48,13 @@ def test_resolver_keeps_an_instance_that_registered_again_during_a_gap() -> None
     events = (event("expired", ONE), event("registered", ONE))
     update = Update(HEADER, 3, is_snapshot=True, snapshot=(ONE,), events=events)
     assert apply_update(view, update, Selection()).view.candidates == (ONE,)
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_watch_ends_the_instances_whose_removal_the_cluster_does_not_know(resumes: bool) -> None:
+    reported = ReportedInstances(resumes=resumes)
+    reported.filter(Update(HEADER, 2, is_snapshot=True, snapshot=(ONE, TWO)))
+    assert not reported.filter(Update(HEADER, 5, is_snapshot=True)).events
+    restored = Update(HEADER, 9, is_snapshot=True, unselected=(TWO.name,))
+    assert reported.filter(restored).events == (InstanceEvent("deregistered", GONE, 9, ONE, True),)
+    assert not reported.filter(restored).events
