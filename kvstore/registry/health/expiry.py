@@ -566,6 +566,7 @@ class ExpiryManager:
         if self._is_engaged(service):
             self._services[service].held.needs_review = True
             self._unreviewed[service] = None
+            self._has_work.set()
 
     def _review_held(self) -> None:
         """Queues the writes that mark held instances as stale or DOWN."""

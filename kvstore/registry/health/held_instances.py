@@ -1,11 +1,11 @@
 """Decides how the instances that self-preservation holds are marked. Performs no I/O.
 
 Stale instances are on standby while the others have enough capacity, and receive traffic otherwise
-(see `kvstore.model.routability`). As more instances miss their heartbeats, those on standby would
-therefore return to service. Only a heartbeat may do that, so:
+(see `kvstore.model.routability`). Any loss of capacity would therefore return those on standby to
+service. Only a heartbeat may do that, so:
 
-1. Instances that have been on standby are marked DOWN before their standby ends.
-2. An instance is not put on standby in favor of instances whose own heartbeats are late. It stays
+1. A held instance that is on standby, or would be if it were stale, is marked DOWN.
+2. An instance is not marked DOWN in favor of instances whose own heartbeats are late. It stays
    unmarked until they have either sent one or missed it. Otherwise, in an outage that affects all
    instances, rule 1 would mark them DOWN one after the other.
 """
@@ -32,8 +32,6 @@ class HeldInstances:
         """When the hold began for each instance that may not be marked stale yet, oldest first."""
         self._marked: set[int] = set()
         """The instances that are stale, or about to be written as stale."""
-        self._on_standby: set[int] = set()
-        """Those of them that have been on standby."""
         self._down: set[int] = set()
         """The instances that are DOWN because of rule 1, or about to be written as DOWN."""
         self.needs_review = False
@@ -49,7 +47,6 @@ class HeldInstances:
         for lease in leases:
             self._unmarked.pop(lease, None)
             self._marked.discard(lease)
-            self._on_standby.discard(lease)
             self._down.discard(lease)
 
     def is_unmarked(self, lease: int) -> bool:
@@ -74,27 +71,29 @@ class HeldInstances:
         if any(self._awaits_write(lease, instance) for lease, instance in instances):
             return []
         if Capacity(instance for _, instance in instances).rule().stale:
-            self._on_standby.update(
+            on_standby = [
                 lease
                 for lease, instance in instances
                 if instance.stale and (lease in self._marked or lease in self._unmarked)
-            )
-        if _has_standby(instances, self.is_unmarked):
-            since = next(iter(self._unmarked.values()), None)
-            if since is not None and not _has_standby(
+            ]
+            if on_standby:
+                return self._mark_down(on_standby)
+        if self._unmarked and _has_standby(instances, self.is_unmarked):
+            since = next(iter(self._unmarked.values()))
+            is_replaceable = _has_standby(
                 instances, lambda lease: self.is_unmarked(lease) or is_late(lease, since)
-            ):
-                return []
-        elif self._on_standby:
-            down = sorted(self._on_standby)
-            self.discard(down)
-            self._down.update(down)
-            return down
+            )
+            return self._mark_down(list(self._unmarked)) if is_replaceable else []
         marked = list(self._unmarked)
         self._unmarked.clear()
         self._marked.update(marked)
         self.needs_review = bool(marked)
         return marked
+
+    def _mark_down(self, leases: list[int]) -> list[int]:
+        self.discard(leases)
+        self._down.update(leases)
+        return leases
 
     def _awaits_write(self, lease: int, instance: Instance) -> bool:
         if lease in self._down:

@@ -6,8 +6,8 @@ its settings say otherwise, only the instances of extensions that declare it are
 
 Self-preservation *engages* if more than a percentage of a service's covered instances, and at least
 a minimum number, miss their heartbeats within a time window. Those instances are then *held*: they
-are not removed, and those that are not DOWN yet retain their status and are marked stale. It ends
-in one of these cases:
+are not removed, and if the others lack the capacity to replace them, those that are not DOWN yet
+retain their status and are marked stale (see `held_instances`). It ends in one of these cases:
 
 - RECOVERED: the held instances fell below the threshold, usually because enough came back.
 - TIMED_OUT: the hold time elapsed.

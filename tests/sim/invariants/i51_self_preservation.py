@@ -1,9 +1,9 @@
 """I51 (Eureka's self-preservation): protected instances do not expire.
 
 While self-preservation holds a service, no instance that was not already DOWN is removed, and none
-is marked DOWN unless it has been on standby. Self-preservation never brings back an instance that
-is DOWN. Only instances with registry-granted leases are ever marked stale, marked DOWN or removed
-by expiry.
+is marked DOWN unless the others can replace it. Self-preservation never brings back an instance
+that is DOWN. Only instances with registry-granted leases are ever marked stale, marked DOWN or
+removed by expiry.
 """
 
 from __future__ import annotations
@@ -71,24 +71,30 @@ class SelfPreservationHolds(Invariant):
             expires
             and state == _HOLDS
             and self._history.self_preservation_at(step.service, step.revision) == _HOLDS
-            and (after is None or not self._was_on_standby(step))
+            and (after is None or not self._was_replaceable(step))
         ):
             raise self.violated(
                 f"self-preservation is active for {step.service}, but at revision {step.revision} "
                 f"the expiry manager changed {step.name}: {step.reason}"
             )
 
-    def _was_on_standby(self, step: InstanceChange) -> bool:
-        """Returns whether live instances had half of the weight while this one was stale."""
+    def _was_replaceable(self, step: InstanceChange) -> bool:
+        """Returns whether the live instances had half of the weight without this one, at some
+        revision of the hold."""
         for revision in range(step.revision - 1, 0, -1):
             states = self._history.at(step.service, revision)
-            if step.name not in states or not states[step.name].stale:
+            is_held = self._history.self_preservation_at(step.service, revision) == _HOLDS
+            if step.name not in states or not is_held:
                 return False
-            healthy = [each for each in states.values() if each.routable]
-            weights = [each.weight for each in healthy]
+            healthy = [(name, each) for name, each in states.items() if each.routable]
+            weights = [each.weight for _, each in healthy]
             if not any(weights):
                 weights = [1] * len(healthy)
-            live = sum(it for it, each in zip(weights, healthy, strict=True) if not each.stale)
-            if states[step.name].routable and 2 * live >= sum(weights):
+            live = sum(
+                weight
+                for weight, (name, each) in zip(weights, healthy, strict=True)
+                if not each.stale and name != step.name
+            )
+            if live and 2 * live >= sum(weights):
                 return True
         return False

@@ -162,14 +162,14 @@ async def test_down_instances_stay_down_until_their_heartbeat(tmp_path: Path) ->
 
 
 @on_loop
-async def test_instances_on_standby_do_not_return_when_more_fail(tmp_path: Path) -> None:
+async def test_held_instances_that_are_not_needed_do_not_return_when_more_fail(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         leases = await register(registry.node, *map(eureka, range(10)))
         traffic = Traffic(registry)
         async with beating(registry.node, leases[4:]):
             await asyncio.sleep(3)
-            assert numbers(registry, stale=True) == {0, 1, 2, 3}
+            assert numbers(registry, status=Status.DOWN) == {0, 1, 2, 3}
             assert len(traffic.now) == 6
         await asyncio.sleep(3)
         assert not traffic.returned
@@ -177,16 +177,41 @@ async def test_instances_on_standby_do_not_return_when_more_fail(tmp_path: Path)
         assert traffic.now == {f"payment-{number}" for number in range(4, 10)}
 
 
+@pytest.mark.parametrize("way", ["drain", "deregister", "crash"])
 @on_loop
-async def test_instances_on_standby_do_not_take_over_from_drained_ones(tmp_path: Path) -> None:
+async def test_held_instances_never_take_over_from_live_ones(tmp_path: Path, way: str) -> None:
+    """The instance that leaves is not covered, so nothing delays its removal."""
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        leases = await register(registry.node, *map(eureka, range(6)))
-        async with beating(registry.node, leases[3:]):
+        leases = await register(registry.node, *map(eureka, range(5)), payment(5))
+        traffic = Traffic(registry)
+        async with beating(registry.node, leases[3:5]):
+            async with beating(registry.node, leases[5:]):
+                await asyncio.sleep(3)
+                if way == "drain":
+                    await registry.service.drain(PAYMENT, "payment-5")
+                elif way == "deregister":
+                    await registry.service.deregister(payment(5).name)
             await asyncio.sleep(3)
-            await registry.service.drain(PAYMENT, "payment-5")
-            await asyncio.sleep(0.02)
-            assert numbers(registry, status=Status.UP) == {3, 4}
+            assert not traffic.returned
+            assert traffic.now == {"payment-3", "payment-4"}
+            assert numbers(registry) == {0, 1, 2, 3, 4}
+
+
+@on_loop
+async def test_stale_instances_do_not_return_after_others_have_replaced_them(
+    tmp_path: Path,
+) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        await register(registry.node, *map(eureka, range(3)))
+        traffic = Traffic(registry)
+        await asyncio.sleep(3)
+        assert numbers(registry, stale=True) == {0, 1, 2}
+        await register(registry.node, payment(3, weight=3))
+        await asyncio.sleep(3)
+        assert not traffic.returned
+        assert numbers(registry, status=Status.DOWN) == numbers(registry) == {0, 1, 2}
 
 
 @pytest.mark.parametrize("count", [5, 8, 20])

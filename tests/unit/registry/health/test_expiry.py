@@ -319,16 +319,16 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
         await opt_in(await cluster.leader())
         leader, follower = await cluster.leader(), await cluster.follower()
         leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
-        async with beating(follower.node, leases[5:]):
-            await until_async(lambda: _all_stale(follower.catalog, 5))
+        async with beating(follower.node, leases[7:]):
+            await until_async(lambda: _all_stale(follower.catalog, 7))
             note = follower.catalog.self_preservation[PAYMENT].fields
-            assert (note["silent"], note["of"], note["state"]) == (5, 10, "holding")
+            assert (note["silent"], note["of"], note["state"]) == (7, 10, "holding")
             assert (await get(follower.node, self_preservation_key(PAYMENT))).count == 1
             # Neither grace periods nor leases expire during the hold, and heartbeats still work.
             await asyncio.sleep(1.5)
-            assert _all_stale(follower.catalog, 5)
+            assert _all_stale(follower.catalog, 7)
             async with beating(leader.node, leases[:1]):
-                await until_async(lambda: _all_stale(follower.catalog, 4))
+                await until_async(lambda: _all_stale(follower.catalog, 6))
                 data = json.dumps(
                     {**follower.catalog.self_preservation[PAYMENT].fields, "state": "confirmed"}
                 )
@@ -341,7 +341,7 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
                 )
                 await follower.node.kv.write_batch_async([confirm])
                 await until_async(lambda: PAYMENT not in follower.catalog.self_preservation)
-                await until_async(lambda: len(statuses(follower.catalog)) == 6)
+                await until_async(lambda: len(statuses(follower.catalog)) == 4)
                 assert seen.events("payment-1") == ["unhealthy", "expired"]
 
 

@@ -247,7 +247,7 @@ function selfPreservation({ guard }) {
   const held = `${guard.held} of ${count(guard.total, "instance")}`;
   return h("p", { class: "remark warning" }, icon("alarm"),
     h("span", {}, `Self-preservation is active: ${held} missed their heartbeats together, `,
-      "which suggests a network problem. They keep their status until ", moment(guard.until), ". ",
+      "which suggests a network problem. They stay registered until ", moment(guard.until), ". ",
       "If they are really down, run: ",
       h("code", {}, `kvstore service self-preservation confirm ${guard.service}`)));
 }
