@@ -154,7 +154,7 @@ class RegistryWatch(Watcher):
 class PythonResolver(Observer):
     def __init__(self, member: Member, service: str, stack: ExitStack) -> None:
         super().__init__(member, service, stack)
-        client = stack.enter_context(Client(member.server.endpoint))
+        client = stack.enter_context(Client(member.server.endpoint, connect_timeout=TIMEOUT_S))
         self._resolver = stack.enter_context(client.registry.resolver(service))
 
     def addresses(self) -> set[str]:

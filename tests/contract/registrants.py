@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 from kvstore.client import Client
 from tests.contract import drivers
 from tests.contract.drivers import Driver, RequestError
-from tests.contract.members import Member
+from tests.contract.members import TIMEOUT_S, Member
 from tests.support.agents import Agent, ContainersAgent
 from tests.support.external.fake_engine import FakeEngine
 from tests.support.ports import free_ports
@@ -126,7 +126,9 @@ class LeasedJsonKey(LeasedKey):
 
 class PythonClient(Registrant):
     def start(self) -> None:
-        self._client = Client(self.member.server.endpoint)
+        self._client = Client(
+            self.member.server.endpoint, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S
+        )
         self._registration = self._client.registry.register(
             self.service, address=self.address, port=PORT, ttl=self.ttl_s, grace=GRACE_S
         )
@@ -151,8 +153,9 @@ class _Process(Registrant):
 
     def start(self) -> None:
         flags = (f"--address={self.address}", f"--ttl={self.ttl_s}s", f"--grace={GRACE_S}s")
+        timeouts = (f"--dial-timeout={TIMEOUT_S}s", f"--command-timeout={TIMEOUT_S}s")
         directory = self.member.server.directory / self.service / self.address
-        self._process = self._launch(directory, self.member.server.endpoint, *flags)
+        self._process = self._launch(directory, self.member.server.endpoint, *flags, *timeouts)
 
     def keep_alive(self) -> None:
         assert self._process.process.poll() is None, self._process.log()

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
 
 import pytest
 
@@ -64,22 +63,31 @@ class Outage:
         self.seen: dict[str, set[str]] = {}
         """The addresses that each observer had in the end."""
         self.registered: set[str] = set()
+        self.heartbeats: Future[None] = Future()
 
-    def register(self, stack: ExitStack) -> None:
+    def register(self, stack: ExitStack, pool: ThreadPoolExecutor, over: threading.Event) -> None:
+        """Registers the instances, and keeps them alive until `over` is set. It waits for them,
+        because the processes of all services would overload the host if they started together."""
         if self.way.self_preservation is not None:
             settings = {"guard_enabled": self.way.self_preservation}
             self._call("SetSettings", settings=settings)
         for each in (*self.others, *self.doomed):
             each.start()
             stack.callback(each.die)
+        self.heartbeats = pool.submit(keep_alive, self, over)
+        self._wait_for_all(self._registered, f"{self.way.__name__} registers")
 
     def observe(self, stack: ExitStack) -> None:
         """Starts the observers, and waits until each has seen all instances."""
-        until(lambda: self._registered() == set(ADDRESSES), f"{self.way.__name__} registers")
         self.observers = [each(self.member, self.service, stack) for each in OBSERVERS]
         for each in self.observers:
             what = f"{type(each).__name__} sees all instances of {self.way.__name__}"
-            until(partial(lambda it: it.addresses() == set(ADDRESSES), each), what)
+            self._wait_for_all(each.addresses, what)
+
+    def _wait_for_all(self, addresses: Callable[[], set[str]], what: str) -> None:
+        until(lambda: self.heartbeats.done() or addresses() == set(ADDRESSES), what)
+        if self.heartbeats.done():
+            self.heartbeats.result()  # They end early only with an error.
 
     def record(self) -> bool:
         """Records what the observers see, and returns whether that is the expected outcome."""
@@ -124,16 +132,14 @@ def outages(
         over = threading.Event()
         with ThreadPoolExecutor(len(cases)) as pool:
             try:
-                heartbeats = []
                 for outage in cases.values():
-                    outage.register(stack)
-                    heartbeats.append(pool.submit(keep_alive, outage, over))
+                    outage.register(stack, pool, over)
                 for outage in cases.values():
                     outage.observe(stack)
             finally:
                 over.set()
-            for each in heartbeats:
-                each.result()
+            for outage in cases.values():
+                outage.heartbeats.result()
             list(pool.map(crash, cases.values()))
         time.sleep(TTL_S + GRACE_S)
         deadline = time.monotonic() + within_s(DELIVERY_S)
@@ -153,7 +159,8 @@ def test_every_observer_loses_dead_instances(
     outage = outages[way, deaths]
     assert outage.seen.keys() == {each.__name__ for each in OBSERVERS}
     if outage.is_held:
-        # Those that missed their heartbeats before the threshold was reached are DOWN.
+        # Those that missed their heartbeats before the threshold was reached are DOWN, and so are
+        # those that the survivors can replace.
         assert outage.registered == set(ADDRESSES)
         held = outage.seen["RegistryLookup"] - outage.survivors
         assert held or outage.survivors

@@ -162,7 +162,9 @@ async def test_down_instances_stay_down_until_their_heartbeat(tmp_path: Path) ->
 
 
 @on_loop
-async def test_held_instances_that_are_not_needed_do_not_return_when_more_fail(tmp_path: Path) -> None:
+async def test_held_instances_that_are_not_needed_do_not_return_when_more_fail(
+    tmp_path: Path,
+) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         leases = await register(registry.node, *map(eureka, range(10)))
