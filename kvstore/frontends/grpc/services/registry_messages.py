@@ -406,10 +406,12 @@ def acknowledged_message(acknowledged: AckResult | None) -> Any:
 
 def settings_message(settings: SelfPreservationSettings) -> Any:
     """Returns a Settings message with all thresholds. `guard_enabled` is set if it was chosen."""
-    return pb.Settings(
-        guard_enabled=settings.enabled,
+    message = pb.Settings(
         guard_percent=settings.percent,
         guard_at_least=settings.at_least,
         guard_window_s=int(settings.window_s),
         guard_hold_s=int(settings.hold_s),
     )
+    if settings.enabled is not None:
+        message.guard_enabled = settings.enabled
+    return message
