@@ -73,8 +73,9 @@ def self_preservation() -> None:
     """Show or end self-preservation, which suspends mass expiry.
 
     When many instances miss their heartbeats at the same time, self-preservation assumes a network
-    failure and holds them for a few minutes: they keep their status, are marked stale, and are not
-    removed. Use `confirm` if they really are gone, or `lift` to resume normal expiry.
+    failure and holds them for a few minutes: they are not removed, and keep their status while the
+    others cannot replace them. Use `confirm` if they really are gone, or `lift` to resume normal
+    expiry.
 
     It covers instances registered through Eureka, and all instances of a service that has enabled
     it with `kvstore service settings set`.
