@@ -17,17 +17,21 @@ def main() -> int:
     argparse.ArgumentParser(
         prog="python -m benchmarks.comparison", description=__doc__
     ).parse_args()
-    commands = {"discovery": "benchmarks.discovery", "etcd_tool": "benchmarks.etcd_tool"}
+    directory = RESULTS / time.strftime("%Y%m%d-%H%M%S")
+    commands = {
+        "benchmarks.discovery": f"--json={directory / 'discovery.json'}",
+        "benchmarks.etcd_tool": f"--json={directory / 'etcd_tool.json'}",
+    }
     try:
         kinds()
-        commands["generator"] = "benchmarks"
+        commands["benchmarks"] = f"--json={directory / 'generator.json'}"
+        commands["benchmarks.expiry"] = "--build=compiled"
     except StoreError as error:
-        print(f"skipping the load generator's comparison with etcd: {error}")
-    directory = RESULTS / time.strftime("%Y%m%d-%H%M%S")
+        print(f"skipping the comparisons with etcd by the load generator and of expiry: {error}")
     status = 0
-    for name, module in commands.items():
+    for module, option in commands.items():
         print(f"\npython -m {module}", flush=True)
-        command = [sys.executable, "-m", module, "--json", str(directory / f"{name}.json")]
+        command = [sys.executable, "-m", module, option]
         status = subprocess.run(command, cwd=ROOT, check=False).returncode or status
     if any(directory.glob("*.json")):
         print(

@@ -10,102 +10,74 @@ import argparse
 import sys
 import tempfile
 from pathlib import Path
-from statistics import median
-from typing import NamedTuple
 
+from benchmarks.comparison.tables import describe_host, wrapped
 from benchmarks.expiry.measurement import Result, measure
-from benchmarks.expiry.subjects import Instances, Leases, Subject
-from benchmarks.sides import Kind, Side, StoreError, kinds
+from benchmarks.expiry.report import ROWS, Row, Runs, expiry_table
+from benchmarks.expiry.subjects import Leases
+from benchmarks.host import describe_machine
+from benchmarks.report import write_blocks
+from benchmarks.sides import Kind, Side, StoreError, kinds, version_of
+from tests.support.builds import BUILDS, ROOT, choose, chosen
 
 
-class Row(NamedTuple):
-    """One measurement."""
-
-    title: str
-    subject: Subject
-    count: int
-    ttl_s: int
-    spacing_s: float = 0.0
-    """The mean time between deadlines. If 0, they are as close together as possible, and the row
-    reports the longest delay instead of the median."""
-    baseline: str = ""
-    """The row of kvstore with which to compare this one."""
-
-
-ROWS = {
-    "lease": Row("One lease", Leases(), 21, 12, spacing_s=0.35),
-    "leases-10k": Row("Last of 10,000 leases", Leases(), 10_000, 10),
-    "leases-100k": Row("Last of 100,000 leases", Leases(), 100_000, 30, baseline="leases-10k"),
-    "instance": Row("One instance is DOWN", Instances(), 21, 12, spacing_s=0.35, baseline="lease"),
-    "instances-10k": Row(
-        "Last of 10,000 instances is DOWN", Instances(), 10_000, 10, baseline="leases-10k"
-    ),
-}
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.expiry", description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="rows to run")
+    parser.add_argument("--pairs", type=int, default=1, help="number of runs per row and server")
+    parser.add_argument("--alone", action="store_true", help="measure kvstore without etcd")
+    parser.add_argument(
+        "--build", choices=BUILDS, default=chosen(), help="kvstore build to measure"
+    )
+    parser.add_argument(
+        "--directory",
+        type=Path,
+        default=ROOT / "build",
+        help="directory for the servers' data (not a tmpfs)",
+    )
+    parser.add_argument("--docs", type=Path, help="page whose `expiry` table is replaced")
+    return parser
 
 
-def run(kind: Kind, row: Row) -> Result:
+def run(kind: Kind, row: Row, directory: Path) -> Result:
     """Measures a row on a new cluster. Raises StoreError."""
     with (
-        tempfile.TemporaryDirectory() as directory,
-        Side.running(kind, Path(directory), 3) as side,
+        tempfile.TemporaryDirectory(dir=directory) as home,
+        Side.running(kind, Path(home), 3) as side,
         side.active(),
     ):
         try:
-            return measure(side, row.subject, row.count, row.ttl_s, row.spacing_s)
+            result = measure(side, row.subject, row.number, row.ttl_s, row.spacing_s)
         except StoreError as error:
-            raise StoreError(f"{kind.name}, {row.title!r}: {error}") from error
-
-
-def delay_s(row: Row, results: list[Result]) -> float:
-    """Returns a row's figure: the median of its runs."""
-    return median((median if row.spacing_s else max)(each.delays_s) for each in results)
-
-
-def _milliseconds(seconds: float) -> str:
-    return f"{seconds * 1000:,.{int(seconds < 0.1)}f} ms"
-
-
-def table_line(row: Row, ours: list[Result], theirs: list[Result], baseline_s: float | None) -> str:
-    """Formats a row. `theirs` is empty if etcd was not measured."""
-    own_s = delay_s(row, ours)
-    cells = [row.title, _milliseconds(own_s), "", "", ""]
-    if theirs:
-        etcd_s = delay_s(row, theirs)
-        cells[2:4] = _milliseconds(etcd_s), f"{own_s / etcd_s:.3f}"
-    if baseline_s is not None:
-        cells[4] = f"{own_s / baseline_s:.1f}x `{row.baseline}`"
-    cells.append(_milliseconds(max(each.slowest_renewal_s for each in ours)))
-    cells.append("" if row.spacing_s else f"{median(each.cpu_s for each in ours):.1f} s")
-    return "| " + " | ".join(cells) + " |"
+            raise StoreError(f"{kind.name}, {row.title.lower()}: {error}") from error
+    print(f"{kind.name}, {row.title.lower()}: {row.delay_s([result]):.4f} s", flush=True)
+    return result
 
 
 def main() -> None:
-    """Prints a Markdown table, one row at a time."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.expiry", description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="rows to run")
-    parser.add_argument("--runs", type=int, default=1, help="runs per row and server")
-    parser.add_argument("--alone", action="store_true", help="measure kvstore without etcd")
-    flags = parser.parse_args()
+    """Measures the rows, and prints their table."""
+    options = _parser().parse_args()
+    choose(options.build)
     kvstore, etcd = kinds()
-    print(f"{kvstore.version()}; {etcd.version()}\n")
-    print("| Row | kvstore | etcd | Ratio to etcd | Ratio to row | Slowest renewal | CPU |")
-    print("|---|--:|--:|--:|--:|--:|--:|", flush=True)
-    measured_s: dict[str, float] = {}
-    for name, row in ROWS.items():
-        if name not in flags.only:
-            continue
-        ours, theirs = [], []
-        for _ in range(flags.runs):
-            ours.append(run(kvstore, row))
-            if isinstance(row.subject, Leases) and not flags.alone:
-                theirs.append(run(etcd, row))
-        measured_s[name] = delay_s(row, ours)
-        print(table_line(row, ours, theirs, measured_s.get(row.baseline)), flush=True)
-    print("\nNothing expired early, the live client survived, and no leader changed.")
+    options.directory.mkdir(parents=True, exist_ok=True)
+    host = describe_host(describe_machine(options.directory))
+    measured = {name: Runs([], []) for name in ROWS if name in options.only}
+    for _ in range(options.pairs):
+        for name, runs in measured.items():
+            row = ROWS[name]
+            runs.kvstore.append(run(kvstore, row, options.directory))
+            if isinstance(row.subject, Leases) and not options.alone:
+                runs.etcd.append(run(etcd, row, options.directory))
+    command = f"python -m benchmarks.expiry --build {options.build} --pairs {options.pairs}"
+    peer = "" if options.alone else f"; etcd {'.'.join(map(str, version_of(etcd.version())))}"
+    block = expiry_table(measured) + "\n" + wrapped(f"`{command}` on {host}{peer}.")
+    print(f"\n{block}")
+    if options.docs:
+        write_blocks({"expiry": block}, options.docs)
 
 
 if __name__ == "__main__":
     try:
         main()
-    except StoreError as error:
-        sys.exit(f"the measurement failed: {error}")
+    except (StoreError, ValueError) as error:
+        sys.exit(f"benchmarks.expiry: {error}")
