@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine.features import LEASE_CHECKPOINTS
+from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
 from tests.sim.networking.client_network import CallStatus
 from tests.sim.prng import Prng
 from tests.sim.scenarios.scripted_cluster import directed
@@ -160,6 +161,27 @@ def test_a_lease_that_is_renewed_on_time_needs_no_entries() -> None:
             sim.run(4)
             client.send()
         assert sim.leader.raft.last_index == index
+
+
+def test_a_lease_that_never_runs_out_needs_no_entries() -> None:
+    with checkpointing() as sim:
+        grant(sim, LEASE_TTL_MAX_S)
+        for _ in range(2):
+            change_leader(sim)
+            sim.run(5)
+        assert checkpoint_of(sim) == 0
+        assert LEASE_CHECKPOINTS not in sim.leader.machine.features
+
+
+def test_an_overdue_lease_gets_no_further_checkpoint() -> None:
+    with checkpointing(1) as sim:
+        sim.run(30)
+        grant(sim, 40)
+        sim.leader.core.lessor.holds_lease = lambda _lease_id: True
+        sim.run(40)
+        last = checkpoint_of(sim)
+        sim.run(10)
+        assert checkpoint_of(sim) == last > 1
 
 
 def test_a_renewal_is_acknowledged_only_once_its_checkpoint_is_cleared() -> None:

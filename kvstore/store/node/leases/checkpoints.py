@@ -35,6 +35,7 @@ from kvstore.store.node.limits import (
 from kvstore.store.statemachine import ApplyResult, StateMachine
 from kvstore.store.statemachine.features import LEASE_CHECKPOINTS
 from kvstore.store.statemachine.leases import checkpoints_payload
+from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
 from kvstore.store.statemachine.write_txn import Lease
 
 _STEP_S: Final = 1.0
@@ -142,7 +143,7 @@ class LeaseCheckpointer:
         due: dict[int, int] = {}
         for lease_id in examined:
             lease = leases.get(lease_id)
-            if lease is None:
+            if lease is None or lease.ttl_s >= LEASE_TTL_MAX_S:  # That TTL never runs out.
                 continue
             is_counting = 0 < lease.remaining_s < lease.ttl_s
             remaining_s = (
@@ -178,8 +179,9 @@ class LeaseCheckpointer:
         """Returns a shorter checkpoint for a lease that is being counted down, or 0 if none is due.
 
         A member that started recently writes them more often, because it may keep restarting.
+        An overdue lease gets none, because those entries would slow down a mass expiry.
         """
         countdown = self._countdown
         interval_s = min(LEASE_CHECKPOINT_INTERVAL_S, lease.ttl_s / 10, countdown.led_s / 2)
-        remaining_s = max(1, math.ceil(countdown.remaining_s(lease)))
+        remaining_s = max(0, math.ceil(countdown.remaining_s(lease)))
         return remaining_s if lease.remaining_s - remaining_s >= max(interval_s, _STEP_S) else 0
