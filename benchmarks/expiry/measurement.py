@@ -101,7 +101,8 @@ class _Clients:
         for chunk in chunks(numbers, _RENEWALS_PER_CALL):
             call = self._subject.renew(chunk)
             sent_at.update(dict.fromkeys(chunk, perf_counter()))
-            if sum(map(self._subject.count_renewed, self._send((call,)))) < len(chunk):
+            renewed = sum(map(self._subject.count_renewed, self._send((call,))))
+            if renewed < len(chunk) or self.expired_at:
                 raise StoreError("some expired during the setup; use an idle host")
         return sent_at
 
@@ -125,7 +126,10 @@ class _Clients:
         end = perf_counter() + _TIMEOUT_S
         while not condition():
             if perf_counter() > end:
-                raise StoreError(f"responses or events are missing after {_TIMEOUT_S:.0f} s")
+                raise StoreError(
+                    f"responses or events are missing after {_TIMEOUT_S:.0f} s, "
+                    f"with {len(self.expired_at):,} expiries received"
+                )
             self._poll(_LIVE_INTERVAL_S)
 
     def _poll(self, timeout_s: float) -> None:

@@ -46,7 +46,7 @@ ROWS = {
     "leases-10k": Row("10,000 leases", Leases(), 10_000, 10),
     "leases-100k": Row("100,000 leases", Leases(), 100_000, 30, baseline="leases-10k"),
     "instance": Row("One instance", Instances(), 21, 12, spacing_s=0.35, baseline="lease"),
-    "instances-10k": Row("10,000 instances", Instances(), 10_000, 10, baseline="leases-10k"),
+    "instances-10k": Row("10,000 instances", Instances(), 10_000, 30, baseline="leases-10k"),
 }
 
 _HEAD = ("What expires", "kvstore", "etcd", "Ratio to", "Slowest renewal", "CPU")

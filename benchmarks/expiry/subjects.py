@@ -112,5 +112,7 @@ class Instances:
         return _call(f"{REGISTRY}/Watch", request)
 
     def expired(self, message: bytes) -> list[int]:
-        events = registry_pb2.WatchResponse.FromString(message).events
-        return [int(each.instance.name.id) for each in events if each.event == "unhealthy"]
+        response = registry_pb2.WatchResponse.FromString(message)
+        # A watcher that has fallen behind gets a snapshot in place of the events.
+        instances = (*response.snapshot, *(each.instance for each in response.events))
+        return [int(each.name.id) for each in instances if each.silent]
