@@ -16,7 +16,6 @@ from typing import NamedTuple
 from benchmarks.expiry.subjects import Call, Subject, chunks
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.messages import Messages
-from benchmarks.generator.requests import request
 from benchmarks.learners import cpu_s
 from benchmarks.sides import Side, StoreError
 
@@ -71,7 +70,7 @@ class _Clients:
 
     def start(self) -> None:
         """Starts the watch and the live client."""
-        self._watcher.open_stream(request(*self._subject.watch(), last=False))
+        self._watcher.open_stream(self._subject.watch().encoded())
         self._watcher.flush()
         self.create((self._live_number,), _LIVE_TTL_S)
         self._live_due = perf_counter()
@@ -109,7 +108,7 @@ class _Clients:
     def _send(self, calls: Iterable[Call]) -> list[bytes]:
         """Makes the calls concurrently, and returns their response messages."""
         self._responses.clear()
-        owner, requests = self._owner, (request(*each) for each in calls)
+        owner, requests = self._owner, (each.encoded() for each in calls)
 
         def is_done() -> bool:
             owner.submit(_CALLS_IN_FLIGHT - len(owner.pending), lambda: next(requests, None))
@@ -136,7 +135,7 @@ class _Clients:
         """Sends the live client's renewal if it is due, and processes the input that arrives."""
         if perf_counter() >= self._live_due and not self.live.pending:
             self._live_due = perf_counter() + _LIVE_INTERVAL_S
-            self.live.submit(1, lambda: request(*self._subject.renew((self._live_number,))))
+            self.live.submit(1, lambda: self._subject.renew((self._live_number,)).encoded())
         blocked = [each for each in self._connections if each.blocked]
         timeout_s = min(timeout_s, _LIVE_INTERVAL_S)
         readable, writable, _ = select.select(self._connections, blocked, [], timeout_s)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from benchmarks.generator.requests import framed
+from benchmarks.generator.requests import Request, framed, request
 from benchmarks.registry.fleet import instance_of
 from benchmarks.registry.harness import REGISTRY
 from kvstore.pb import registry_pb2, rpc_pb2
@@ -25,6 +25,12 @@ class Call(NamedTuple):
 
     path: str
     body: bytes
+    is_complete: bool = True
+    """Whether the client closes its half of the stream after these messages."""
+
+    def encoded(self) -> Request:
+        """Returns the call's frames, for a connection to send."""
+        return request(self.path, self.body, last=self.is_complete)
 
 
 class Subject(Protocol):
@@ -82,7 +88,8 @@ class Leases:
     def watch(self) -> Call:
         filters = [rpc_pb2.WatchCreateRequest.NOPUT]
         create = rpc_pb2.WatchCreateRequest(key=_PREFIX, range_end=_PREFIX_END, filters=filters)
-        return _call("/etcdserverpb.Watch/Watch", rpc_pb2.WatchRequest(create_request=create))
+        call = _call("/etcdserverpb.Watch/Watch", rpc_pb2.WatchRequest(create_request=create))
+        return call._replace(is_complete=False)
 
     def expired(self, message: bytes) -> list[int]:
         events = rpc_pb2.WatchResponse.FromString(message).events
@@ -105,11 +112,11 @@ class Instances:
         return sum(each > 0 for each in registry_pb2.HeartbeatResponse.FromString(message).ttl_s)
 
     def watch(self) -> Call:
-        request = registry_pb2.WatchRequest(
+        watch = registry_pb2.WatchRequest(
             service=registry_pb2.ServiceName(namespace="default", service=_SERVICE),
             selection=registry_pb2.Selection(health=registry_pb2.Selection.ALL),
         )
-        return _call(f"{REGISTRY}/Watch", request)
+        return _call(f"{REGISTRY}/Watch", watch)
 
     def expired(self, message: bytes) -> list[int]:
         response = registry_pb2.WatchResponse.FromString(message)
