@@ -68,7 +68,7 @@ REBUILD_SLICE_INSTANCES: Final = 1_000
 """Keys that the catalog loads per event loop iteration."""
 REBUILD_RETRY_S: Final = 0.05
 """Delay before retrying a catalog reload."""
-HEARTBEAT_MARGIN_S: Final = 0.005
+HEARTBEAT_MARGIN_S: Final = 0.003
 """Margin added to the TTL for the time that a received heartbeat takes to be processed. A heartbeat
 counts when it reaches the leader, before it is confirmed."""
 TAKEOVER_MARGIN_S: Final = 0.5

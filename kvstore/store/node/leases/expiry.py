@@ -19,8 +19,9 @@ from kvstore.store.node.limits import LEASE_EXPIRY_INTERVAL_S, LEASE_EXPIRY_WIND
 from kvstore.store.statemachine import ApplyResult, StateMachine
 from kvstore.store.statemachine.command import expiry_payload
 
-_CLOCK_RESOLUTION_S: Final = 0.001
-"""The event loop's clock is rounded down to this, so a deadline can be too early by as much."""
+_CLOCK_RESOLUTION_S: Final = 0.002
+"""A deadline can be too early by this much: the event loop may use a clock that advances once per
+millisecond, and it rounds that down to milliseconds."""
 
 
 class LeaseExpirer:
