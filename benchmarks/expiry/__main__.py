@@ -1,7 +1,7 @@
 """Measures how long after its deadline a watcher on a follower learns of an expiry.
 
-Every run has a new cluster of three members. etcd has no instances, so the rows for instances are
-compared with kvstore's leases.
+Every run has a new cluster of three members. One lease and 10,000 leases are compared with etcd, and
+the other rows with those two.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from pathlib import Path
 from benchmarks.comparison.tables import describe_host, wrapped
 from benchmarks.expiry.measurement import Result, measure
 from benchmarks.expiry.report import ROWS, Row, Runs, expiry_table
-from benchmarks.expiry.subjects import Leases
 from benchmarks.host import describe_machine
 from benchmarks.report import write_blocks
 from benchmarks.sides import Kind, Side, StoreError, kinds, version_of
@@ -66,7 +65,7 @@ def main() -> None:
         for name, runs in measured.items():
             row = ROWS[name]
             runs.kvstore.append(run(kvstore, row, options.directory))
-            if isinstance(row.subject, Leases) and not options.alone:
+            if not (row.baseline or options.alone):
                 runs.etcd.append(run(etcd, row, options.directory))
     command = f"python -m benchmarks.expiry --build {options.build} --pairs {options.pairs}"
     peer = "" if options.alone else f"; etcd {'.'.join(map(str, version_of(etcd.version())))}"

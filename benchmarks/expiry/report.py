@@ -25,7 +25,7 @@ class Row(NamedTuple):
     """The mean time between deadlines. If 0, they are as close together as possible, and the row
     reports the longest delay instead of the median."""
     baseline: str = ""
-    """The row of kvstore with which to compare this one."""
+    """The row of kvstore with which to compare this one, in place of etcd."""
 
     def delay_s(self, results: Sequence[Result]) -> float:
         """Returns the row's figure: the median of its runs."""
