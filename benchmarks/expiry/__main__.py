@@ -1,7 +1,7 @@
 """Measures how long after its deadline a watcher on a follower learns of an expiry.
 
-Every run has a new cluster of three members. One lease and 10,000 leases are compared with etcd, and
-the other rows with those two.
+Every run has a new cluster of three members. One lease and 10,000 leases are compared with etcd,
+and the other rows with those two.
 """
 
 from __future__ import annotations

@@ -25,7 +25,8 @@ def test_table_has_every_etcd_flag_with_its_default() -> None:
     expected = etcd_flags()
     assert len(expected) > 120
     ours = {name: FLAGS_BY_NAME[name].default for name in expected if name in FLAGS_BY_NAME}
-    # The corruption check is enabled by default, which is the only difference from etcd.
+    # The corruption check and lease checkpoints are enabled by default, unlike in etcd.
+    expected["experimental-enable-lease-checkpoint"] = "true"
     expected["experimental-compact-hash-check-enabled"] = "true"
     assert ours == expected
 
