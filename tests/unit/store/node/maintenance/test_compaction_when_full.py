@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from tests.unit.store.node.maintenance.test_space import (
     QUOTA,
     SIZE,
     activate,
+    commit,
     delete_all,
     fill,
     write,
@@ -66,8 +68,27 @@ async def test_history_gives_way_in_small_steps_once_it_fills_the_quota(tmp_path
             await rewrite(node, SIZE)
             assert QUOTA * 0.85 < node.machine.used_bytes < QUOTA * 1.1
         assert (await get(node, b"k", revision=node.revision - QUOTA * 3 // 4 // SIZE)).kvs
+        await asyncio.sleep(1)
         assert node.maintenance.quota.has_room_for(QUOTA // 2)
         assert not node.maintenance.quota.has_room_for(QUOTA)
+
+
+@pytest.mark.integration
+@on_loop
+async def test_gaps_in_pages_cost_no_history(tmp_path: Path) -> None:
+    """Compacting scattered small versions empties few pages, and a restart forgets the gaps."""
+    keys, rng = [b"key/%d" % number for number in range(2_500)], random.Random(0)
+    async with running(tmp_path, "a", **DEFAULT) as nodes:
+        node, kept = nodes.by_name["a"], []
+        for count in range(400):
+            if count == 300:
+                node = await restart(nodes)
+            assert not node.maintenance.over_quota(10_000)
+            await commit(node, "request_put", rng.sample(keys, 40), value=bytes(200))
+            await asyncio.sleep(0.2)
+            if node.machine.compact_revision > 0:
+                kept.append(node.revision - node.machine.compact_revision)
+        assert min(kept) > 0.6 * max(kept), kept
 
 
 @on_loop
@@ -110,10 +131,11 @@ async def test_live_data_raises_an_alarm_that_clears_itself(tmp_path: Path) -> N
         await rewrite(node, QUOTA // 2)
 
 
+@pytest.mark.parametrize("share", [0.25, 0.75])
 @on_loop
-async def test_an_operators_alarm_stays_and_costs_no_history(tmp_path: Path) -> None:
+async def test_an_operators_alarm_stays_and_costs_no_history(tmp_path: Path, share: float) -> None:
     async with running(tmp_path, "a", **DEFAULT) as nodes:
-        await rewrite(node := nodes.by_name["a"], QUOTA // 4)
+        await rewrite(node := nodes.by_name["a"], QUOTA * share)
         await activate(node, rpc_pb2.NOSPACE)
         node.maintenance.over_quota(SIZE)
         await asyncio.sleep(5)
