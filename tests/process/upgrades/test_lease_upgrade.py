@@ -46,6 +46,7 @@ def test_checkpoints_wait_until_the_last_member_is_upgraded(tmp_path: Path, comm
     old.variables, old.extra = old_variables, ()
     with cluster, Client(cluster.endpoints, timeout=20) as client:
         leases = [client.lease_grant(600).id for _ in range(100)]
+        client.lease_grant(600)  # It stays idle, so the last leader needs a checkpoint for it.
         for leader, follower in ((old, new), (new, old)):
             lead(cluster, leader)
             assert renew_together(follower, [*leases, 1] * 5) == ([600] * 100 + [0]) * 5
