@@ -16,7 +16,6 @@ from typing import NamedTuple
 from benchmarks.expiry.subjects import Call, Subject, chunks
 from benchmarks.generator.connection import Connection
 from benchmarks.generator.messages import Messages
-from benchmarks.generator.requests import request
 from benchmarks.learners import cpu_s
 from benchmarks.sides import Side, StoreError
 
@@ -36,7 +35,8 @@ class Result(NamedTuple):
     delays_s: list[float]
     """The time from each deadline to its event."""
     slowest_renewal_s: float
-    """The longest time that the live client waited for a renewal, from the first deadline on."""
+    """The longest time that the live client waited for a renewal, from the first deadline on. It
+    is 0 for etcd, which has no live client."""
     cpu_s: float
     """The CPU time of all members from the first deadline to the last event."""
 
@@ -69,10 +69,11 @@ class _Clients:
         self.live = _Channel(follower, self._on_live_renewal).connection
         self._connections = (self._owner, self._watcher, self.live)
 
-    def start(self) -> None:
-        """Starts the watch and the live client."""
-        self._watcher.open_stream(request(*self._subject.watch(), last=False))
+    def start_watch(self) -> None:
+        self._watcher.open_stream(self._subject.watch().encoded())
         self._watcher.flush()
+
+    def start_live_client(self) -> None:
         self.create((self._live_number,), _LIVE_TTL_S)
         self._live_due = perf_counter()
 
@@ -101,14 +102,15 @@ class _Clients:
         for chunk in chunks(numbers, _RENEWALS_PER_CALL):
             call = self._subject.renew(chunk)
             sent_at.update(dict.fromkeys(chunk, perf_counter()))
-            if sum(map(self._subject.count_renewed, self._send((call,)))) < len(chunk):
+            renewed = sum(map(self._subject.count_renewed, self._send((call,))))
+            if renewed < len(chunk) or self.expired_at:
                 raise StoreError("some expired during the setup; use an idle host")
         return sent_at
 
     def _send(self, calls: Iterable[Call]) -> list[bytes]:
         """Makes the calls concurrently, and returns their response messages."""
         self._responses.clear()
-        owner, requests = self._owner, (request(*each) for each in calls)
+        owner, requests = self._owner, (each.encoded() for each in calls)
 
         def is_done() -> bool:
             owner.submit(_CALLS_IN_FLIGHT - len(owner.pending), lambda: next(requests, None))
@@ -125,14 +127,17 @@ class _Clients:
         end = perf_counter() + _TIMEOUT_S
         while not condition():
             if perf_counter() > end:
-                raise StoreError(f"responses or events are missing after {_TIMEOUT_S:.0f} s")
+                raise StoreError(
+                    f"responses or events are missing after {_TIMEOUT_S:.0f} s, "
+                    f"with {len(self.expired_at):,} expiries received"
+                )
             self._poll(_LIVE_INTERVAL_S)
 
     def _poll(self, timeout_s: float) -> None:
         """Sends the live client's renewal if it is due, and processes the input that arrives."""
         if perf_counter() >= self._live_due and not self.live.pending:
             self._live_due = perf_counter() + _LIVE_INTERVAL_S
-            self.live.submit(1, lambda: request(*self._subject.renew((self._live_number,))))
+            self.live.submit(1, lambda: self._subject.renew((self._live_number,)).encoded())
         blocked = [each for each in self._connections if each.blocked]
         timeout_s = min(timeout_s, _LIVE_INTERVAL_S)
         readable, writable, _ = select.select(self._connections, blocked, [], timeout_s)
@@ -151,7 +156,11 @@ def measure(side: Side, subject: Subject, count: int, ttl_s: int, spacing_s: flo
     """
     term, numbers = side.settle(), range(1, count + 1)
     with closing(_Clients(side, subject, count + 1)) as clients:
-        clients.start()
+        clients.start_watch()
+        # A renewal can time out during etcd's mass expiry, which would end the run.
+        has_live_client = side.kind.name != "etcd"
+        if has_live_client:
+            clients.start_live_client()
         renewed_at = perf_counter()
         for chunk in chunks(numbers, _CREATED_AT_ONCE):
             clients.create(chunk, ttl_s)
@@ -168,12 +177,13 @@ def measure(side: Side, subject: Subject, count: int, ttl_s: int, spacing_s: flo
         cpu_before_s = sum(map(cpu_s, side.cluster.servers))
         clients.wait_for(lambda: len(clients.expired_at) == count)
         used_s = sum(map(cpu_s, side.cluster.servers)) - cpu_before_s
-        renewals = len(clients.live.latencies)
-        clients.wait_for(lambda: len(clients.live.latencies) > renewals)
+        if has_live_client:
+            renewals = len(clients.live.latencies)
+            clients.wait_for(lambda: len(clients.live.latencies) > renewals)
 
     delays_s = [clients.expired_at[each] - sent_at[each] - ttl_s for each in numbers]
     if min(delays_s) < 0:
         raise StoreError(f"an event arrived {-min(delays_s) * 1000:.1f} ms before its deadline")
     if side.settle() != term:
         raise StoreError("the leader changed during the run")
-    return Result(delays_s, max(clients.live.latencies), used_s)
+    return Result(delays_s, max(clients.live.latencies, default=0.0), used_s)
