@@ -132,6 +132,7 @@ class LocalNode:
         self.hashes = SimpleNamespace(at=self._hash_kv, of_state=self._hash)
         self.backups = SimpleNamespace(messages=self._backup)
         self.staleness = SimpleNamespace(error=None)
+        self.restored = SimpleNamespace(delays_sessions=False, wait_for_sessions=AsyncMock())
         self.stopped = False
         self.full = False
         self.waits_for_alarm = 0
