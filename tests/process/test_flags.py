@@ -92,7 +92,8 @@ def test_quota(tmp_path: Path, given: int, shown: int) -> None:
         assert rpc.status().dbSizeQuota == shown
 
         def fill() -> None:
-            for number in range(5):
+            # A full store accepts writes until it has measured how much of it is history.
+            for number in range(8):
                 rpc.put(f"k{number}", bytes(MiB // 2))
 
         if given > 0:

@@ -196,12 +196,12 @@ def test_view_may_be_ahead_of_cache() -> None:
         changes += bench.last.changes
     request = RangeRequest(key=b"\x00", range_end=b"\x00")
     with bench.machine.view() as view, tiny_slices():
-        before = RangeReader(view._txn, cached_revision, -1, None, cache)
+        before = RangeReader(view._txn, cached_revision, -1, (), None, cache)
         for _ in range(2):
             assert _same(_outcome(before.range(request)), _stored(before, request))
         assert cache.pairs._cost
         cache.committed(changes, view.revision)
-        after = RangeReader(view._txn, view.revision, -1, None, cache)
+        after = RangeReader(view._txn, view.revision, -1, (), None, cache)
         for _ in range(2):
             assert _same(_outcome(after.range(request)), _stored(after, request))
 

@@ -124,7 +124,7 @@ def test_random_walks_cover_edge_cases() -> None:
     """The walks must fill up streams and cancel watchers through compaction."""
     block = WatchStream.block
     with mock.patch.object(WatchStream, "block", autospec=True, side_effect=block) as blocked:
-        worlds = [walk(World(STREAMS), seed) for seed in range(10)]
+        worlds = [walk(World(STREAMS), seed) for seed in range(16)]
     assert blocked.call_count >= 50
     assert sum(world.overtaken for world in worlds) >= 5
     assert sum(world.marks for world in worlds) >= 20

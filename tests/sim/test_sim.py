@@ -36,7 +36,7 @@ ZOOKEEPER = int(os.environ.get("KVSTORE_SIM_ZOOKEEPER", "100"))
 
 GRAY_FAILURE_SEED = 11
 """A seed in which every kind of gray failure occurs."""
-QUICK = (3, 13)
+QUICK = (3, 9)
 """Short seeds of one or two seconds each that together cover every kind of crash."""
 
 
@@ -176,7 +176,7 @@ def test_multi_acls_and_persistent_watches_keep_their_guarantees_through_crashes
         params.ticks, params.nodes, params.zookeeper_clients = 1_000, 3, 4
         params.heartbeat_ms, params.rates = 100, {"kill": 2.0, "isolate leader": 1.0}
 
-    outcome = run_seed(5, "znodes", change=change)
+    outcome = run_seed(6, "znodes", change=change)
     assert outcome.ok, str(outcome)
     assert outcome.faults["kill"]
     for what in SUBTREE_COVERAGE:

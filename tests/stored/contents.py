@@ -170,7 +170,9 @@ def _registry(rpc: Rpc) -> Iterator[str]:
             selection = registry_pb2.Selection(health=registry_pb2.Selection.ALL)
             found = _call(rpc, "GetInstances", service=name, selection=selection)
             yield from map(_json, found.instances)
-            yield f"settings {_json(_call(rpc, 'GetSettings', service=name).settings)}"
+            settings = _call(rpc, "GetSettings", service=name).settings
+            settings.ClearField("guard_enabled")  # It is not stored, and its default differs.
+            yield f"settings {_json(settings)}"
             whose = registry_pb2.InstanceName(namespace=name.namespace, service=name.service)
             for event in _call(rpc, "History", name=whose).events:
                 event.event.ClearField("time_ms")  # redundant, and absent in early versions

@@ -41,7 +41,6 @@ from kvstore.client.transport.fork_sockets import (
     leave_poller,
     mark_pollers,
 )
-from kvstore.client.transport.fork_subprocess import run_fork_hooks_in_subprocess
 
 __all__ = (
     "install_hooks",
@@ -195,6 +194,8 @@ def install_hooks() -> None:
     # threads and signal handlers may need during the wait for calls.
     import concurrent.futures.thread  # noqa: F401
     import logging  # noqa: F401
+
+    from kvstore.client.transport.fork_subprocess import run_fork_hooks_in_subprocess
 
     if hasattr(os, "register_at_fork"):
         # Unlike a Python function, this has no first line at which a signal handler could raise.

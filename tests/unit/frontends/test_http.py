@@ -117,6 +117,7 @@ class FakeNode:
 
     def __post_init__(self) -> None:
         self.kv = self.cluster = self.maintenance = self.disk = self.status = self
+        self.quota = SimpleNamespace(charged_bytes=0)
 
     def range(self, request: Any, done: Callable[[Any, EtcdError | None], None]) -> None:
         self.requests.append(request)

@@ -26,7 +26,7 @@ from tests.unit.server.single_member import NoNetwork
         pytest.param((2,), (2,), 9, False, id="joining, state older than its addition"),
         pytest.param((1, 2), (2,), 9, False, id="joining, still replaying the log"),
         pytest.param((1, 2), (), 1, False, id="initial member that starts late"),
-        pytest.param((1, 2), (), 9, True, id="restored from a backup"),
+        pytest.param((1, 2), (), 9, False, id="restored, and has not joined the others"),
         pytest.param((1, 2), (1,), 1, True, id="caught up before"),
     ],
 )
