@@ -36,7 +36,7 @@ ENV PATH=/opt/kvstore/bin:$PATH PYTHONUNBUFFERED=1
 USER 10001
 WORKDIR /var/lib/kvstore
 VOLUME /var/lib/kvstore
-EXPOSE 2379 2380 2381
+EXPOSE 2379 2380
 STOPSIGNAL SIGTERM
 # The check uses only bash, because starting Python every few seconds would use more CPU than an idle member.
 # With TLS, set HEALTH_PORT to a plaintext HTTP port from --listen-metrics-urls.

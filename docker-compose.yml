@@ -2,7 +2,8 @@
 #   kvstore --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 put greeting hello
 # The image is pure Python. `KVSTORE_COMPILE=1 docker compose up --build` uses the compiled build instead, which handles
 # 20 to 40% more key-value requests and registrations, but takes about seven minutes to compile on a slow two-core host.
-# Client ports are published on the loopback address only; data lives in named volumes.
+# Client ports are published on the loopback address only; data lives in named volumes. They also serve HTTP, and
+# are published a second time, so that the web UI is at http://127.0.0.1:2381/ as after `make run`.
 # `docker compose --profile demo up --build` adds a service in three languages and a client that calls it
 # (examples/demo). Then, in another terminal:
 #   docker compose kill -s KILL greeting-perl       # `caller` fails over to the other instances
@@ -56,7 +57,7 @@ services:
       - --listen-dns=0.0.0.0:8600
     ports:
       - "127.0.0.1:2379:2379"
-      - "127.0.0.1:2381:2381"
+      - "127.0.0.1:2381:2379"
       - "127.0.0.1:8600:8600/udp"
       - "127.0.0.1:8600:8600/tcp"
     volumes: ["n1:/var/lib/kvstore"]
@@ -74,7 +75,7 @@ services:
       - --initial-cluster=n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
       - --initial-cluster-token=kvstore-compose
       - --listen-dns=0.0.0.0:8600
-    ports: ["127.0.0.1:22379:2379", "127.0.0.1:22381:2381"]
+    ports: ["127.0.0.1:22379:2379", "127.0.0.1:22381:2379"]
     volumes: ["n2:/var/lib/kvstore"]
   n3:
     <<: *member
@@ -90,7 +91,7 @@ services:
       - --initial-cluster=n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
       - --initial-cluster-token=kvstore-compose
       - --listen-dns=0.0.0.0:8600
-    ports: ["127.0.0.1:32379:2379", "127.0.0.1:32381:2381"]
+    ports: ["127.0.0.1:32379:2379", "127.0.0.1:32381:2379"]
     volumes: ["n3:/var/lib/kvstore"]
   greeting-python:
     <<: *greeting

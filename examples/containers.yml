@@ -27,7 +27,7 @@ services:
     depends_on: [registry]
   web:
     <<: *kvstore                # any image works; this one includes Python
-    entrypoint: [python3, -m, http.server, "8000"]
+    entrypoint: [python3, -m, http.server, "8000", --directory=/srv]
     init: true
     healthcheck: {disable: true}
     labels:

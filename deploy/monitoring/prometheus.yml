@@ -9,4 +9,4 @@ rule_files:
 scrape_configs:
   - job_name: kvstore
     static_configs:
-      - targets: ["n1:2381", "n2:2381", "n3:2381"]
+      - targets: ["n1:2379", "n2:2379", "n3:2379"]

@@ -10,6 +10,7 @@ from kvstore.base.network.listeners import (
     raise_file_limit,
 )
 from kvstore.base.network.name_lookups import connect, connect_async, resolve_async, try_addresses
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.network.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
 from kvstore.base.network.tls_contexts import member_context, new_context, web_context
 from kvstore.base.tasks import (
@@ -27,6 +28,7 @@ __all__ = (
     "ConnectionListener",
     "FairExecutor",
     "MakeProtocol",
+    "OriginPolicy",
     "SMALL_BYTES",
     "TaskSet",
     "cancel_and_wait",

@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvstore.base.extension import installed
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.parsing.go_values import (
     BadValueError,
     format_duration,
@@ -83,12 +84,8 @@ class ServerConfig:
     secrets_key_file: str
     """The file with the encryption keys for secrets. If empty, secrets are disabled."""
     log: LogConfig
-    host_whitelist: tuple[str, ...]
-    """The allowed values of the HTTP Host header. Empty or `*` allows all."""
-    cors: tuple[str, ...]
-    """The origins that may read responses."""
-    write_origins: tuple[str, ...]
-    """The origins that may also write. Only explicitly configured origins qualify."""
+    origin_policy: OriginPolicy = field(compare=False)
+    """The origins and host names that all HTTP listeners accept."""
     http_writes: bool
     """Whether kvstore's own HTTP API accepts writes while authentication is disabled."""
     client_tls: TlsSettings | None
@@ -156,7 +153,6 @@ def build_config(settings: Settings) -> ServerConfig:
     )
     if client_tls is None and peer_tls is None:
         notes += limits_without_tls(settings)
-    origins = allowed_origins(settings, notes)
     return ServerConfig(
         node=node,
         client_urls=client_urls,
@@ -175,9 +171,7 @@ def build_config(settings: Settings) -> ServerConfig:
         logins=build_login_config(settings, notes),
         secrets_key_file=settings.text("secrets-key-file"),
         log=_log_config(settings),
-        host_whitelist=allowed_hosts(settings, notes),
-        cors=origins,
-        write_origins=origins if "cors" in settings.explicit else (),
+        origin_policy=_origin_policy(settings, node, notes),
         http_writes=settings.flag("http-writes"),
         client_tls=client_tls,
         peer_tls=peer_tls,
@@ -683,6 +677,12 @@ def _check_jwt(origin: str, options: dict[str, str]) -> float:
     return ttl_s
 
 
+def _origin_policy(settings: Settings, node: NodeConfig, notes: list[str]) -> OriginPolicy:
+    urls = (*node.advertise_client_urls, *node.advertise_peer_urls)
+    own_names = filter(None, map(_host, urls))
+    return OriginPolicy(allowed_origins(settings, notes), allowed_hosts(settings, notes), own_names)
+
+
 def allowed_origins(settings: Settings, notes: list[str]) -> tuple[str, ...]:
     """Returns the `--cors` origins as browsers send them, without default ports."""
     origins = []
@@ -713,6 +713,7 @@ def allowed_hosts(settings: Settings, notes: list[str]) -> tuple[str, ...]:
 
 # ---- http ports ---------------------------------------------------------------------------------
 # Chooses the default HTTP ports: each client port + 2, unless that port is needed elsewhere.
+# No flag names them, so they are open only on loopback.
 #
 # The client ports also serve HTTP, so skipping a default port loses nothing. It is skipped if
 # another flag of this server uses it, or if it probably belongs to another member on the same host.
@@ -735,9 +736,7 @@ def default_http_urls(
     each skipped port.
     """
     urls: list[ListenUrl] = []
-    for client in client_urls:
-        if client.is_unix:
-            continue
+    for client in filter(None, (each.on_loopback() for each in client_urls)):
         port = client.port and client.port + _OFFSET
         reason = f"port {port} is out of range"
         if port <= _PORT_MAX:
@@ -746,7 +745,8 @@ def default_http_urls(
                 port, ""
             )
             if not reason:
-                urls.append(url)
+                if not any(map(url.conflicts_with, urls)):  # as with both 0.0.0.0 and ::
+                    urls.append(url)
                 continue
         notes.append(
             f"HTTP is served on {client.text} without an additional port: {reason} (use "

@@ -178,7 +178,7 @@ class _Server:
         startup.record_crashes(config.node.data_dir)
         # Starting the member can take hours, so serve HTTP probes meanwhile.
         probed, tls = [*ports.http, *ports.metrics], self._tls_acceptor("http")
-        async with serving_probes(probed, tls, config.host_whitelist, lambda: node.waits_for):
+        async with serving_probes(probed, tls, config.origin_policy, lambda: node.waits_for):
             await startup.start_node(node, config)
         self._member.push_async_callback(node.stop)
         startup.record_crashes(config.node.data_dir)

@@ -74,8 +74,9 @@ URLs are separated by commas. `localhost` means both 127.0.0.1 and ::1 if the ho
 `unixs://` use [TLS](../how-to/tls.md).
 
 HTTP/1 is served on `--listen-client-http-urls`. Without that flag, it is served on the client
-ports, as in etcd, and also on each client port + 2 (2381 for 2379). If that additional port is
-needed for something else, the server skips it and logs a warning.
+ports, as in etcd. A client port that listens on loopback or on all addresses also serves it on its
+port + 2 (2381 for 2379), but only on loopback. If that additional port is needed for something
+else, the server skips it and logs a warning.
 """
 
 

@@ -98,8 +98,8 @@ _MEMBER = (
         "listen-client-http-urls",
         LIST,
         "",
-        "URLs to listen on for client HTTP traffic (default: each client URL with its port + 2, "
-        "if that port is free).",
+        "URLs to listen on for client HTTP traffic (default: the client URLs, and on loopback "
+        "also their port + 2, if that port is free).",
     ),
     implemented(
         "listen-metrics-urls",
@@ -642,11 +642,15 @@ WEB_FLAGS = (
     implemented(
         "cors",
         FlagType.LIST,
-        "*",
-        "Origins allowed to make cross-origin (CORS) requests. * allows all.",
+        "",
+        "Origins whose web pages may read, write and open WebSockets. * allows all.",
     ),
     implemented(
-        "host-whitelist", FlagType.LIST, "*", "Host names accepted in HTTP requests. * allows all."
+        "host-whitelist",
+        FlagType.LIST,
+        "",
+        "The only host names and addresses accepted in plaintext HTTP requests. * allows all "
+        "(default: all that are safe from DNS rebinding).",
     ),
     implemented(
         "http-writes",

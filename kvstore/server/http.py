@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 from kvstore.base.async_import import load
 from kvstore.base.extension import declared
 from kvstore.base.network.listeners import BACKLOG
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.tasks import cancel_and_wait, in_background
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi
@@ -29,7 +30,6 @@ from kvstore.store.node.node import Node
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
-    from aiohttp.web import Request
 
     from kvstore.frontends.etcd_json.api import EtcdJsonApi
     from kvstore.frontends.http.context import ServerContext
@@ -90,7 +90,7 @@ class HttpServers:
         context = self._context.http_context()
         if self._config.json_api:
             await load("kvstore.frontends.etcd_json.api")
-            self._routes.append(self._make_json(context))
+            self._routes.append(self._make_json())
         self._routes += [each(context) for each in await asyncio.to_thread(declared, "routes")]
         main_server, metrics_server = self._make()
         self._servers = [main_server, metrics_server]
@@ -102,26 +102,14 @@ class HttpServers:
         await metrics_server.prepare()
         await _serve(metrics_server, ports.metrics, self._context.tls_acceptor("http"))
 
-    def _make_json(self, context: ServerContext) -> EtcdJsonApi:
+    def _make_json(self) -> EtcdJsonApi:
         from kvstore.frontends.etcd_json.api import EtcdJsonApi
-        from kvstore.frontends.http.cross_origin import OriginPolicy
 
-        config, identities = self._config, self._context.api.authenticator
-        origin_policy = OriginPolicy(context)
+        max_request_bytes = self._config.grpc.max_request_bytes
+        return EtcdJsonApi(self._context.api.table, max_request_bytes, self._auth_enabled)
 
-        def check_origin(request: Request) -> str:
-            """Rejects cross-origin requests while authentication is disabled. With authentication,
-            requests need a token, which browsers add only if an application set the cookie."""
-            rejection = None if identities.auth.enabled else origin_policy.denial(request)
-            return "" if rejection is None else f"{rejection[0]}; see --cors"
-
-        return EtcdJsonApi(
-            self._context.api.table,
-            config.grpc.max_request_bytes,
-            config.cors,
-            lambda: identities.auth.enabled,
-            check_origin,
-        )
+    def _auth_enabled(self) -> bool:
+        return self._context.api.authenticator.auth.enabled
 
     def _make(self) -> tuple[HttpServer, HttpServer]:
         """Creates the main server and the metrics-only server."""
@@ -153,8 +141,8 @@ class HttpServers:
                     node,
                     metrics,
                     checks,
-                    hosts=config.host_whitelist,
-                    origins=config.cors,
+                    policy=config.origin_policy,
+                    requires_login=self._auth_enabled,
                     with_version=is_main,
                     extra_routes=extra_handlers if is_main else (),
                 ),
@@ -192,10 +180,9 @@ def http_context(config: ServerConfig, registry: Registry, api: GrpcApi) -> Serv
         HttpAuthenticator(api.authenticator),
         datacenter=config.datacenter,
         host=config.host,
-        hosts=config.host_whitelist,
+        origin_policy=config.origin_policy,
         max_request_bytes=config.grpc.max_request_bytes,
         parts=api.parts,
-        writing_origins=config.write_origins,
         http_writes=config.http_writes,
     )
 
@@ -282,7 +269,7 @@ async def serving_api(context: ComponentContext, name: str, module: str) -> Asyn
 def serving_probes(
     listeners: Sequence[Listener],
     tls: TlsWrapper | None,
-    hosts: Sequence[str],
+    policy: OriginPolicy,
     waits_for: Callable[[], str],
     node: Node | None = None,
 ) -> contextlib.AbstractAsyncContextManager[None]:
@@ -292,13 +279,13 @@ def serving_probes(
     probes must pass meanwhile, so that the process is not killed. If a started `node` is given,
     /metrics is served too.
     """
-    return in_background(lambda: _serve_probes(listeners, tls, hosts, waits_for, node), "probes")
+    return in_background(lambda: _serve_probes(listeners, tls, policy, waits_for, node), "probes")
 
 
 async def _serve_probes(
     listeners: Sequence[Listener],
     tls: TlsWrapper | None,
-    hosts: Sequence[str],
+    policy: OriginPolicy,
     waits_for: Callable[[], str],
     node: Node | None,
 ) -> None:
@@ -307,7 +294,7 @@ async def _serve_probes(
     from kvstore.frontends.http.app import make_starting_app
     from kvstore.frontends.http.server import HttpServer
 
-    server = HttpServer(make_starting_app(hosts, waits_for, node))
+    server = HttpServer(make_starting_app(policy, waits_for, node))
     try:
         await server.prepare()
         # Serve on duplicates of the sockets. After these are closed, new connections wait in the

@@ -196,7 +196,7 @@ async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapp
         client = bind_listeners(urls, "listen-client-urls", temporary)
         listeners = [*ports.http, *ports.metrics, *client]
         async with serving_probes(
-            listeners, tls, config.host_whitelist, partial(_waits_for, node), node
+            listeners, tls, config.origin_policy, partial(_waits_for, node), node
         ):
             await wait_for_data(node)
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from urllib.parse import SplitResult, urlsplit
 
+from kvstore.base.network.origins import LOCAL_NAME, address_of
 from kvstore.base.network.sockets import join_host_port, loopback_hosts
 
 _TCP_SCHEMES = ("http", "https")
@@ -58,6 +59,14 @@ class ListenUrl:
             return False
         mine, others = ({host for host, _ in url.addresses()} for url in (self, other))
         return bool(mine & others or (mine | others) & _WILDCARD_HOSTS)
+
+    def on_loopback(self) -> ListenUrl | None:
+        """Returns this URL restricted to loopback, or None if it does not listen there."""
+        address = address_of(self.host)
+        if address is not None and address.is_unspecified:
+            return replace(self, host="127.0.0.1" if address.version == 4 else LOCAL_NAME)
+        is_loopback = self.host == LOCAL_NAME if address is None else address.is_loopback
+        return self if is_loopback else None
 
     def with_port(self, port: int) -> ListenUrl:
         text = f"{'https' if self.tls else 'http'}://{join_host_port(self.host, port)}"

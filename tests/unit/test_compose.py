@@ -113,7 +113,7 @@ def test_prometheus_scrapes_every_member_and_loads_the_rules() -> None:
     assert f"--config.file={target}/prometheus.yml" in SERVICES["prometheus"]["command"]
     config = yaml.safe_load((ROOT / source / "prometheus.yml").read_text())
     [job] = config["scrape_configs"]
-    assert job["static_configs"] == [{"targets": [f"{name}:2381" for name in MEMBERS]}]
+    assert job["static_configs"] == [{"targets": [f"{name}:2379" for name in MEMBERS]}]
     assert [(ROOT / source / name).is_file() for name in config["rule_files"]] == [True]
 
 

@@ -141,6 +141,9 @@ class Router(AuthenticatedApi):
         is_unconfirmed = request.method == "GET" and error in (TIMEOUT, LEADER_CHANGED)
         return is_unconfirmed and self._member.cluster.out_of_contact_s > 0
 
+    def _requires_login(self) -> bool:
+        return False  # ACL rules can allow anonymous clients to read and write
+
     def _route(self, request: web.Request) -> Route | web.Response:
         raw, _, query = request.raw_path.partition("?")
         if raw in ("/", "*"):  # load balancers check these by default
@@ -151,11 +154,7 @@ class Router(AuthenticatedApi):
                 status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
             )
         path = raw.removeprefix(_API_PREFIX) if raw.startswith(_API_PREFIX) else ""
-        try:
-            return self._route_endpoint(request, path, query)
-        except ApiError:
-            self._origins.check(request)  # a denied origin takes precedence
-            raise
+        return self._route_endpoint(request, path, query)
 
     def _route_endpoint(self, request: web.Request, path: str, query: str) -> Route | web.Response:
         remote = self._forwarder.target_of(request, path) if "dc" in request.query else None

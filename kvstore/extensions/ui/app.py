@@ -36,6 +36,7 @@ from kvstore.frontends.http.interface import (
     BodyTooLargeError,
     Route,
     ServerContext,
+    is_cross_origin,
 )
 from kvstore.model.instances import ValidationError
 
@@ -125,8 +126,10 @@ class WebUi(AuthenticatedApi):
 
     def _check_write(self, request: web.Request, access: Access) -> None:
         """Denies cross-origin writes regardless of `--cors`, and applies `WriteAccess`."""
-        if denial := self._origins.denial(request, listed=False):
-            raise forbidden(*denial)
+        if is_cross_origin(request.headers):
+            raise forbidden(
+                "cross-origin write request denied", "Use the web UI served by this member."
+            )
         if access is not Access.OPEN:
             self._write_access.check_caller(request)
 

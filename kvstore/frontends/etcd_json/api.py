@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import Final, NamedTuple, cast
@@ -43,28 +43,22 @@ _COMMON_NAME_ERROR = "CommonName of client sending a request against gateway wil
 
 
 class EtcdJsonApi(HttpApi):
-    """Serves a method table as etcd's JSON API. `origins` lists the origins that may open a
-    WebSocket.
+    """Serves a method table as etcd's JSON API.
 
-    `auth_enabled` returns whether authentication is enabled. `origin_denial` returns the reason why
-    a request's origin may not write, or "" if it may.
+    `auth_enabled` returns whether authentication is enabled.
     """
 
     def __init__(
         self,
         table: MethodTable,
         max_request_bytes: int,
-        origins: Collection[str] = ("*",),
         auth_enabled: Callable[[], bool] = lambda: False,
-        origin_denial: Callable[[web.Request], str] = lambda _request: "",
     ) -> None:
         self._routes = find_routes(table)
         self._calls = InProcessCalls(table, "etcd-json")
         self._max_message_bytes = max_request_bytes + REQUEST_OVERHEAD_BYTES
         self._bodies = BodyReader(self._max_message_bytes, table.authenticate)
-        self._origins = origins
         self._auth_enabled = auth_enabled
-        self._origin_denial = origin_denial
         self.stop = self._calls.stop
         """Cancels all calls and rejects new ones."""
         self.handlers = (("/v3", _redirect_to_slash), ("/v3{beta:(beta)?}/{path:.*}", self.handle))
@@ -92,12 +86,9 @@ class EtcdJsonApi(HttpApi):
             # request rather than run it under an unexpected identity.
             note_error(PERMISSION_DENIED)
             return web.Response(status=HTTPStatus.BAD_REQUEST, text=_COMMON_NAME_ERROR)
-        path = request.match_info["path"]
-        route = self._routes.get(path)
+        route = self._routes.get(request.match_info["path"])
         if route is None:
             raise EtcdError(Code.NOT_FOUND, "Not Found")
-        if path not in READ_ONLY_PATHS and (denial := self._origin_denial(request)):
-            raise EtcdError(Code.PERMISSION_DENIED, f"kvstore: {denial}")
         if request.method == "GET" and request.headers.get("Upgrade", "").lower() == "websocket":
             return await self._serve_websocket(request, route)
         if request.method != "POST":
@@ -180,7 +171,7 @@ class EtcdJsonApi(HttpApi):
 
     async def _serve_websocket(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
         """Serves a method over a WebSocket. Sends each response as one text message."""
-        caller = authorize(caller_of(request), request, self._origins)
+        caller = authorize(caller_of(request), request)
         socket = await accept(request, self._bodies.max_bytes_for(caller))
         is_stream = not isinstance(route.method, UnaryMethod)
 
@@ -346,17 +337,6 @@ _PATHS: Mapping[str, Mapping[str, str]] = {
 }
 """Method names by service and by path below `/v3/`. As in etcd, RangeStream has no path."""
 
-READ_ONLY_PATHS: Final = frozenset(
-    (
-        *("kv/range", "watch", "lease/timetolive", "lease/leases"),
-        *("kv/lease/timetolive", "kv/lease/leases"),
-        *("cluster/member/list", "maintenance/status", "maintenance/hash", "maintenance/hashkv"),
-        *("auth/status", "auth/authenticate", "auth/user/get", "auth/user/list"),
-        *("auth/role/get", "auth/role/list", "election/leader", "election/observe"),
-    )
-)
-"""Paths that are read-only for every request."""
-
 
 class JsonRoute(NamedTuple):
     """A method with its request and response types."""
@@ -444,19 +424,12 @@ def _response(error: EtcdError, text: str) -> web.Response:
 _PROTOCOL = "Bearer"
 
 
-def authorize(caller: CallerInfo, request: web.Request, origins: Collection[str]) -> CallerInfo:
-    """Checks the origin and returns the caller with its token. Raises EtcdError for a disallowed
-    origin.
+def authorize(caller: CallerInfo, request: web.Request) -> CallerInfo:
+    """Returns the caller with its token.
 
     Browsers cannot set headers on a WebSocket, so the token is sent as the subprotocol `Bearer,
-    <token>` or as a cookie. They also let any page connect, so the server must check the origin.
+    <token>` or as a cookie.
     """
-    origin = request.headers.get("Origin")
-    if origin is not None and origins and "*" not in origins and origin not in origins:
-        raise EtcdError(
-            Code.PERMISSION_DENIED,
-            "kvstore: WebSocket connections from this origin are not allowed; see --cors",
-        )
     scheme, _, token = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
     token = request.cookies.get("token") or (token.strip() if scheme == _PROTOCOL else "")
     if not token:

@@ -16,16 +16,15 @@ from aiohttp.typedefs import Handler
 from kvstore.base.extension import installed
 from kvstore.base.metric_aliases import with_aliases
 from kvstore.base.metrics import Metrics
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.versions import build_id
 from kvstore.frontends.http.api_base import plain_text
 from kvstore.frontends.http.collectors import NodeCollector, OsCollector
-from kvstore.frontends.http.cross_origin import host_check
+from kvstore.frontends.http.cross_origin import origin_check
 from kvstore.frontends.http.exposition import Exposition
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.frontends.http.messages import add_header_lines, new_application
 from kvstore.store.node.node import Node
-
-__all__ = ("host_check", "make_app")
 
 _LOG = logging.getLogger(__name__)
 
@@ -44,19 +43,20 @@ def make_app(
     metrics: Metrics,
     checks: HealthChecks,
     *,
-    hosts: Sequence[str] = ("*",),
-    origins: Sequence[str] = ("*",),
+    policy: OriginPolicy | None = None,
+    requires_login: Callable[[], bool] | None = None,
     with_version: bool = True,
     extra_routes: Iterable[tuple[str, Handler]] = (),
 ) -> web.Application:
     """Creates the aiohttp application for one group of listeners.
 
-    `hosts` and `origins` are the allowed Host names and CORS origins; an empty list or `*` allows
-    all. `with_version` is False on metrics-only listeners. `extra_routes` holds extra (path,
-    handler) pairs, which receive every HTTP method.
+    `policy` and `requires_login` are for `origin_check`. `with_version` is False on metrics-only
+    listeners. `extra_routes` holds extra (path, handler) pairs, which receive every HTTP method.
     """
-    app = new_application(middlewares=[host_check(hosts), _fallback])
-    app.on_response_prepare.append(_cross_origin(origins))
+    policy = policy or OriginPolicy()
+    app = new_application(middlewares=[origin_check(policy, requires_login), _fallback])
+    if policy.origins:
+        app.on_response_prepare.append(_cross_origin(policy.origins))
     endpoints = _Endpoints(node, metrics, checks)
     routes: list[tuple[str, Handler]] = [
         ("/health", endpoints.health),
@@ -189,10 +189,9 @@ def _cross_origin(
     allowed: Collection[str],
 ) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
     """Returns a hook that adds CORS headers to all responses except Host rejections."""
-    no_list = not allowed or "*" in allowed
 
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
-        allow_all = no_list and not request.path.startswith(_UI_API_PREFIX)
+        allow_all = "*" in allowed and not request.path.startswith(_UI_API_PREFIX)
         origin = "*" if allow_all else request.headers.get("Origin", "")
         if (allow_all or origin in allowed) and response.status != HTTPStatus.MISDIRECTED_REQUEST:
             add_header_lines(response, _CORS_LINES % origin)
@@ -205,7 +204,7 @@ def _cross_origin(
 
 
 def make_starting_app(
-    hosts: Sequence[str], waits_for: Callable[[], str], node: Node | None = None
+    policy: OriginPolicy, waits_for: Callable[[], str], node: Node | None = None
 ) -> web.Application:
     """Creates the startup application. `waits_for()` describes what startup is waiting for, or
     returns "" if unknown.
@@ -227,7 +226,7 @@ def make_starting_app(
             status=HTTPStatus.SERVICE_UNAVAILABLE, text=f"[-]started failed: {reason()}\n"
         )
 
-    app = new_application(middlewares=[host_check(hosts)])
+    app = new_application(middlewares=[origin_check(policy)])
     app.router.add_get("/livez", live)
     app.router.add_get("/livez/{check}", live)
     app.router.add_get("/health", health)

@@ -1,23 +1,24 @@
 """The base class of the extensions' HTTP APIs, which checks each request before its handler runs.
 
-An API only finds a request's `Route`. The Host name, the origin of a write and the credential are
-checked here, and a route requires a user unless it declares otherwise.
+An API only finds a request's `Route`. The Host name, the origin and the credential are checked
+here, and a route requires a user unless it declares otherwise.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple, final
 
 from aiohttp import web
 
+from kvstore.base.network.origins import READ_METHODS, OriginPolicy
 from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.authentication import HttpAuthenticator, LoginCache
 from kvstore.frontends.http.bodies import read_body
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.cross_origin import READ_METHODS, OriginPolicy, host_check
+from kvstore.frontends.http.cross_origin import origin_check
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.messages import new_application
 from kvstore.store.node.users import UserPermissions
@@ -67,12 +68,15 @@ class AuthenticatedApi(HttpApi):
         self.users = context.node.users
         self._authenticator = context.authenticator
         self._logins = LoginCache(context.authenticator, context.calls)
-        self._origins = OriginPolicy(context)
-        self._hosts = context.hosts
+        self._origin_policy = context.origin_policy
 
     def application(self) -> web.Application:
         """Returns the application for a listener that serves only this API."""
-        return application_of(self, self._hosts)
+        return application_of(self, self._origin_policy, self._requires_login)
+
+    def _requires_login(self) -> bool:
+        """Returns whether a client without credentials gets no stored data."""
+        return self._authenticator.enabled
 
     @abstractmethod
     def _route(self, request: web.Request) -> Route | web.Response:
@@ -81,9 +85,8 @@ class AuthenticatedApi(HttpApi):
         The client is not authenticated yet. Exceptions are passed to `_error_response`.
         """
 
-    def _check_write(self, request: web.Request, _access: Access) -> None:
-        """Raises if the request's origin may not write."""
-        self._origins.check(request)
+    def _check_write(self, _request: web.Request, _access: Access) -> None:
+        """Raises if the API restricts writes beyond the user's permissions, and denies this one."""
 
     @final
     async def _respond(self, request: web.Request) -> web.StreamResponse:
@@ -106,10 +109,11 @@ class AuthenticatedApi(HttpApi):
         return await handler(AuthenticatedRequest(request, token, permissions, authenticator))
 
 
-def application_of(api: HttpApi, hosts: Collection[str]) -> web.Application:
-    """Returns an application that passes every request for one of the `hosts` to `api`."""
-    # A middleware costs 1 KB per blocked request, so install it only when hosts are restricted.
-    app = new_application(middlewares=[host_check(hosts)] if hosts and "*" not in hosts else [])
+def application_of(
+    api: HttpApi, policy: OriginPolicy, requires_login: Callable[[], bool] | None = None
+) -> web.Application:
+    """Returns an application that passes every request that `policy` allows to `api`."""
+    app = new_application(middlewares=[origin_check(policy, requires_login)])
     app[API] = api
     app.router.add_route("*", "/{path:.*}", api.handle)
     app.router.freeze()  # another route would bypass the API's checks

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import Parts
 from kvstore.frontends.http.authentication import HttpAuthenticator
@@ -24,11 +24,8 @@ class ServerContext:
     datacenter: str
     host: str
     """The host name, without a port, by which clients reach this member."""
-    hosts: Sequence[str] = ("*",)
-    """Allowed Host names, for `kvstore.frontends.http.cross_origin.host_check`."""
+    origin_policy: OriginPolicy = field(default_factory=OriginPolicy)
     max_request_bytes: int = 1_572_864
     parts: Parts = field(default_factory=Parts)
-    writing_origins: Collection[str] = ()
-    """Origins that may send cross-origin writes. `*` allows all."""
     http_writes: bool = False
     """Whether the web UI's API accepts writes from any client while authentication is disabled."""

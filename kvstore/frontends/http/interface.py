@@ -1,5 +1,12 @@
 """What an extension needs to serve an HTTP API. It imports aiohttp."""
 
+from kvstore.base.network.origins import (
+    LOCAL_NAME,
+    READ_METHODS,
+    address_of,
+    is_cross_origin,
+    name_of,
+)
 from kvstore.frontends.http.authenticated_api import (
     Access,
     AuthenticatedApi,
@@ -15,13 +22,6 @@ from kvstore.frontends.http.authentication import (
 )
 from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.cross_origin import (
-    LOCAL_NAME,
-    READ_METHODS,
-    OriginPolicy,
-    address_of,
-    name_of,
-)
 from kvstore.frontends.http.fast_path import (
     SharedWait,
     TracingMiddleware,
@@ -59,7 +59,6 @@ __all__ = (
     "HttpServer",
     "LOCAL_NAME",
     "LoginCache",
-    "OriginPolicy",
     "PORT",
     "READ_METHODS",
     "Render",
@@ -79,6 +78,7 @@ __all__ = (
     "exchange_of",
     "exempt_from_slow_log",
     "header_list",
+    "is_cross_origin",
     "is_json",
     "make_response",
     "name_of",

@@ -128,7 +128,7 @@ SCRIPT = (
     JsonRequest("/v2/keys", method="GET"),
     JsonRequest("/v3/kv/range", method="OPTIONS", headers={"Origin": ORIGIN}),
     JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Origin": ORIGIN}),
-    JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Origin": "http://evil.example:80"}),
+    JsonRequest("/v3/kv/range", method="OPTIONS", headers={"Origin": "http://evil.example:80"}),
     JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Host": "evil.example"}),
     JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Authorization": "junk"}),
     JsonRequest("/v3/kv/range", f'{{"key":"{B}"}}', headers={"Grpc-Timeout": "5S"}),

@@ -13,6 +13,7 @@ from hpack import Decoder, Encoder
 from hpack.exceptions import HPACKError
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.errors import EMPTY_KEY
 from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter
 from kvstore.frontends.grpc.http2 import frames
@@ -174,7 +175,9 @@ class _Servers:
         metrics = Metrics()
         node = FakeNode()
         checks = HealthChecks(node, metrics, timeout_s=0.05)
-        self._server = HttpServer(make_app(node, metrics, checks, hosts=("ok", "127.0.0.1")))
+        self._server = HttpServer(
+            make_app(node, metrics, checks, policy=OriginPolicy(hosts=["ok", "127.0.0.1"]))
+        )
         self.http = await self._server.prepare()
         loop = asyncio.get_running_loop()
         deadlines = Deadlines(loop.time, loop.call_later)

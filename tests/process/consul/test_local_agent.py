@@ -235,8 +235,11 @@ def test_clients_have_only_their_own_token_or_the_default_token(site):
         (REGISTER, {**APP, "Check": {"CheckID": "service:web", "TTL": "1s"}}),
     ):
         assert [each.send("PUT", path, body)[0] for each in (local, client)] == [403, 403], path
-    for headers in ({}, {"Host": "other.example"}):
-        assert local.send("PUT", "kv/open", Origin="http://other.example", **headers)[0] == 403
+    assert local.send("PUT", "kv/open", Origin="http://other.example")[0] == 403
+    for method in ("GET", "PUT"):
+        page = {"Host": "other.example", "Origin": "http://other.example"}
+        assert local.send(method, "kv/open", **page)[0] == 421
+    assert local.send("GET", "kv/open", Host="other.example")[0] == 421
     script = {**APP, "Check": {"Args": ["true"], "Interval": "1s"}}
     assert b"Scripts are disabled" in client.send("PUT", REGISTER, script)[1]
     assert (site.directory / "state/kvstore-agent.json").stat().st_mode & 0o777 == 0o600

@@ -11,9 +11,10 @@ from typing import Any
 
 from aiohttp import web
 
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.errors import EtcdError
 from kvstore.frontends.http.bodies import allow_anonymous, read_body
-from kvstore.frontends.http.cross_origin import host_check
+from kvstore.frontends.http.cross_origin import origin_check
 from kvstore.frontends.http.fast_path import (
     SharedWait,
     exchange_of,
@@ -76,7 +77,7 @@ class Site:
         self.writes: list[bytes] = []
         self._changed = asyncio.Event()
         self.sockets: list[FakeSocket] = []
-        app = new_application(middlewares=[host_check(("ok",))])
+        app = new_application(middlewares=[origin_check(OriginPolicy(hosts=["ok"]))])
         app.router.add_get("/value", self._value)
         app.router.add_put("/value", self._value)
         app.router.add_put("/write", self._write)

@@ -33,7 +33,12 @@ async def site(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Fro
         node = context.node
         checks = HealthChecks(node, node.status.metrics, 1.0)
         return make_app(
-            node, node.status.metrics, checks, hosts=context.hosts, extra_routes=frontend.handlers
+            node,
+            node.status.metrics,
+            checks,
+            policy=context.origin_policy,
+            requires_login=lambda: context.authenticator.enabled,
+            extra_routes=frontend.handlers,
         )
 
     async with http_frontends(directory, make, *names, **fields) as cluster:

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.frontends.http.api_base import ApiError, HttpApi
 from kvstore.frontends.http.authenticated_api import Access, AuthenticatedApi, Route, application_of
 from kvstore.frontends.http.authentication import needs_login
@@ -38,7 +39,8 @@ def greetings(context):
 
 @on_loop
 async def test_a_route_without_a_declaration_is_closed(tmp_path):
-    async with http_frontends(tmp_path, greetings, logins=QUICK, hosts=("127.0.0.1",)) as member:
+    policy = OriginPolicy(hosts=["127.0.0.1"])
+    async with http_frontends(tmp_path, greetings, logins=QUICK, origin_policy=policy) as member:
         assert (await member.put("/", data="you")).text == "hello you"
         for path in ("/", "/open"):
             assert (await member.get(path, headers={"Host": "other.example"})).status == 421
@@ -62,7 +64,9 @@ class Unchecked(HttpApi):
         return None
 
 
-@pytest.mark.parametrize("make_app", [new_application, lambda: application_of(Unchecked(), ())])
+@pytest.mark.parametrize(
+    "make_app", [new_application, lambda: application_of(Unchecked(), OriginPolicy())]
+)
 @in_real_time("modules are imported in a thread")
 async def test_a_listener_without_authentication_does_not_start(monkeypatch, make_app):
     monkeypatch.setitem(sys.modules, "hello", SimpleNamespace(make_app=lambda _: make_app()))
@@ -75,4 +79,4 @@ async def test_a_listener_without_authentication_does_not_start(monkeypatch, mak
 def test_a_route_cannot_be_added_outside_the_api():
     api = Unchecked()
     with pytest.raises(RuntimeError, match="frozen"):
-        application_of(api, ()).router.add_get("/other", api.handle)
+        application_of(api, OriginPolicy()).router.add_get("/other", api.handle)

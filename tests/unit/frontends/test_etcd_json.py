@@ -17,6 +17,7 @@ from google.protobuf import json_format
 
 from kvstore.base.metrics import Metrics
 from kvstore.base.network import request_budget
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.etcd_json.api import EtcdJsonApi, find_routes
 from kvstore.frontends.etcd_json.decoding import read
@@ -190,7 +191,7 @@ async def service(**options: Any) -> AsyncIterator[Service]:
     node = LocalNode(max_request_bytes=100_000)
     node.start()
     table = build_api(node, None, token_kinds.logins()).table  # type: ignore[arg-type]
-    frontend = EtcdJsonApi(table, 100_000, options.get("origins", ("*",)))
+    frontend = EtcdJsonApi(table, 100_000)
     metrics = Metrics()
     checks = HealthChecks(node, metrics, timeout_s=1)  # type: ignore[arg-type]
     app = make_app(node, metrics, checks, extra_routes=frontend.handlers, **options)  # type: ignore[arg-type]
@@ -479,7 +480,7 @@ def test_origins_listed_in_cors_may_read_streams_and_open_websockets() -> None:
             await api.session.ws_connect(url, origin="http://evil.example")
         assert refused.value.status == 403
 
-    served(test, origins=(PAGE,))
+    served(test, policy=OriginPolicy([PAGE]))
 
 
 @pytest.mark.parametrize(

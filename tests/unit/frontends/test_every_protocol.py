@@ -223,11 +223,7 @@ async def serving(directory: Path) -> AsyncIterator[Protocols]:
         context, node = inside[0], inside[0].node
         pages = WebUiMount(context)
         checks = HealthChecks(node, node.status.metrics, 1.0)
-        site = HttpServer(
-            make_app(
-                node, node.status.metrics, checks, hosts=context.hosts, extra_routes=pages.handlers
-            )
-        )
+        site = HttpServer(make_app(node, node.status.metrics, checks, extra_routes=pages.handlers))
         await site.prepare()
         web_listener = socket.create_server(("127.0.0.1", 0))
         await site.start([web_listener])

@@ -14,6 +14,7 @@ import pytest
 
 from kvstore.base.metrics import FastHistogram, Metrics
 from kvstore.base.network import listeners
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.versions import build_id
 from kvstore.errors import DISK_SPACE_LOW, DISK_STALLED, TIMEOUT, EtcdError
 from kvstore.frontends.http.app import make_app
@@ -316,7 +317,7 @@ def test_unlisted_hosts_get_421() -> None:
             for method in ("GET", "OPTIONS"):
                 assert (await fetch("/version", method, {"Host": host}))[0] == status, host
 
-    serve(FakeNode(), test, hosts=("kv.example", "::1"))
+    serve(FakeNode(), test, policy=OriginPolicy(hosts=["kv.example", "::1"]))
 
 
 def test_cors_headers_match_the_allowed_origins() -> None:
@@ -330,11 +331,16 @@ def test_cors_headers_match_the_allowed_origins() -> None:
         status, _, headers = await fetch("/nowhere", headers={"Origin": "https://a.example"})
         assert (status, headers["Access-Control-Allow-Origin"]) == (404, "https://a.example")
 
-    serve(FakeNode(), test, origins=("https://a.example",))
-    status, body, headers = get(FakeNode(), "/health", method="OPTIONS")
-    assert (status, body) == (200, "")
-    assert headers["Access-Control-Allow-Methods"] == "POST, GET, OPTIONS, PUT, DELETE"
-    assert headers["Access-Control-Allow-Origin"] == "*"
+    serve(FakeNode(), test, policy=OriginPolicy(["https://a.example"]))
+
+    async def preflight(fetch: Any, _metrics: Metrics) -> None:
+        status, body, headers = await fetch("/health", "OPTIONS")
+        assert (status, body) == (200, "")
+        assert headers["Access-Control-Allow-Methods"] == "POST, GET, OPTIONS, PUT, DELETE"
+        assert headers["Access-Control-Allow-Origin"] == "*"
+
+    serve(FakeNode(), preflight, policy=OriginPolicy(["*"]))
+    assert "Access-Control-Allow-Origin" not in get(FakeNode(), "/health")[2]
 
 
 def sample(text: str, name: str) -> float:

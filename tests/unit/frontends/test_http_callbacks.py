@@ -33,7 +33,7 @@ _NUMBERS = count()
 
 
 def json_app(context):
-    api = EtcdJsonApi(context.calls.table, 10_000, (), lambda: context.authenticator.enabled)
+    api = EtcdJsonApi(context.calls.table, 10_000, lambda: context.authenticator.enabled)
     app = new_application()
     for path, handler in api.handlers:
         app.router.add_route("*", path, handler)

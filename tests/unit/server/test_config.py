@@ -72,7 +72,10 @@ def test_full_member_configuration_is_parsed() -> None:
     assert made.node.quota_bytes == -1
     assert made.node.auto_compaction_retention == 5400.0
     assert made.node.compact_hash_check_s == 60.0
-    assert [url.text for url in made.http_urls] == ["http://[::]:12381", "http://127.0.0.1:2381"]
+    assert [url.text for url in made.http_urls] == [
+        "http://localhost:12381",
+        "http://127.0.0.1:2381",
+    ]
     assert made.client_urls[0].addresses() == (("::", 12379),)
 
 
@@ -177,6 +180,23 @@ def test_conflicting_default_http_port_is_skipped(argv: list[str], why: str) -> 
 def test_default_http_port_is_used_without_a_conflict(argv: list[str]) -> None:
     made = config(*CLIENTS, *argv)
     assert ([url.text for url in made.http_urls], made.notes) == (["http://127.0.0.1:2381"], ())
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected"),
+    [
+        (["10.0.0.1"], []),
+        (["[2001:db8::1]"], []),
+        (["10.0.0.1", "127.0.0.2"], ["127.0.0.2"]),
+        (["0.0.0.0"], ["127.0.0.1"]),
+        (["[::0]"], ["localhost"]),
+    ],
+)
+def test_default_http_port_is_open_only_on_loopback(hosts: list[str], expected: list[str]) -> None:
+    urls = ",".join(f"http://{host}:2379" for host in hosts)
+    made = config(f"--listen-client-urls={urls}", "--advertise-client-urls=http://a:2379")
+    assert [url.text for url in made.http_urls] == [f"http://{host}:2381" for host in expected]
+    assert (made.http_on_client_urls, made.notes) == (True, ())
 
 
 def test_empty_list_items_and_port_zero_are_accepted() -> None:

@@ -28,6 +28,7 @@ def test_table_has_every_etcd_flag_with_its_default() -> None:
     # The corruption check and lease checkpoints are enabled by default, unlike in etcd.
     expected["experimental-enable-lease-checkpoint"] = "true"
     expected["experimental-compact-hash-check-enabled"] = "true"
+    expected["cors"] = expected["host-whitelist"] = ""  # etcd lets every web page in
     assert ours == expected
 
 

@@ -79,7 +79,8 @@ class _DefinitionFiles(AgentAddon):
         click.option(
             "--host-whitelist",
             metavar="NAMES",
-            help="Host names that --listen-consul accepts in requests.  [default: all]",
+            help="The only host names and addresses that --listen-consul accepts.  [default: all "
+            "that are safe from DNS rebinding]",
         ),
         click.option(
             "--dry-run",

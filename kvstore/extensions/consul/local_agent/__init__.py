@@ -35,7 +35,13 @@ from kvstore.agent.interface import (
     ConfigError,
     StartError,
 )
-from kvstore.base.async_interface import BACKLOG, cancel_and_wait, member_context, raise_file_limit
+from kvstore.base.async_interface import (
+    BACKLOG,
+    OriginPolicy,
+    cancel_and_wait,
+    member_context,
+    raise_file_limit,
+)
 from kvstore.cli.interface import Session
 from kvstore.extensions.consul.catalog.nodes import ConsulNode, agent_id
 from kvstore.extensions.consul.config_files.files import Definitions, read_definitions
@@ -278,9 +284,9 @@ class LocalAgent:
         )
         stack.push_async_callback(self._save_or_discard)
         stack.push_async_callback(self._leave)
-        hosts = _items(options["host_whitelist"])
-        self._api = LocalApi(self._state, self._sync, self._members, self.reload, hosts)
-        server = HttpServer(application_of(self._api, hosts), "consul")
+        policy = OriginPolicy(hosts=_items(options["host_whitelist"]), flags=["--host-whitelist"])
+        self._api = LocalApi(self._state, self._sync, self._members, self.reload)
+        server = HttpServer(application_of(self._api, policy), "consul")
         await server.prepare()
         stack.push_async_callback(server.stop)
         stack.callback(state.note_consul_files, self._consul_directory)

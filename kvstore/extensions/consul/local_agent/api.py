@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import socket
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -66,26 +65,13 @@ from kvstore.extensions.consul.local_agent.state import (
 from kvstore.extensions.consul.local_agent.sync import CatalogSync
 from kvstore.frontends.http.api_base import ApiError, HttpApi
 from kvstore.frontends.http.interface import (
-    LOCAL_NAME,
     READ_METHODS,
     BodyTooLargeError,
-    OriginPolicy,
 )
 from kvstore.frontends.http.time_slicing import time_sliced
 
 _IDEMPOTENT: Final = ("/v1/session/renew/", "/v1/session/destroy/")
 _FORWARDED_AGENT_PATHS: Final = ("/v1/agent/members", "/v1/agent/version")
-
-
-class _LocalOrigins(OriginPolicy):
-    """Always checks the host name, because a request without credentials has the default token."""
-
-    def __init__(self, names: Iterable[str]) -> None:
-        self._listed = ()
-        self._names = {*names, socket.gethostname().lower(), LOCAL_NAME}
-
-    def _requires_credentials(self) -> bool:
-        return False
 
 
 def _digest(value: object) -> str:
@@ -101,10 +87,8 @@ class LocalApi(HttpApi):
         sync: CatalogSync,
         members: Members,
         reload: Callable[[], None],
-        hosts: Iterable[str],
     ) -> None:
         self._state, self._sync, self._members, self._reload_files = state, sync, members, reload
-        self._origins = _LocalOrigins(hosts)
         self._decisions = state.decisions
         self._event_matches: BoundedCache[str, bool] = BoundedCache(2 * limits.EVENTS_MAX)
         self._indexes: BoundedCache[int, bool] = BoundedCache(limits.RELAYED_INDEXES_MAX)
@@ -146,8 +130,6 @@ class LocalApi(HttpApi):
                 HTTPStatus.LOOP_DETECTED, "this is an agent; set --consul-endpoints to members"
             )
         await self._sync.require_admission()
-        if request.method not in READ_METHODS and (denial := self._origins.denial(request)):
-            raise ApiError(HTTPStatus.FORBIDDEN, denial[0])
         raw, mark, query = request.raw_path.partition("?")
         if "//" in raw:
             location = re.sub("/{2,}", "/", raw) + mark + query

@@ -10,8 +10,10 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import Final
+from wsgiref.types import StartResponse, WSGIEnvironment
 
-from prometheus_client import CollectorRegistry, Metric, start_http_server
+from multidict import CIMultiDict
+from prometheus_client import CollectorRegistry, Metric, make_wsgi_app, start_http_server
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -20,6 +22,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from kvstore.agent.interface import AgentExit, StartError
+from kvstore.base.async_interface import OriginPolicy
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.agent.envoy.limits import ADMIN_S
 from kvstore.extensions.mesh.traffic_stats import Callee, RequestStats
@@ -39,14 +42,34 @@ class MetricsServer:
         """`callers` maps each service to its Envoy's admin API. Raises StartError."""
         registry = CollectorRegistry()
         registry.register(_TrafficCollector(callers, asyncio.get_running_loop()))
+        self._app, self._policy = make_wsgi_app(registry), OriginPolicy(flags=())
         ip, port = at
         try:
-            self._server, _ = start_http_server(port, ip, registry)
+            self._server, _ = start_http_server(port, ip, CollectorRegistry())
         except OSError as error:
             raise StartError(
                 AgentExit.FAILED,
                 f"--metrics-listen: cannot bind {ip} port {port}: {error.strerror}",
             ) from None
+        self._server.set_app(self._respond)
+
+    def _respond(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        """Serves the metrics, unless the request is from a foreign web page."""
+        method = environ["REQUEST_METHOD"]
+        headers = CIMultiDict[str](
+            (name.removeprefix("HTTP_").replace("_", "-"), value)
+            for name, value in environ.items()
+            if name.startswith("HTTP_")
+        )
+        denial = self._policy.host_denial(
+            method, headers, lambda: str(self._server.server_address[0]), requires_login=False
+        ) or self._policy.origin_denial(method, headers)
+        if denial is None:
+            body: Iterable[bytes] = self._app(environ, start_response)
+            return body
+        status = denial.status
+        start_response(f"{status.value} {status.phrase}", [("Content-Type", "text/plain")])
+        return [f"{denial.reason}. {denial.remedy}\n".encode()]
 
     async def close(self) -> None:
         """Stops the server and waits until it is no longer listening."""

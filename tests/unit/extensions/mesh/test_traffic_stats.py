@@ -6,7 +6,8 @@ import asyncio
 import socket
 from typing import Any
 from unittest.mock import create_autospec
-from urllib.request import ProxyHandler, build_opener
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
@@ -161,7 +162,12 @@ def test_ejected_instances_are_exported_under_both_names() -> None:
     (port,) = free_ports(1)
 
     def scrape() -> str:
-        with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/metrics") as response:
+        opener, url = build_opener(ProxyHandler({})), f"http://127.0.0.1:{port}/metrics"
+        for headers in ({"Host": "news.example"}, {"Sec-Fetch-Site": "cross-site"}):
+            with pytest.raises(HTTPError, match=r"421|403") as denied:
+                opener.open(Request(url, headers=headers))
+            denied.value.close()
+        with opener.open(url) as response:
             return str(response.read().decode())
 
     async def run() -> str:

@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.extensions.ui.request import BASE
 from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.write_access import WriteAccess
@@ -148,7 +149,7 @@ async def test_cross_origin_and_remote_writes_are_denied(tmp_path: Path, http_wr
             ({"Sec-Fetch-Site": "cross-site"}, 403),
             ({"Sec-Fetch-Site": "same-site", "Origin": f"http://{HOST}"}, 403),
             # DNS rebinding.
-            ({"Origin": "http://evil.example:1", "Host": "evil.example:1"}, 403),
+            ({"Origin": "http://evil.example:1", "Host": "evil.example:1"}, 421),
             # From another host, through a local proxy.
             ({"X-Forwarded-For": "203.0.113.9"}, 200 if http_writes else 403),
             ({"X-Forwarded-Proto": "https"}, 200 if http_writes else 403),
@@ -187,11 +188,7 @@ async def test_cross_origin_and_remote_writes_are_denied(tmp_path: Path, http_wr
 def test_local_client_detection(peer: Any, is_local: bool) -> None:
     context = SimpleNamespace(
         authenticator=SimpleNamespace(enabled=False),
-        writing_origins=(),
         http_writes=False,
-        hosts=(),
-        host="",
-        node=SimpleNamespace(config=SimpleNamespace(advertise_client_urls=())),
     )
     transport = SimpleNamespace(get_extra_info=lambda name, _=None: {"peername": peer}.get(name))
     request = make_mocked_request("PUT", "/", {"Host": "localhost"}, transport=transport)
@@ -199,9 +196,10 @@ def test_local_client_detection(peer: Any, is_local: bool) -> None:
 
 
 @on_loop
-async def test_unlisted_origins_cannot_read_the_api(tmp_path: Path) -> None:
-    async with site(tmp_path) as opened:
+async def test_a_wildcard_origin_does_not_cover_the_api(tmp_path: Path) -> None:
+    async with site(tmp_path, origin_policy=OriginPolicy(["*"])) as opened:
         headers = {"Origin": "http://evil.example"}
+        assert (await opened.put(f"{BASE}/keys/a", data=b"", headers=headers)).status == 403
         for method in ("GET", "OPTIONS"):
             response = await opened.request(method, f"{BASE}/services", headers=headers)
             assert "Access-Control-Allow-Origin" not in response.headers
