@@ -178,7 +178,7 @@ def offer_callback(request: web.BaseRequest, callback: Callback, is_current: Che
     its work if the client disconnects.
 
     The offer is ignored unless the request is authenticated and its body, if any, is small. It is
-    also ignored for browsers, because the host names that they may use depend on the member's state.
+    also ignored for browsers, because their allowed host names depend on the member's state.
 
     Without callbacks, `txn-get` takes about 1.6 times the CPU time on a two-core host, and
     `etcd-json-keepalive` about twice.
