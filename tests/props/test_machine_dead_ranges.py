@@ -18,6 +18,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.store.statemachine import StateMachine, StateView, run
+from kvstore.store.statemachine.limits import DEAD_SCAN_MIN
 from tests.support.memory_store import MemoryStore
 from tests.support.sizes import for_examples
 from tests.unit.store.statemachine.kit import Bench, finish, tiny_slices
@@ -102,3 +103,16 @@ def test_skipping_deleted_keys_changes_no_result(seed: int, length: int) -> None
             assert len(machine._dead._starts) <= 2 * limits[
                 "compaction.dead_ranges.DEAD_RANGES"
             ] + len(_KEYS)
+
+
+def test_scan_waits_for_the_end_of_a_mass_deletion() -> None:
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    machine = bench.machine
+    while machine.index_deleted_keys():
+        pass
+    for number in range(DEAD_SCAN_MIN):
+        bench.put(b"k%d" % number)
+    bench.delete(b"k", b"l")
+    assert machine.is_mass_deletion_running()
+    assert not machine.is_mass_deletion_running()
+    assert machine.index_deleted_keys()

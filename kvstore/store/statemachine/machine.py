@@ -440,6 +440,10 @@ class StateMachine:
         with self.peek() as view:
             return view.index_deleted_keys(self._dead)
 
+    def is_mass_deletion_running(self) -> bool:
+        """Returns whether that scan should wait, given the deletions since the last call."""
+        return self._dead.is_mass_deletion_running()
+
     @property
     def is_indexing(self) -> bool:
         """Whether that scan has begun and needs more slices."""

@@ -312,7 +312,8 @@ class Maintenance:
         core = self._runtime.core
         while True:
             try:
-                is_busy = not core.jobs.paused and core.machine.index_deleted_keys()
+                must_wait = core.jobs.paused or core.machine.is_mass_deletion_running()
+                is_busy = not must_wait and core.machine.index_deleted_keys()
             except StorageError as error:
                 self._runtime.loop.fail(error)
                 return

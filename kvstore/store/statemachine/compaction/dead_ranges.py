@@ -48,6 +48,7 @@ class DeadRanges:
         """The ranges before the open batch first extended one."""
         self._deletions = 0
         """The deletions outside all ranges since the last complete scan began."""
+        self._deletions_seen = 0
         self._live_keys = 0
         """The number of keys that it found."""
         self._misses = 0
@@ -131,12 +132,20 @@ class DeadRanges:
         else:
             self._deletions += 1
 
+    def is_mass_deletion_running(self) -> bool:
+        """Returns whether many keys were deleted since the last call, and no request needs a scan.
+
+        A scan that began now would compete with the deletion, and would soon have to be repeated.
+        """
+        recent, self._deletions_seen = self._deletions - self._deletions_seen, self._deletions
+        return self.position is None and recent >= DEAD_SCAN_MIN > self._misses
+
     def begin_step(self) -> bytes | None:
         """Returns where the background scan continues, or None if none is due."""
         if self.position is None:
             if self._deletions >= DEAD_SCAN_MIN + self._live_keys // DEAD_SCAN_DIVISOR:
                 self.position, self._is_complete_scan = b"", True
-                self._deletions = self._live_keys = 0
+                self._deletions = self._deletions_seen = self._live_keys = 0
             elif self._misses >= DEAD_SCAN_MIN:
                 self.position, self._is_complete_scan = self._missed_at, False
             else:
