@@ -12,7 +12,7 @@ from tests.support.servers import make_cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
-FOREIGN = {"Origin": "http://news.example"}
+FOREIGN = {"Origin": "http://evil.example"}
 WEBSOCKET = {
     "Connection": "Upgrade",
     "Upgrade": "websocket",
@@ -22,8 +22,8 @@ WEBSOCKET = {
 CASES = (
     ("GET", {"Host": "kvstore", "User-Agent": "curl/8"}, 200),
     ("GET", {"Host": "kvstore", "User-Agent": "curl/8", "Accept-Language": "en"}, 421),
-    ("GET", {"Host": "news.example"}, 421),
-    ("GET", {"Host": "news.example", **FOREIGN, **WEBSOCKET}, 421),
+    ("GET", {"Host": "evil.example"}, 421),
+    ("GET", {"Host": "evil.example", **FOREIGN, **WEBSOCKET}, 421),
     ("GET", FOREIGN, 200),
     ("GET", {**FOREIGN, "Sec-Fetch-Site": "cross-site"}, 403),
     ("GET", {**FOREIGN, **WEBSOCKET}, 403),

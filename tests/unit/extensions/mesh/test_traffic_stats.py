@@ -163,7 +163,7 @@ def test_ejected_instances_are_exported_under_both_names() -> None:
 
     def scrape() -> str:
         opener, url = build_opener(ProxyHandler({})), f"http://127.0.0.1:{port}/metrics"
-        for headers in ({"Host": "news.example"}, {"Sec-Fetch-Site": "cross-site"}):
+        for headers in ({"Host": "evil.example"}, {"Sec-Fetch-Site": "cross-site"}):
             with pytest.raises(HTTPError, match=r"421|403") as denied:
                 opener.open(Request(url, headers=headers))
             denied.value.close()
