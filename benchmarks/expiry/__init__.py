@@ -1,1 +1,1 @@
-"""The delay between a deadline and its event, for leases and instances, beside etcd."""
+"""The delay between a deadline and its event, for leases and instances, and in etcd."""

@@ -120,7 +120,7 @@ class SelfPreservation:
     """One service's self-preservation state machine. Instances are lease IDs, and times are in
     seconds.
 
-    It is told only about covered instances, and `total` is their number.
+    It is notified only of covered instances, and `total` is their number.
     """
 
     def __init__(self, settings: SelfPreservationSettings | None = None) -> None:

@@ -11,7 +11,7 @@ Invariants:
 3. A feed retains one copy of its recent batches, and each subscriber is a position in them. A
    subscriber that falls further behind gets a new snapshot, so slow subscribers use no extra
    memory.
-4. A subscriber receives the removal of every instance that it was told of (see `events`). A
+4. A subscriber receives the removal of every instance that was reported to it (see `events`). A
    snapshot that follows a gap has the removals in that gap, which are read from the journal. If
    the journal may lack some, the snapshot also names the instances outside the selection, so that
    the subscriber can tell which are gone.

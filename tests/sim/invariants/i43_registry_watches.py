@@ -2,7 +2,7 @@
 
 After each response, the view equals the registry's state at the response's revision. Revisions
 never decrease within or across streams, and there are no spurious notifications. A watcher receives
-the removal of every instance that it was told of, on this stream or on one that it resumes.
+the removal of every instance that was reported to it, on this stream or on one that it resumes.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class AccurateRegistryWatches(Invariant):
         self._seen_revisions: list[tuple[int, int]] = [(0, 0)]
         """Ascending (response time, revision) pairs, the lower bounds for linearizable reads."""
         self._reported: dict[int, set[str]] = {}
-        """The instances that each watcher was told of, until their final event."""
+        """The instances that were reported to each watcher, until their final event."""
 
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         self._history.record_applied(p, entries, results)
@@ -94,7 +94,7 @@ class AccurateRegistryWatches(Invariant):
             is_due = step.after is None and step.revision <= response.revision
             if is_due and step.name in self._reported[watch.client] and step.name not in delivered:
                 raise self.violated(
-                    f"watcher {watch.client} at {watch.member} was not told that {step.name} was "
+                    f"watcher {watch.client} at {watch.member} did not learn that {step.name} was "
                     f"removed at revision {step.revision}: {response}"
                 )
 
@@ -102,7 +102,7 @@ class AccurateRegistryWatches(Invariant):
         self, watch: RegistryWatch, response: RegistryWatchResponse, last: int
     ) -> None:
         reported = self._reported[watch.client]
-        # After an interruption, the member cannot tell exactly what the watcher was told of.
+        # After an interruption, the member cannot tell exactly what the watcher has received.
         is_interrupted = bool(watch.after) or any(each.is_snapshot for each in watch.responses[1:])
         for event in response.events:
             if not last < event.revision <= response.revision:

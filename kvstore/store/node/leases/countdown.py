@@ -5,7 +5,7 @@ proposed, and no renewal is acknowledged until another entry has cleared it (see
 member applies the entry after it was proposed, so it may count from then on its own clock. A
 checkpoint of the full TTL says nothing, because the lease may be renewed without clearing it.
 
-Only *led time* counts: the time during which this member leads or hears from a leader. Clients
+Only *led time* counts: the time during which this member leads or follows a live leader. Clients
 cannot renew their leases at other times.
 """
 

@@ -102,7 +102,7 @@ async def test_watch_that_moves_to_another_member_receives_the_expiry(tmp_path: 
 
 
 @on_loop
-async def test_instance_that_never_matched_wakes_nobody(tmp_path: Path) -> None:
+async def test_instance_that_never_matched_wakes_no_watcher(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
         start = (await service.register(slow())).entry.revision
