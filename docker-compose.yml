@@ -18,6 +18,13 @@ x-member: &member
   networks: [cluster]
   environment:
     KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT: ${KVSTORE_COMPACTION_PERCENT:-}    # empty for the default
+    KVSTORE_PEER_CERT_FILE: /certs/pki/member.pem
+    KVSTORE_PEER_KEY_FILE: /certs/pki/member.key
+    KVSTORE_PEER_TRUSTED_CA_FILE: /certs/pki/members-ca.pem
+    KVSTORE_PEER_SKIP_CLIENT_SAN_VERIFICATION: "true"                         # containers' addresses change
+    KVSTORE_PEER_ALLOW_UNAUTHENTICATED: ${KVSTORE_PLAINTEXT_PEERS:+true}      # for volumes with http peer URLs
+  depends_on:
+    certs: {condition: service_completed_successfully}
   stop_grace_period: 15s
 
 # A demo application. Its agent registers it, and deregisters it before stopping it.
@@ -49,9 +56,9 @@ services:
       - --data-dir=/var/lib/kvstore/data
       - --listen-client-urls=http://0.0.0.0:2379
       - --advertise-client-urls=http://127.0.0.1:2379
-      - --listen-peer-urls=http://0.0.0.0:2380
-      - --initial-advertise-peer-urls=http://n1:2380
-      - --initial-cluster=n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
+      - --listen-peer-urls=https://0.0.0.0:2380${KVSTORE_PLAINTEXT_PEERS:+,http://0.0.0.0:2380}
+      - --initial-advertise-peer-urls=https://n1:2380
+      - --initial-cluster=n1=https://n1:2380,n2=https://n2:2380,n3=https://n3:2380
       - --initial-cluster-token=kvstore-compose
       - --listen-dns=0.0.0.0:8600
     ports:
@@ -59,7 +66,7 @@ services:
       - "127.0.0.1:2381:2381"
       - "127.0.0.1:8600:8600/udp"
       - "127.0.0.1:8600:8600/tcp"
-    volumes: ["n1:/var/lib/kvstore"]
+    volumes: ["n1:/var/lib/kvstore", "certs:/certs:ro"]
   n2:
     <<: *member
     hostname: n2
@@ -69,13 +76,13 @@ services:
       - --data-dir=/var/lib/kvstore/data
       - --listen-client-urls=http://0.0.0.0:2379
       - --advertise-client-urls=http://127.0.0.1:22379
-      - --listen-peer-urls=http://0.0.0.0:2380
-      - --initial-advertise-peer-urls=http://n2:2380
-      - --initial-cluster=n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
+      - --listen-peer-urls=https://0.0.0.0:2380${KVSTORE_PLAINTEXT_PEERS:+,http://0.0.0.0:2380}
+      - --initial-advertise-peer-urls=https://n2:2380
+      - --initial-cluster=n1=https://n1:2380,n2=https://n2:2380,n3=https://n3:2380
       - --initial-cluster-token=kvstore-compose
       - --listen-dns=0.0.0.0:8600
     ports: ["127.0.0.1:22379:2379", "127.0.0.1:22381:2381"]
-    volumes: ["n2:/var/lib/kvstore"]
+    volumes: ["n2:/var/lib/kvstore", "certs:/certs:ro"]
   n3:
     <<: *member
     hostname: n3
@@ -85,13 +92,20 @@ services:
       - --data-dir=/var/lib/kvstore/data
       - --listen-client-urls=http://0.0.0.0:2379
       - --advertise-client-urls=http://127.0.0.1:32379
-      - --listen-peer-urls=http://0.0.0.0:2380
-      - --initial-advertise-peer-urls=http://n3:2380
-      - --initial-cluster=n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
+      - --listen-peer-urls=https://0.0.0.0:2380${KVSTORE_PLAINTEXT_PEERS:+,http://0.0.0.0:2380}
+      - --initial-advertise-peer-urls=https://n3:2380
+      - --initial-cluster=n1=https://n1:2380,n2=https://n2:2380,n3=https://n3:2380
       - --initial-cluster-token=kvstore-compose
       - --listen-dns=0.0.0.0:8600
     ports: ["127.0.0.1:32379:2379", "127.0.0.1:32381:2381"]
-    volumes: ["n3:/var/lib/kvstore"]
+    volumes: ["n3:/var/lib/kvstore", "certs:/certs:ro"]
+  certs:                                # creates and renews the certificate with which members authenticate each other
+    image: *image
+    pull_policy: never
+    network_mode: none
+    command: [cert, init, /var/lib/kvstore/pki, --host=n1, --host=n2, --host=n3, --write-out=json]
+    volumes: ["certs:/var/lib/kvstore"]
+    healthcheck: {disable: true}
   greeting-python:
     <<: *greeting
     hostname: greeting-python
@@ -173,4 +187,5 @@ volumes:
   n1: {}
   n2: {}
   n3: {}
+  certs: {}
   prometheus: {}

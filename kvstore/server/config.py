@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -19,6 +19,7 @@ from kvstore.base.parsing.go_values import (
     parse_list,
 )
 from kvstore.model.checks.target_policy import Network, network
+from kvstore.security.peer_policy import PeerPolicy, describe_unprotected
 from kvstore.security.settings import LoginConfig, TlsSettings
 from kvstore.security.signed_tokens import METHODS
 from kvstore.server.component import Component, build_components
@@ -156,6 +157,7 @@ def build_config(settings: Settings) -> ServerConfig:
     )
     if client_tls is None and peer_tls is None:
         notes += limits_without_tls(settings)
+    node = _with_peer_policy(settings, node, client_tls, peer_tls)
     origins = allowed_origins(settings, notes)
     return ServerConfig(
         node=node,
@@ -186,6 +188,26 @@ def build_config(settings: Settings) -> ServerConfig:
         components=(*build_components(settings, notes), dns.component),
         notes=tuple(notes),
     )
+
+
+def _with_peer_policy(
+    settings: Settings,
+    node: NodeConfig,
+    client_tls: TlsSettings | None,
+    peer_tls: TlsSettings | None,
+) -> NodeConfig:
+    """Adds how peers are authenticated, and rejects a peer port that bypasses client TLS."""
+    policy = PeerPolicy(
+        verifies_peers=peer_tls is not None and peer_tls.demands_certificates,
+        allows_unauthenticated=settings.flag("peer-allow-unauthenticated"),
+    )
+    requires_certificates = client_tls is not None and client_tls.demands_certificates
+    unprotected = policy.unprotected(node.listen_peer_urls)
+    reject_if(
+        requires_certificates and unprotected,
+        f"clients need certificates, but {describe_unprotected(unprotected)}",
+    )
+    return replace(node, peer_policy=policy, requires_client_certificates=requires_certificates)
 
 
 def _datacenter(settings: Settings) -> str:

@@ -225,7 +225,7 @@ _MEMBER = (
         "learner-max-staleness",
         DURATION,
         "1m",
-        "With authentication enabled, a learner rejects requests once it has not synchronized "
+        "A learner or voter stops authorizing users and API keys once it has not synchronized "
         "with the leader for this long. At least 1s; 0 disables the limit.",
         is_extension=True,
     ),
@@ -599,6 +599,14 @@ TLS_FLAGS: tuple[Flag, ...] = (
         "false",
         "Generate a self-signed peer certificate if none is configured. This encrypts peer "
         "traffic, but does not authenticate peers.",
+    ),
+    implemented(
+        "peer-allow-unauthenticated",
+        BOOL,
+        "false",
+        "Allow peers on other hosts without certificates, although clients need authentication or "
+        "certificates. Whoever can reach a peer port then has full access.",
+        is_extension=True,
     ),
     implemented(
         "peer-crl-file",

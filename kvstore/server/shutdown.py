@@ -128,6 +128,7 @@ def report_stop(reason: StopReason | None) -> ExitCode:
         StopKind.STORE: ExitCode.CORRUPT,
         StopKind.LOG: ExitCode.CORRUPT,
         StopKind.OUTDATED: ExitCode.DATA_DIR,
+        StopKind.UNPROTECTED: ExitCode.USAGE,
         StopKind.BUG: ExitCode.FAILED,
     }[reason.kind]
     level = logging.ERROR if code else logging.WARNING

@@ -14,10 +14,21 @@ import pytest
 from tests.support.builds import ROOT
 from tests.support.preloading.fork_server import fork_server
 
-__all__ = ("BEFORE_BOOTSTRAP_CHECK", "FORMAT_1", "in_history", "preloaded", "require", "sources")
+__all__ = (
+    "BEFORE_BOOTSTRAP_CHECK",
+    "FORMAT_1",
+    "RELEASE_1_1",
+    "in_history",
+    "preloaded",
+    "require",
+    "sources",
+)
 
 FORMAT_1 = "d7415ccdad91adcd39d1204b6bdcc70886c5d1fc"
 """The version whose data and members every later version must be compatible with."""
+
+RELEASE_1_1 = "ee2d8c3c"
+"""The release from which the changelog's upgrade steps start."""
 
 BEFORE_BOOTSTRAP_CHECK = "610a8519add923cb159f4808abf82fbfeb95fad5"
 """A version whose initial members bootstrap after half a second without a peer response, and do not

@@ -30,7 +30,7 @@ DEMO = [name for name in SERVICES if SERVICES[name].get("profiles") == ["demo"]]
 
 def test_members_start_by_default_and_the_demo_needs_a_profile() -> None:
     assert MEMBERS == ["n1", "n2", "n3"]
-    assert {*DEMO, "prometheus"} == set(SERVICES) - set(MEMBERS)
+    assert {*DEMO, "certs", "prometheus"} == set(SERVICES) - set(MEMBERS)
     assert SERVICES["prometheus"]["profiles"] == ["monitoring"]
     assert len([name for name in DEMO if name.startswith("greeting-")]) == 3
 
@@ -105,7 +105,7 @@ def test_published_ports_are_unique_and_on_loopback() -> None:
     assert all(port.startswith("127.0.0.1:") for port in published)
     bindings = [tuple(port.split(":")[1:2]) + (port.partition("/")[2],) for port in published]
     assert len(set(bindings)) == len(bindings)
-    assert set(COMPOSE["volumes"]) == {*MEMBERS, "prometheus"}
+    assert set(COMPOSE["volumes"]) == {*MEMBERS, "certs", "prometheus"}
 
 
 def test_prometheus_scrapes_every_member_and_loads_the_rules() -> None:

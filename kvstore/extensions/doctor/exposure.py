@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 from kvstore.base.extension import installed
 from kvstore.extensions.doctor.findings import Finding, Findings, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
+from kvstore.security.interface import PEER_REMEDY, PeerPolicy, is_local_url
 
 _WARNING_DAYS: Final = 30
 _CRITICAL_DAYS: Final = 7
@@ -57,7 +57,9 @@ def ports(cluster: ClusterObservation) -> Findings:
 def _advertised(member: MemberObservation) -> Findings:
     if member.auth_enabled is False:
         yield from _open_api(member, [url for url in member.client_urls if not _is_tls(url)])
-    yield from _open_peers(member, [url for url in member.peer_urls if not _is_tls(url)])
+    if exposed := exposed_urls(url for url in member.peer_urls if not _is_tls(url)):
+        message = f"the peer port {exposed} gives full access without a certificate"
+        yield Finding("warning", member.name, message, f"Either {PEER_REMEDY}.")
 
 
 def _listening(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
@@ -66,7 +68,7 @@ def _listening(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
     elif plaintext := exposed_urls(url for url in _urls(flags, *_API_FLAGS) if not _is_tls(url)):
         message = f"passwords and tokens are sent without TLS to {plaintext}"
         yield Finding("warning", member.name, message, "Use https URLs, with --cert-file.")
-    yield from _open_peers(member, without_certificates(flags, "listen-peer-urls", side="peer-"))
+    yield from _open_peers(member, flags)
     is_restricted = member.auth_enabled and "dns-user" in flags
     if not is_restricted and (dns := exposed_urls(_urls(flags, "listen-dns"))):
         yield Finding("info", member.name, f"DNS at {dns} serves all services to any client")
@@ -76,10 +78,10 @@ def _urls(flags: Mapping[str, str], *names: str) -> list[str]:
     return [url for name in names for url in flags.get(name, "").split(",") if url]
 
 
-def without_certificates(flags: Mapping[str, str], *names: str, side: str = "") -> list[str]:
+def without_certificates(flags: Mapping[str, str], *names: str) -> list[str]:
     """Returns the URLs in some flags at which clients need no certificate."""
     # As in etcd, a trusted CA alone makes a TLS port require certificates.
-    required = flags.get(f"{side}client-cert-auth") == "true" or f"{side}trusted-ca-file" in flags
+    required = flags.get("client-cert-auth") == "true" or "trusted-ca-file" in flags
     return [url for url in _urls(flags, *names) if not (required and _is_tls(url))]
 
 
@@ -90,11 +92,22 @@ def _open_api(member: MemberObservation, urls: list[str]) -> Findings:
         yield Finding("warning", member.name, message, remedy)
 
 
-def _open_peers(member: MemberObservation, urls: list[str]) -> Findings:
-    if exposed := exposed_urls(urls):
-        message = f"the peer port {exposed} gives full access without a certificate"
-        remedy = "Use https peer URLs with --peer-client-cert-auth and --peer-trusted-ca-file."
+def _open_peers(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
+    policy = PeerPolicy(verifies_peers="peer-trusted-ca-file" in flags)
+    if not (urls := policy.unprotected(_urls(flags, "listen-peer-urls"))):
+        return
+    message = f"the peer port {', '.join(urls)} gives full access without a certificate"
+    if flags.get("peer-allow-unauthenticated") == "true":
+        message += ", which --peer-allow-unauthenticated permits"
+        remedy = "Use peer TLS with --peer-trusted-ca-file, and remove that flag."
         yield Finding("warning", member.name, message, remedy)
+        return
+    requires_certificates = without_certificates(flags, *_API_FLAGS) != _urls(flags, *_API_FLAGS)
+    if member.auth_enabled or requires_certificates:
+        message += ", so this member will not start with version 2.0.0 or later"
+    else:
+        message += ", so `kvstore auth enable` would fail"
+    yield Finding("warning", member.name, message, f"Either {PEER_REMEDY}.")
 
 
 def _is_tls(url: str) -> bool:
@@ -103,12 +116,4 @@ def _is_tls(url: str) -> bool:
 
 def exposed_urls(urls: Iterable[str]) -> str:
     """Lists the URLs that other hosts may be able to reach."""
-    return ", ".join(url for url in urls if not _is_local(url))
-
-
-def _is_local(url: str) -> bool:
-    host = url.rpartition("://")[2].rpartition(":")[0].strip("[]")
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost" or url.startswith("unix")
+    return ", ".join(url for url in urls if not is_local_url(url))

@@ -58,7 +58,7 @@ class AccessPolicy:
 
     @property
     def stale(self) -> bool:
-        """Whether this member is a learner whose users and permissions may be out of date."""
+        """Whether this member's users and permissions may be out of date."""
         return self.enabled and self.node.maintenance.staleness.error is not None
 
     def permissions(self, principal: Principal | None) -> tuple[bool, bool]:

@@ -157,7 +157,7 @@ class Authenticator:
         """Returns the caller's principal, or None if the call has no credentials.
 
         Raises INVALID_AUTH_TOKEN, LoginNotAppliedError unless `caught_up`, or UNAVAILABLE on a
-        learner whose authentication data is stale.
+        member whose authentication data is stale.
         """
         if self.auth.enabled and (stale := self._staleness.error) is not None:
             raise stale
@@ -206,10 +206,13 @@ class Authenticator:
             detach(error)
         raise LoginNotAppliedError  # an ACL token's secret can have any form
 
+    @property
+    def is_stale(self) -> bool:
+        """Whether this member has been out of date for too long to authorize any caller."""
+        return self._staleness.error is not None
+
     def can_expire(self, principal: Principal | None) -> bool:
         """Returns whether a credential can become invalid although `auth` is not replaced."""
-        if self._node.cluster.is_learner or not self._node.cluster.joined:
-            return True
         if principal is not None and principal.method is AuthMethod.ACL:
             return (token := self.auth.acl.get(principal.user)) is None or token.expires_ms > 0
         return principal is not None and principal.method in (AuthMethod.LOGIN, AuthMethod.SIGNED)

@@ -7,7 +7,7 @@
    election timeout without a leader: etcd would not have noticed a crash yet, and its clients end a
    watch that is rejected when it reconnects.
 4. A member that is unavailable because its disk is full rejects bidirectional streams, because they
-   would never receive anything. The same applies to a learner whose authentication data is stale.
+   would never receive anything. The same applies to a member whose authentication data is stale.
 5. When authentication is enabled, the caller is identified (`authenticator`) and must satisfy the
    method's rule (`rules`). Key-level permissions are checked by the operation itself, against the
    state in which it executes.
@@ -227,7 +227,7 @@ class Interceptors:
                 if self._needs_identity() or rule in _ALWAYS_AUTHORIZED
                 else handler(call)
             )
-            if requires_leader or (self.authenticator.auth.enabled and node.cluster.is_learner):
+            if requires_leader or self.authenticator.auth.enabled:
                 return until_lost(messages, self.monitor, requires_leader=requires_leader)
             return messages
 

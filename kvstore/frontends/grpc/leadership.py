@@ -18,7 +18,7 @@ class LeaderMonitor:
     """Closes streams that require a leader after three consecutive checks without one.
 
     A member can be unavailable for days, so in that state the next check closes all streams. The
-    same applies to a learner whose authentication data is stale, which makes its clients fail over.
+    same applies to a member whose authentication data is stale, which makes its clients fail over.
     """
 
     def __init__(self, node: Node) -> None:

@@ -65,7 +65,7 @@ class _Verified:
         if self._authenticator.auth is not self._auth:
             return False
         if not self._can_expire:
-            return True
+            return not self._authenticator.is_stale
         find = self._authenticator.find_with_acl if self._acl else self._authenticator.find
         try:
             found = find(self._caller)

@@ -6,8 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvstore.security.peer_policy import PeerPolicy
 from kvstore.store.node.limits import SNAPSHOT_MIN_WAL_BYTES
 from kvstore.store.storage.limits import SEGMENT_BYTES
+
+UNCHECKED_PEERS = PeerPolicy(allows_unauthenticated=True)
+"""For a member whose creator supplies the peer network. `kvstore serve` always sets a policy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +30,8 @@ class NodeConfig:
     initial_cluster_token: str = "etcd-cluster"
     wal_dir: Path | None = None
     wal_segment_bytes: int = SEGMENT_BYTES
+    peer_policy: PeerPolicy = UNCHECKED_PEERS
+    requires_client_certificates: bool = False
 
     heartbeat_ms: int = 100
     election_ms: int = 1000
@@ -62,6 +68,6 @@ class NodeConfig:
     learner_serves: bool = False
     """Whether this member serves all clients while it is a learner."""
     learner_max_staleness_s: float = 0.0
-    """The maximum age of the authentication state that a learner uses. 0 means no limit."""
+    """The maximum age of the users and API keys that this member uses. 0 means no limit."""
     force_new_cluster: bool = False
     unsafe_no_fsync: bool = False

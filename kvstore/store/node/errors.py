@@ -53,6 +53,8 @@ class StopKind(Enum):
     """The cluster uses a feature that this version does not support."""
     DIVERGED = "diverged"
     """Another cluster with a different history uses this member's ID."""
+    UNPROTECTED = "unprotected"
+    """Authentication is enabled, but a listener would bypass it."""
     BUG = "bug"
 
 
@@ -65,8 +67,8 @@ class StopReason:
 
     @property
     def fatal(self) -> bool:
-        """Whether the process must exit immediately with an error code."""
-        return self.kind not in (StopKind.REQUESTED, StopKind.REMOVED)
+        """Whether the member has failed, so that it cannot shut down cleanly."""
+        return self.kind not in (StopKind.REQUESTED, StopKind.REMOVED, StopKind.UNPROTECTED)
 
 
 def how_to_replace(

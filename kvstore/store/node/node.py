@@ -20,6 +20,7 @@ from kvstore.store.node.leases.pending import PendingRenewals
 from kvstore.store.node.lifecycle import launch
 from kvstore.store.node.maintenance.maintenance import Maintenance
 from kvstore.store.node.membership.changes import Membership
+from kvstore.store.node.membership.protection import PortProtection
 from kvstore.store.node.membership.restored import RestoredStart
 from kvstore.store.node.results import encode_header
 from kvstore.store.node.status import StatusReports
@@ -95,14 +96,20 @@ class Node:
         self.member_id, self.clock = runtime.member_id, runtime.core.clock
         self.peer_rpc, self.attach_overlay = runtime.peer_rpc, runtime.attach_overlay
         self.users: Users = Users(
-            self, runtime.core, lambda name: self.maintenance.features.demand(name)
+            self,
+            runtime.core,
+            lambda name: self.maintenance.features.demand(name),
+            lambda: self.protection.check_members(),
         )
         self.cluster: Membership = Membership(self, runtime, self.users)
+        self.protection: PortProtection = PortProtection(
+            self, self.users, runtime.register_rpc, self._fail
+        )
         self.leases = LeaseCalls(self, runtime.core, runtime.loop, runtime.disk_monitor)
         self.renewals = PendingRenewals(self, self.leases, self.users, runtime.core.rounds)
         self.restored = RestoredStart(self, runtime.opened.directory_id, self.cluster.update)
         self.maintenance: Maintenance = Maintenance(
-            self, runtime, self.cluster.propagation, self.restored
+            self, runtime, self.cluster.propagation, self.restored, self.protection
         )
         self.kv: KeyValues = KeyValues(self, runtime, self.users, self.maintenance.over_quota)
         self.status = StatusReports(self, runtime, self.kv.range)

@@ -101,8 +101,10 @@ class Users:
         node: WritingMember,
         core: MemberCore,
         enable_feature: Callable[[str], Awaitable[None]],
+        check_ports: Callable[[], Awaitable[None]],
     ) -> None:
         self._enable_feature = enable_feature
+        self._check_ports = check_ports
         self._node, self._core = node, core
         self._round: asyncio.Task[bool] | None = None
         """The latest round of catching up."""
@@ -132,7 +134,7 @@ class Users:
         """Applies an authentication change, and returns the store revision, which is unaffected.
 
         The first change requires all members to support authentication, and otherwise raises
-        FAILED_PRECONDITION.
+        FAILED_PRECONDITION. So does enabling it while a member has an unprotected port.
         """
         node = self._node
         payload = change_payload(change, request)
@@ -143,6 +145,8 @@ class Users:
             if apply_change(self.state, payload) is self.state:
                 return node.revision
             await self._enable_feature(AUTH)
+        if change is AuthChange.ENABLE:
+            await self._check_ports()
         if change is AuthChange.ACL:
             await self._enable_feature(ACL_TOKENS)
         return (await node.write_async(CommandKind.AUTH_CHANGE, payload, principal)).revision

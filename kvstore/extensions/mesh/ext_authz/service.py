@@ -67,6 +67,8 @@ class QuotaService(Collector):
         """Handles a Check request. Any authenticated user may call it, because the request must
         include an API key. An outdated JWT is accepted while its user exists, or a change to any
         user would interrupt the gateways' traffic."""
+        if (stale := self._node.maintenance.staleness.credential_error) is not None:
+            raise stale
         if self._authenticator.auth.enabled:
             self._interceptors.require_user(call.principal)
             permissions = self._authenticator.auth.watch_permissions(call.principal)

@@ -36,8 +36,9 @@ from kvstore.store.node.maintenance.history_hashes import HistoryHashes
 from kvstore.store.node.maintenance.space import SpaceManager
 from kvstore.store.node.membership.join_check import JoinChecker
 from kvstore.store.node.membership.propagation import MembershipPropagation
+from kvstore.store.node.membership.protection import PortProtection
 from kvstore.store.node.membership.restored import RestoredStart
-from kvstore.store.node.reads.learner_staleness import LearnerStaleness
+from kvstore.store.node.reads.staleness import StalenessLimit
 from kvstore.store.node.replication.learner_relay import LearnerRelay
 from kvstore.store.node.writes.quota_tracker import QuotaTracker
 from kvstore.store.statemachine import MEMBER, Job, StateView
@@ -106,11 +107,13 @@ class Maintenance:
         runtime: MemberRuntime,
         propagation: MembershipPropagation,
         restored: RestoredStart,
+        protection: PortProtection,
     ) -> None:
         self._node = node
         self._runtime = runtime
         self._propagation = propagation
         self._restored = restored
+        self._protection = protection
         self.disk, self.backups = runtime.disk_monitor, runtime.backups
         self.defragment, self.call_after_sweep = runtime.swaps.defragment, runtime.call_after_sweep
         self.hashes = HistoryHashes(node)
@@ -119,7 +122,7 @@ class Maintenance:
         runtime.core.checkpointer.on_needs_feature = self.features.needs_checkpoints.set
         self.join_checker = JoinChecker(node, runtime)
         self.relay = LearnerRelay(node, runtime)
-        self.staleness = LearnerStaleness(node)
+        self.staleness = StalenessLimit(node)
         self.quota = QuotaTracker(runtime.core, self.alarm_soon)
         self._defrag = AutoDefrag(runtime)
         runtime.join_status = self.join_checker.join_status
@@ -136,6 +139,7 @@ class Maintenance:
         self._quota_checked_at = self._node.revision
         self._spawn(self.join_checker.warn_about_unstarted, "unstarted members")
         self._spawn(self._restored.run, "restore")
+        self._spawn(self._protection.run, "port protection")
         self._spawn(self._publish, "publish")
         self._spawn(self._decide_version, "version")
         self._spawn(self.disk.watch, "disk")
@@ -146,7 +150,7 @@ class Maintenance:
         if config.lease_checkpoints:
             self._spawn(self.features.enable_checkpoints, "lease checkpoints")
         if config.learner_max_staleness_s:
-            self._spawn(self.staleness.run, "learner staleness")
+            self._spawn(self.staleness.run, "staleness limit")
         self._spawn(self._propagation.leave_when_removed, "removal")
         self._spawn(self._propagation.resolve_without_leader, "membership propagation")
         if config.auto_compaction_retention > 0:

@@ -13,8 +13,9 @@ from functools import partial
 from typing import Final
 
 from kvstore import errors
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import Code, EtcdError, detach
 from kvstore.pb import rpc_pb2
+from kvstore.security.peer_policy import describe_unprotected
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.lifecycle import MemberRuntime
@@ -176,6 +177,18 @@ class Membership:
             await self._node.linearize()
         users.permit_admin(principal)
 
+    async def _check_protected(self, urls: Sequence[str], principal: Principal | None) -> None:
+        """Raises EtcdError if whoever listens at these URLs could bypass clients' credentials."""
+        if unprotected := self._node.config.peer_policy.unprotected(urls):
+            # This also catches up, because authentication may have just been enabled.
+            await self._authorize(principal)
+            if self._node.config.requires_client_certificates or self._users.state.enabled:
+                raise EtcdError(
+                    Code.FAILED_PRECONDITION,
+                    "kvstore: this cluster requires credentials from its clients, but "
+                    f"{describe_unprotected(unprotected)}",
+                )
+
     async def add(
         self, urls: Sequence[str], is_learner: bool, principal: Principal | None = MEMBER
     ) -> tuple[Member, list[Member]]:
@@ -187,6 +200,7 @@ class Membership:
                 peer_urls, learner=is_learner, max_learners=max_learners
             )
         )
+        await self._check_protected(peer_urls, principal)
         # The salt is unique, so the ID of a removed member is never reused.
         member_id = member_id_of(peer_urls, "", str(self._core.proposals.new_id()))
         member = Member(member_id, "", peer_urls, (), is_learner)
@@ -212,6 +226,7 @@ class Membership:
         """Changes a member's peer URLs."""
         peer_urls = tuple(urls)
         await self._validate(lambda validator: validator.update(member_id, peer_urls))
+        await self._check_protected(peer_urls, principal)
         member = Member(member_id, peer_urls=peer_urls)
         await self._change(conf_change(ConfChangeKind.UPDATE, member), member_id, principal)
         return await self.members(False)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.cli.divergence import AppliedState
+from kvstore.extensions.doctor import exposure
 from kvstore.extensions.doctor.checks import run_checks, status_of
 from kvstore.extensions.doctor.observations import (
     BackupCheck,
@@ -220,6 +221,27 @@ def test_recent_fsyncs_override_earlier_ones() -> None:
 )
 def test_ports(flags: dict[str, str], expected: str) -> None:
     assert status("ports", member(flags=flags, auth_enabled=False)) == expected
+
+
+@pytest.mark.parametrize(
+    ("flags", "auth_enabled", "consequence"),
+    [
+        ({}, False, "`kvstore auth enable` would fail"),
+        ({}, True, "will not start"),
+        (
+            {"listen-client-urls": "https://[::1]:1", "trusted-ca-file": "x"},
+            False,
+            "will not start",
+        ),
+        ({"peer-allow-unauthenticated": "true"}, True, "--peer-allow-unauthenticated permits"),
+    ],
+)
+def test_an_open_peer_port_is_reported_with_what_it_prevents(
+    flags: dict[str, str], auth_enabled: bool, consequence: str
+) -> None:
+    flags = {"listen-peer-urls": "http://10.0.0.1:2380", **flags}
+    (finding,) = exposure._open_peers(member(flags=flags, auth_enabled=auth_enabled), flags)
+    assert consequence in finding.message
 
 
 def test_prefixes_are_limited_and_exclude_the_last_segment() -> None:

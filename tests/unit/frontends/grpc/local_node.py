@@ -58,7 +58,7 @@ class LocalUsers(Users):
     """User management for a single member, which always supports the auth feature."""
 
     def __init__(self, node: LocalNode) -> None:
-        super().__init__(node, None, self._allow)  # type: ignore[arg-type]
+        super().__init__(node, None, self._allow, AsyncMock())  # type: ignore[arg-type]
         self.callback: Callable[[AuthState, Any], None] = lambda _auth, _logins: None
 
     @property
@@ -131,7 +131,7 @@ class LocalNode:
         self.disk = SimpleNamespace(fenced_error=None)
         self.hashes = SimpleNamespace(at=self._hash_kv, of_state=self._hash)
         self.backups = SimpleNamespace(messages=self._backup)
-        self.staleness = SimpleNamespace(error=None)
+        self.staleness = SimpleNamespace(error=None, credential_error=None)
         self.restored = SimpleNamespace(delays_sessions=False, wait_for_sessions=AsyncMock())
         self.stopped = False
         self.full = False

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.security.peer_policy import PeerPolicy
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine import BatchAction, BatchItem
 from tests.support.event_loops import on_loop
@@ -42,6 +43,8 @@ ALTERNATIVE_VALUES: dict[str, tuple[Any, Any]] = {
     "max_learners": (3, 2),
     "learner_serves": (True, False),
     "learner_max_staleness_s": (30.0, 5.0),
+    "peer_policy": (PeerPolicy(), PeerPolicy(verifies_peers=True)),
+    "requires_client_certificates": (True, False),
     "unsafe_no_fsync": (True, False),
 }
 """Alternative values for the second and third member, for every setting except identity and

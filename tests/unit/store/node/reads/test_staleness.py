@@ -1,11 +1,9 @@
-"""Tests for the staleness limit on a learner's authentication data, using a stub node and clock."""
+"""Tests for the staleness limit on users and API keys, using a stub node and clock."""
 
 import asyncio
 from types import SimpleNamespace
 
-import pytest
-
-from kvstore.store.node.reads.learner_staleness import LearnerStaleness
+from kvstore.store.node.reads.staleness import StalenessLimit
 
 
 def confirmed_at_100(*, bound_s=60.0, learner=True, auth=True, read_takes_s=0.0):
@@ -21,7 +19,7 @@ def confirmed_at_100(*, bound_s=60.0, learner=True, auth=True, read_takes_s=0.0)
         node.now += read_takes_s
 
     node.linearize = linearize
-    staleness = LearnerStaleness(node)
+    staleness = StalenessLimit(node)
     rejects_at_start = staleness.error is not None
     asyncio.run(staleness.confirm())
     return node, staleness, rejects_at_start
@@ -36,9 +34,23 @@ def test_limit_is_measured_from_the_start_of_the_last_read():
     assert "60 s" in staleness.error.message
 
 
-@pytest.mark.parametrize("exempt", [{"bound_s": 0.0}, {"learner": False}, {"auth": False}])
-def test_limit_applies_only_to_learners_with_authentication(exempt):
-    node, staleness, rejects_at_start = confirmed_at_100(**exempt)
+def test_limit_of_zero_never_expires():
+    node, staleness, rejects_at_start = confirmed_at_100(bound_s=0.0)
     node.now = 1e9
     assert not rejects_at_start
+    assert staleness.credential_error is None
+
+
+def test_voter_serves_from_its_start_until_the_limit():
+    node, staleness, rejects_at_start = confirmed_at_100(learner=False)
+    assert not rejects_at_start
+    node.now = 160.1
+    assert "60 s" in staleness.error.message
+
+
+def test_limit_applies_to_api_keys_without_authentication():
+    node, staleness, _ = confirmed_at_100(auth=False)
+    assert staleness.credential_error is None
+    node.now = 160.1
     assert staleness.error is None
+    assert "60 s" in staleness.credential_error.message

@@ -1,4 +1,4 @@
-"""A learner that has lost contact with the leader stops authorizing requests."""
+"""A member that has lost contact with the leader stops authorizing requests."""
 
 import signal
 import urllib.error
@@ -7,7 +7,7 @@ import urllib.request
 import grpc
 import pytest
 
-from kvstore.pb import registry_pb2, rpc_pb2
+from kvstore.pb import authorization_pb2, registry_pb2, rpc_pb2
 from tests.support.joining import add_learner
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
@@ -86,3 +86,47 @@ def test_a_learner_without_a_leader_rejects_users_until_it_is_current_again(tmp_
                 leader.signal(signal.SIGCONT)
             until(lambda: read() is grpc.StatusCode.OK, "the learner serves again")
             until(lambda: list_services() == 200, "the learner serves HTTP again")
+
+
+@pytest.mark.no_pauses("a staleness limit of 2 s is the subject")
+def test_a_voter_without_a_quorum_stops_checking_api_keys_and_users(tmp_path):
+    flags = ["--bcrypt-cost=4", "--learner-max-staleness=2s"]
+    with make_cluster(tmp_path, size=2, extra=flags) as cluster:
+        voter, other = cluster.servers
+        metadata = []
+
+        def is_stale(path, request):
+            try:
+                rpc.channel.unary_unary(path)(request.SerializeToString(), 30, metadata)
+            except grpc.RpcError as error:
+                assert "--learner-max-staleness" in error.details()
+                return True
+            return False
+
+        def rejects_keys():
+            path = "/envoy.service.auth.v3.Authorization/Check"
+            return is_stale(path, authorization_pb2.CheckRequest())
+
+        def rejects_reads():
+            request = rpc_pb2.RangeRequest(key=b"k", serializable=True)
+            return is_stale("/etcdserverpb.KV/Range", request)
+
+        with Rpc(voter.endpoint, timeout_s=60) as rpc:
+            until(lambda: not rejects_keys(), "the voter checks keys")
+            other.signal(signal.SIGSTOP)
+            until(rejects_keys, "the voter rejects key checks without authentication")
+            assert not rejects_reads()
+            other.signal(signal.SIGCONT)
+            until(lambda: not rejects_keys(), "the voter is current again")
+
+            metadata.append(("token", enable_authentication(rpc)))
+            services = rpc.channel.unary_stream("/kvstore.registry.v1.Registry/Watch")(
+                registry_pb2.WatchRequest().SerializeToString(), 60, metadata
+            )
+            next(services)
+            other.signal(signal.SIGSTOP)
+            with pytest.raises(grpc.RpcError, match="learner-max-staleness"):
+                list(services)
+            assert rejects_reads()
+            other.signal(signal.SIGCONT)
+            until(lambda: not rejects_reads(), "the voter serves again")
