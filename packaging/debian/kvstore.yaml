@@ -9,5 +9,8 @@
 #   initial-advertise-peer-urls: http://10.0.0.1:2380
 #   initial-cluster: n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10.0.0.3:2380
 #   initial-cluster-token: production
+#
+# Authentication requires peer TLS between hosts. Generate the files with `kvstore cert init`, use https:// in the peer
+# URLs, and set peer-cert-file, peer-key-file and peer-trusted-ca-file.
 
 data-dir: /var/lib/kvstore/data

@@ -14,11 +14,14 @@ from typing import Any
 import click
 import pytest
 import yaml
+from cryptography import x509
 
 from kvstore.agent.containers.container import read_container
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.cli.main import cli
 from kvstore.server.flags import FLAGS
+from kvstore.security.pki_directory import hosts_of
+from tests.support.command import kvstore
 from tests.support.external.fake_engine import container_info
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -75,6 +78,21 @@ def test_member_flags_exist(name: str) -> None:
     assert set(flags) <= known
     by_size = SERVICES[name]["environment"]["KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT"]
     assert by_size == "${KVSTORE_COMPACTION_PERCENT:-}"
+
+
+def test_members_verify_peers_with_the_generated_certificate(tmp_path: Path) -> None:
+    kvstore(*(each.replace("/var/lib/kvstore", str(tmp_path)) for each in SERVICES["certs"]["command"]))
+    for name in MEMBERS:
+        member = SERVICES[name]
+        assert member["depends_on"] == {"certs": {"condition": "service_completed_successfully"}}
+        assert "certs:/certs:ro" in member["volumes"]
+        assert f"--initial-advertise-peer-urls=https://{name}:2380" in member["command"]
+        assert name in hosts_of(
+            x509.load_pem_x509_certificate((tmp_path / "pki/member.pem").read_bytes())
+        )
+        for flag in ("CERT", "KEY", "TRUSTED_CA"):
+            path = Path(member["environment"][f"KVSTORE_PEER_{flag}_FILE"])
+            assert (tmp_path / path.relative_to("/certs")).is_file()
 
 
 @pytest.mark.parametrize("name", [name for name in DEMO if name.startswith("greeting-")])

@@ -114,6 +114,7 @@ class Node:
         self.kv: KeyValues = KeyValues(self, runtime, self.users, self.maintenance.over_quota)
         self.status = StatusReports(self, runtime, self.kv.range)
         try:
+            self.protection.check_start()
             await runtime.start()
             self.maintenance.start()
         except BaseException as error:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from kvstore.base.tasks import poll_until
 from kvstore.errors import Code, EtcdError
 from kvstore.security.peer_policy import describe_unprotected, is_local_url
-from kvstore.store.node.errors import StopKind, StopReason
+from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.peer_rpc import Handler
 from kvstore.store.node.users import Users
@@ -24,6 +24,10 @@ _METHOD: Final = "unprotected_listeners"
 _QUERY_TIMEOUT_S: Final = 2.0
 """Well below etcdctl's default timeout."""
 _POLL_S: Final = 0.1
+_UNKNOWN: Final = (
+    "the peer port cannot be checked, because the member is unreachable or older than 2.0.0; "
+    "start, upgrade or remove it"
+)
 
 
 class PortProtection:
@@ -43,15 +47,25 @@ class PortProtection:
         """Why this member must not run with authentication enabled, each with its remedy."""
         register_rpc(_METHOD, self._report)
 
+    @property
+    def _refusal(self) -> str:
+        """Why this member must not run according to its local state, or ""."""
+        if self._problems and self._users.state.enabled:
+            return f"authentication is enabled, but {'. '.join(self._problems)}"
+        return ""
+
+    def check_start(self) -> None:
+        """Raises ConfigurationError if the stored state forbids opening this member's ports."""
+        if self._refusal:
+            raise ConfigurationError(self._refusal)
+
     async def enforce(self) -> None:
         """Stops this member if authentication is enabled and it has an unprotected listener."""
-        if not (self._problems and self._users.state.enabled):
-            return
-        # An entry that this member has yet to apply may disable authentication again.
-        await self._users.try_catch_up()
-        if self._users.state.enabled:
-            message = f"authentication is enabled, but {'. '.join(self._problems)}"
-            self._stop(StopReason(StopKind.UNPROTECTED, message))
+        if self._refusal:
+            # An entry that this member has yet to apply may disable authentication again.
+            await self._users.try_catch_up()
+        if self._refusal:
+            self._stop(StopReason(StopKind.UNPROTECTED, self._refusal))
 
     async def run(self) -> None:
         """Calls `enforce` whenever authentication is enabled."""
@@ -87,7 +101,4 @@ class PortProtection:
             return [str(problem) for problem in report]
         if self._policy.allows_unauthenticated or all(map(is_local_url, member.peer_urls)):
             return []
-        return [
-            "the peer port cannot be checked, because the member is unreachable or older than "
-            "2.0.0; start, upgrade or remove it"
-        ]
+        return [_UNKNOWN]
