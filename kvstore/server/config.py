@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvstore.base.extension import installed
+from kvstore.base.network.peer_policy import PeerPolicy, describe_unprotected
 from kvstore.base.parsing.go_values import (
     BadValueError,
     format_duration,
@@ -19,7 +20,6 @@ from kvstore.base.parsing.go_values import (
     parse_list,
 )
 from kvstore.model.checks.target_policy import Network, network
-from kvstore.security.peer_policy import PeerPolicy, describe_unprotected
 from kvstore.security.settings import LoginConfig, TlsSettings
 from kvstore.security.signed_tokens import METHODS
 from kvstore.server.component import Component, build_components

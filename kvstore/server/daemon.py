@@ -211,7 +211,7 @@ class _Server:
         await startup.wait_until_published(node, config.ready_timeout_s)
         if node.leader_id:
             await api.authenticator.start()
-        await node.protection.enforce()
+        await node.maintenance.protection.enforce()
         if config.node.initial_corrupt_check:
             await startup.check_corruption(node)
 

@@ -19,8 +19,8 @@ from cryptography import x509
 from kvstore.agent.containers.container import read_container
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.cli.main import cli
-from kvstore.server.flags import FLAGS
 from kvstore.security.pki_directory import hosts_of
+from kvstore.server.flags import FLAGS
 from tests.support.command import kvstore
 from tests.support.external.fake_engine import container_info
 
@@ -81,7 +81,9 @@ def test_member_flags_exist(name: str) -> None:
 
 
 def test_members_verify_peers_with_the_generated_certificate(tmp_path: Path) -> None:
-    kvstore(*(each.replace("/var/lib/kvstore", str(tmp_path)) for each in SERVICES["certs"]["command"]))
+    kvstore(
+        *(each.replace("/var/lib/kvstore", str(tmp_path)) for each in SERVICES["certs"]["command"])
+    )
     for name in MEMBERS:
         member = SERVICES[name]
         assert member["depends_on"] == {"certs": {"condition": "service_completed_successfully"}}

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.security.peer_policy import PeerPolicy
+from kvstore.base.network.peer_policy import PeerPolicy
 from kvstore.store.node.limits import SNAPSHOT_MIN_WAL_BYTES
 from kvstore.store.storage.limits import SEGMENT_BYTES
 

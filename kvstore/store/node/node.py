@@ -99,22 +99,20 @@ class Node:
             self,
             runtime.core,
             lambda name: self.maintenance.features.demand(name),
-            lambda: self.protection.check_members(),
+            lambda: self.maintenance.protection.check_members(),
         )
         self.cluster: Membership = Membership(self, runtime, self.users)
-        self.protection: PortProtection = PortProtection(
-            self, self.users, runtime.register_rpc, self._fail
-        )
+        protection = PortProtection(self, self.users, runtime.register_rpc, self._fail)
         self.leases = LeaseCalls(self, runtime.core, runtime.loop, runtime.disk_monitor)
         self.renewals = PendingRenewals(self, self.leases, self.users, runtime.core.rounds)
         self.restored = RestoredStart(self, runtime.opened.directory_id, self.cluster.update)
         self.maintenance: Maintenance = Maintenance(
-            self, runtime, self.cluster.propagation, self.restored, self.protection
+            self, runtime, self.cluster.propagation, self.restored, protection
         )
         self.kv: KeyValues = KeyValues(self, runtime, self.users, self.maintenance.over_quota)
         self.status = StatusReports(self, runtime, self.kv.range)
         try:
-            self.protection.check_start()
+            protection.check_start()
             await runtime.start()
             self.maintenance.start()
         except BaseException as error:

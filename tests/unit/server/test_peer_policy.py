@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.security.peer_policy import PeerPolicy
+from kvstore.base.network.peer_policy import PeerPolicy
 
 LOCAL = ["http://127.0.0.2:1", "http://[::1]:1", "http://LocalHost:1", "unix://a:1", "unixs:///a"]
 PLAINTEXT = ["http://0.0.0.0:1", "http://[::]:1", "http://unix.example:1", "http://localhost.a:1"]

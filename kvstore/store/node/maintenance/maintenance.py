@@ -113,7 +113,7 @@ class Maintenance:
         self._runtime = runtime
         self._propagation = propagation
         self._restored = restored
-        self._protection = protection
+        self.protection = protection
         self.disk, self.backups = runtime.disk_monitor, runtime.backups
         self.defragment, self.call_after_sweep = runtime.swaps.defragment, runtime.call_after_sweep
         self.hashes = HistoryHashes(node)
@@ -139,7 +139,7 @@ class Maintenance:
         self._quota_checked_at = self._node.revision
         self._spawn(self.join_checker.warn_about_unstarted, "unstarted members")
         self._spawn(self._restored.run, "restore")
-        self._spawn(self._protection.run, "port protection")
+        self._spawn(self.protection.run, "port protection")
         self._spawn(self._publish, "publish")
         self._spawn(self._decide_version, "version")
         self._spawn(self.disk.watch, "disk")

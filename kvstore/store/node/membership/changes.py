@@ -13,9 +13,9 @@ from functools import partial
 from typing import Final
 
 from kvstore import errors
+from kvstore.base.network.peer_policy import describe_unprotected
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.security.peer_policy import describe_unprotected
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.lifecycle import MemberRuntime

@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvstore.base.network.peer_policy import describe_unprotected, is_local_url
 from kvstore.base.tasks import poll_until
 from kvstore.errors import Code, EtcdError
-from kvstore.security.peer_policy import describe_unprotected, is_local_url
 from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.node.interfaces import ReadingMember
 from kvstore.store.node.peer_rpc import Handler

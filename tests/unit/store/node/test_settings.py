@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.security.peer_policy import PeerPolicy
+from kvstore.base.network.peer_policy import PeerPolicy
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine import BatchAction, BatchItem
 from tests.support.event_loops import on_loop
