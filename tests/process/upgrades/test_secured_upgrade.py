@@ -85,7 +85,7 @@ def test_peer_tls_needs_no_step(cluster: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("adds_tls", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("adds_tls", [False, True])
 def test_plaintext_peers_need_a_flag_until_they_have_tls(
     cluster: Cluster, tmp_path: Path, adds_tls: bool
 ) -> None:
@@ -102,6 +102,8 @@ def test_plaintext_peers_need_a_flag_until_they_have_tls(
         certificates = certificate_flags(tmp_path) if adds_tls else ()
         schemes = ("http", "https") if adds_tls else ("http",)
         for server in cluster.servers:
+            # As in docker-compose.yml, --initial-cluster may change before the member list does.
+            server.cluster = server.cluster.replace("http:", f"{schemes[-1]}:")
             listen = listening(server, *schemes)
             restart_upgraded(cluster, server, *FLAGS, *certificates, listen, ALLOW)
         if adds_tls:

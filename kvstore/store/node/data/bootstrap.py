@@ -393,7 +393,7 @@ def _reject_foreign(
             member_id,
         )
         return
-    if members and known_urls.isdisjoint(configured_urls):
+    if members and _addresses(known_urls).isdisjoint(_addresses(configured_urls)):
         raise ForeignDataDirError(
             f"the data directory {config.data_dir} belongs to member {member_id:x} of cluster "
             f"{cluster_id:x}, which has none of the peer URLs in --initial-cluster. Start with "
@@ -402,3 +402,8 @@ def _reject_foreign(
             "--force-new-cluster and add the other members again."
         )
     _LOG.warning("ignoring --initial-cluster, which differs from the members in the data directory")
+
+
+def _addresses(urls: set[str]) -> set[str]:
+    """Returns URLs without their schemes, which change when a cluster enables peer TLS."""
+    return {url.partition("://")[2] for url in urls}
