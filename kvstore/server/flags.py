@@ -605,7 +605,7 @@ TLS_FLAGS: tuple[Flag, ...] = (
         BOOL,
         "false",
         "Allow peers on other hosts without certificates, although clients need authentication or "
-        "certificates. Whoever can reach a peer port then has full access.",
+        "certificates. Any host that reaches a peer port then has full access.",
         is_extension=True,
     ),
     implemented(

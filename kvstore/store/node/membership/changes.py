@@ -178,7 +178,7 @@ class Membership:
         users.permit_admin(principal)
 
     async def _check_protected(self, urls: Sequence[str], principal: Principal | None) -> None:
-        """Raises EtcdError if whoever listens at these URLs could bypass clients' credentials."""
+        """Raises EtcdError if a process at these URLs could bypass clients' credentials."""
         if unprotected := self._node.config.peer_policy.unprotected(urls):
             # This also catches up, because authentication may have just been enabled.
             await self._authorize(principal)

@@ -48,7 +48,7 @@ class PortProtection:
         register_rpc(_METHOD, self._report)
 
     @property
-    def _refusal(self) -> str:
+    def _error(self) -> str:
         """Why this member must not run according to its local state, or ""."""
         if self._problems and self._users.state.enabled:
             return f"authentication is enabled, but {'. '.join(self._problems)}"
@@ -56,16 +56,16 @@ class PortProtection:
 
     def check_start(self) -> None:
         """Raises ConfigurationError if the stored state forbids opening this member's ports."""
-        if self._refusal:
-            raise ConfigurationError(self._refusal)
+        if self._error:
+            raise ConfigurationError(self._error)
 
     async def enforce(self) -> None:
         """Stops this member if authentication is enabled and it has an unprotected listener."""
-        if self._refusal:
+        if self._error:
             # An entry that this member has yet to apply may disable authentication again.
             await self._users.try_catch_up()
-        if self._refusal:
-            self._stop(StopReason(StopKind.UNPROTECTED, self._refusal))
+        if self._error:
+            self._stop(StopReason(StopKind.UNPROTECTED, self._error))
 
     async def run(self) -> None:
         """Calls `enforce` whenever authentication is enabled."""
