@@ -14,11 +14,14 @@ from typing import Any
 import click
 import pytest
 import yaml
+from cryptography import x509
 
 from kvstore.agent.containers.container import read_container
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.cli.main import cli
+from kvstore.security.pki_directory import hosts_of
 from kvstore.server.flags import FLAGS
+from tests.support.command import kvstore
 from tests.support.external.fake_engine import container_info
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -30,7 +33,7 @@ DEMO = [name for name in SERVICES if SERVICES[name].get("profiles") == ["demo"]]
 
 def test_members_start_by_default_and_the_demo_needs_a_profile() -> None:
     assert MEMBERS == ["n1", "n2", "n3"]
-    assert {*DEMO, "prometheus"} == set(SERVICES) - set(MEMBERS)
+    assert {*DEMO, "certs", "prometheus"} == set(SERVICES) - set(MEMBERS)
     assert SERVICES["prometheus"]["profiles"] == ["monitoring"]
     assert len([name for name in DEMO if name.startswith("greeting-")]) == 3
 
@@ -77,6 +80,23 @@ def test_member_flags_exist(name: str) -> None:
     assert by_size == "${KVSTORE_COMPACTION_PERCENT:-}"
 
 
+def test_members_verify_peers_with_the_generated_certificate(tmp_path: Path) -> None:
+    kvstore(
+        *(each.replace("/var/lib/kvstore", str(tmp_path)) for each in SERVICES["certs"]["command"])
+    )
+    for name in MEMBERS:
+        member = SERVICES[name]
+        assert member["depends_on"] == {"certs": {"condition": "service_completed_successfully"}}
+        assert "certs:/certs:ro" in member["volumes"]
+        assert f"--initial-advertise-peer-urls=https://{name}:2380" in member["command"]
+        assert name in hosts_of(
+            x509.load_pem_x509_certificate((tmp_path / "pki/member.pem").read_bytes())
+        )
+        for flag in ("CERT", "KEY", "TRUSTED_CA"):
+            path = Path(member["environment"][f"KVSTORE_PEER_{flag}_FILE"])
+            assert (tmp_path / path.relative_to("/certs")).is_file()
+
+
 @pytest.mark.parametrize("name", [name for name in DEMO if name.startswith("greeting-")])
 def test_agent_commands_parse(name: str) -> None:
     context = click.Context(cli, **cli.context_settings)
@@ -105,7 +125,7 @@ def test_published_ports_are_unique_and_on_loopback() -> None:
     assert all(port.startswith("127.0.0.1:") for port in published)
     bindings = [tuple(port.split(":")[1:2]) + (port.partition("/")[2],) for port in published]
     assert len(set(bindings)) == len(bindings)
-    assert set(COMPOSE["volumes"]) == {*MEMBERS, "prometheus"}
+    assert set(COMPOSE["volumes"]) == {*MEMBERS, "certs", "prometheus"}
 
 
 def test_prometheus_scrapes_every_member_and_loads_the_rules() -> None:
