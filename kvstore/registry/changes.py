@@ -50,6 +50,7 @@ from kvstore.registry.authorization import PRINCIPAL, note_instance, note_key, p
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not_written
 from kvstore.registry.health.reserve import is_health_change, submit_health, use_reserve
+from kvstore.registry.health.secrets import encrypt_checks
 from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.node.stages import Trace, TraceScope, current_traces
 from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome
@@ -237,7 +238,7 @@ class Writer:
             entry = self._catalog.entry(name)
             if entry is None or entry.instance is None:
                 continue
-            after = change(entry.instance, now_ms)
+            after = encrypt_checks(change(entry.instance, now_ms), self._node.users.state.check_key)
             if after is entry.instance:
                 if caught_up:
                     done[name] = entry

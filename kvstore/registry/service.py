@@ -52,6 +52,7 @@ from kvstore.registry.health.expiry import CONFIRMED
 from kvstore.registry.health.heartbeats import HeartbeatCallback, Heartbeats
 from kvstore.registry.health.self_preservation import SelfPreservationSettings
 from kvstore.registry.history import History
+from kvstore.registry.health.secrets import decrypt_checks, encrypt_checks
 from kvstore.registry.lifecycle import (
     after_late_report,
     after_override,
@@ -211,6 +212,8 @@ class RegistryService:
         await self._require_declared_namespace(requested.namespace)
         if requested.checks:
             await self._require_checkers(requested.checks)
+            key = self.node.users.state.check_key
+            requested = encrypt_checks(decrypt_checks(requested, key), key)
         await self.catalog.wait_in_sync()
         if requested.lease in self.node.machine.leases:  # a client has granted that ID meanwhile
             requested = requested._replace(lease=self.node.leases.new_id())

@@ -27,7 +27,12 @@ from kvstore.server.feature_gates import GATE_FLAGS, GATES, parse_gates
 from kvstore.server.flags import FLAGS_BY_NAME
 from kvstore.server.logging import LEVELS, LogConfig, Rotation
 from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
-from kvstore.server.tls import limits_without_tls, tls_for_clients, tls_for_members
+from kvstore.server.tls import (
+    check_plaintext_listeners,
+    limits_without_tls,
+    tls_for_clients,
+    tls_for_members,
+)
 from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
@@ -147,6 +152,7 @@ def build_config(settings: Settings) -> ServerConfig:
         node.data_dir,
         notes,
     )
+    check_plaintext_listeners(settings, urls_by_flag, notes)
     peer_tls = tls_for_members(
         settings,
         peer_urls,

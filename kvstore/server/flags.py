@@ -529,6 +529,14 @@ TLS_FLAGS: tuple[Flag, ...] = (
         "false",
         "Require client certificates, and use their common name (CN) as the user name.",
     ),
+    implemented(
+        "allow-plaintext",
+        LIST,
+        "",
+        "Listeners that may serve other hosts without TLS although client certificates are "
+        "required, such as listen-dns,listen-consul. Only authentication protects them.",
+        is_extension=True,
+    ),
     ignored(
         "client-cert-file",
         TEXT,
@@ -734,7 +742,7 @@ DNS_FLAGS: tuple[Flag, ...] = (
         TEXT,
         "",
         "With authentication enabled, DNS returns only the services that this user may read. If "
-        "empty, it returns all services.",
+        "empty, it then rejects all queries.",
         is_extension=True,
     ),
     implemented(

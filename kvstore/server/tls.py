@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -14,6 +15,8 @@ from kvstore.server.urls import ListenUrl
 _SHARED = ("cipher-suites", "tls-min-version", "tls-max-version")
 _CERTIFICATE_FILTERS = ("crl-file", "cert-allowed-cn", "cert-allowed-hostname")
 """The flags that restrict accepted certificates, without their `client-` or `peer-` prefix."""
+_WITHOUT_CLIENT_DATA = ("listen-peer-urls", "listen-metrics-urls")
+"""Peers have their own certificates, and metrics and health are always open."""
 VERSIONS = ("TLS1.2", "TLS1.3")
 _TLS13 = (
     "TLS_AES_128_GCM_SHA256",
@@ -68,6 +71,42 @@ def tls_for_clients(
             "in its common name"
         )
     return _side(settings, "", urls, advertised, data_dir / "fixtures/client")
+
+
+def check_plaintext_listeners(
+    settings: Settings, urls_by_flag: Mapping[str, Sequence[ListenUrl]], notes: list[str]
+) -> None:
+    """Rejects a listener at which other hosts would avoid required certificates, unless
+    --allow-plaintext names it. Raises UsageError."""
+    listeners = [flag for flag in urls_by_flag if flag not in _WITHOUT_CLIENT_DATA]
+    allowed, origin = settings.list("allow-plaintext"), settings.origin("allow-plaintext")
+    for name in allowed:
+        reject_if(
+            name not in listeners,
+            f"{origin} contains {name!r:.100}, which is not one of {', '.join(listeners)}",
+        )
+    requiring = [flag for flag in ("client-cert-auth", "trusted-ca-file") if settings.values[flag]]
+    if not requiring:
+        if allowed:
+            notes.append(f"{origin} has no effect: no client certificate is required")
+        return
+    exposed = {
+        flag: url.text
+        for flag in listeners
+        for url in urls_by_flag[flag]
+        if flag not in allowed and (url.allows_plaintext or not url.tls) and not _is_local(url)
+    }
+    described = ", ".join(f"--{flag} at {text}" for flag, text in exposed.items())
+    reject_if(
+        exposed,
+        f"{settings.origin(requiring[0])} requires client certificates, but other hosts need none "
+        f"for {described}; use a loopback address or, except for DNS, only https://, or enable "
+        f"authentication and set --allow-plaintext={','.join((*allowed, *exposed))}",
+    )
+
+
+def _is_local(url: ListenUrl) -> bool:
+    return url.is_unix or url.host == "localhost" or ip_address(url.host).is_loopback
 
 
 def tls_for_members(

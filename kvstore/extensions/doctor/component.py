@@ -15,7 +15,7 @@ _PUBLIC_TEXT: Final = frozenset(
         *("auto-compaction-mode", "auto-compaction-retention"),
         *("tls-min-version", "tls-max-version", "cipher-suites"),
         *("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"),
-        *("listen-peer-urls", "listen-dns"),
+        *("listen-peer-urls", "listen-dns", "allow-plaintext"),
         *("advertise-client-urls", "initial-advertise-peer-urls"),
         *(name for each in installed() for name in each.listeners),
         *prefix_flags(),

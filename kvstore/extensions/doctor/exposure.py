@@ -67,9 +67,33 @@ def _listening(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
         message = f"passwords and tokens are sent without TLS to {plaintext}"
         yield Finding("warning", member.name, message, "Use https URLs, with --cert-file.")
     yield from _open_peers(member, without_certificates(flags, "listen-peer-urls", side="peer-"))
-    is_restricted = member.auth_enabled and "dns-user" in flags
-    if not is_restricted and (dns := exposed_urls(_urls(flags, "listen-dns"))):
+    yield from _dns(member, flags)
+    yield from _skipped_certificates(member, flags)
+
+
+def _dns(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
+    if not member.auth_enabled and (dns := exposed_urls(_urls(flags, "listen-dns"))):
         yield Finding("info", member.name, f"DNS at {dns} serves all services to any client")
+    if "listen-dns" in flags and "dns-user" not in flags:
+        remedy = "Set --dns-user to a user that can read the services that DNS may expose."
+        if member.auth_enabled:
+            message = "DNS without --dns-user rejects all queries, from kvstore 2.0 on"
+            yield Finding("warning", member.name, message, remedy)
+        else:
+            message = "DNS will reject all queries once authentication is enabled"
+            yield Finding("info", member.name, message, remedy)
+
+
+def _skipped_certificates(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
+    """Reports the listeners with which a member of version 1.1.0 could not be upgraded."""
+    if flags.get("client-cert-auth") != "true" and "trusted-ca-file" not in flags:
+        return
+    for flag in (*_API_FLAGS, "listen-dns"):
+        plaintext = exposed_urls(without_certificates(flags, flag))
+        if plaintext and flag not in _urls(flags, "allow-plaintext"):
+            message = f"{plaintext} skips the required certificates, so kvstore 2.0 would not start"
+            remedy = f"Use TLS or loopback, or authentication and --allow-plaintext={flag}."
+            yield Finding("warning", member.name, message, remedy)
 
 
 def _urls(flags: Mapping[str, str], *names: str) -> list[str]:

@@ -72,8 +72,8 @@ class AccessPolicy:
             return False, False
         if granted is None:
             return True, True
-        read = granted.readable.covers(self.settings.prefix, self._end)
-        return read, read and granted.writable.covers(self.settings.prefix, self._end)
+        read = granted.in_tree.readable.covers(self.settings.prefix, self._end)
+        return read, read and granted.in_tree.writable.covers(self.settings.prefix, self._end)
 
     def warn(self, address: str, principal: Principal | None) -> None:
         """Logs why a client is denied, which ZooKeeper's error codes cannot express."""

@@ -29,6 +29,26 @@ def default_user(cluster: ClusterObservation) -> Findings:
             yield Finding("warning", member.name, message, remedy)
 
 
+def missing_user(cluster: ClusterObservation) -> Findings:
+    """Reports what enabling authentication would change for ZooKeeper's clients and keys."""
+    for member in cluster.responding:
+        flags = member.flags or {}
+        if "listen-zookeeper" in flags and not member.auth_enabled:
+            if "zookeeper-user" not in flags:
+                message = "authentication will deny ZooKeeper clients that have no credentials"
+                remedy = "Give them passwords or certificates, or set --zookeeper-user."
+                yield Finding("info", member.name, message, remedy)
+            message = "other APIs bypass ZooKeeper's ACLs until authentication is enabled"
+            remedy = "Enable it. Tools that copy the tree's keys then need the role zookeeper-keys."
+            yield Finding("info", member.name, message, remedy)
+
+
+def ports(cluster: ClusterObservation) -> Findings:
+    """Reports who can use the tree, with and without authentication."""
+    yield from default_user(cluster)
+    yield from missing_user(cluster)
+
+
 def compaction_by_size(cluster: ClusterObservation) -> Findings:
     """Reports members whose quota a client can fill by rewriting one node."""
     for member in cluster.responding:
@@ -41,4 +61,4 @@ def compaction_by_size(cluster: ClusterObservation) -> Findings:
             yield Finding("warning", member.name, message, remedy)
 
 
-CHECKS: Final = {"ports": Check(default_user), "compaction": Check(compaction_by_size)}
+CHECKS: Final = {"ports": Check(ports), "compaction": Check(compaction_by_size)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import importlib
 import os
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.base.async_interface import SMALL_BYTES, load
+from kvstore.base.async_interface import cancel_and_wait
 from kvstore.base.extension import prefix_flags
 from kvstore.base.parsing.text_files import read_text
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
@@ -208,6 +210,8 @@ async def _serving(
     node = context.node
     async with contextlib.AsyncExitStack() as stack:
         server = ZooKeeperServer(node, settings.prefix, settings)
+        protection = asyncio.create_task(node.users.keep_protected(settings.prefix))
+        stack.push_async_callback(cancel_and_wait, protection)
         server.start()
         stack.push_async_callback(server.stop)
         if settings.services_path:

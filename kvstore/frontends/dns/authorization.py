@@ -34,30 +34,29 @@ class AuthorizedCatalog:
     """A view of the catalog filtered by the DNS user's permissions."""
 
     def __init__(self, catalog: Catalog, user: str) -> None:
-        """If `user` is empty, nothing is filtered."""
+        """If `user` is empty, all queries are rejected while authentication is enabled."""
         self._catalog = catalog
         self._user = user
-        self._enabled = False
         self._permissions: UserPermissions | None = None
         """The user's permissions; None means unrestricted."""
         self.closed = False
-        """Whether all queries are rejected because the user does not exist."""
+        """Whether all queries are rejected because the user is not set or does not exist."""
 
     def update_permissions(self, auth: AuthState) -> bool:
         """Recomputes the permissions from `auth`. Returns whether answers may have changed."""
         before = self.closed, self._permissions
-        if auth.enabled and not self._enabled and not self._user:
-            _LOG.warning(
-                "authentication is enabled, but DNS exposes all services to every client; set "
-                "--dns-user to restrict it to one user's permissions"
-            )
-        self._enabled = auth.enabled
         self._permissions, closed = None, False
-        if auth.enabled and self._user:
+        if auth.enabled:
             closed = self._user not in auth.users
             self._permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, self._user))
         if closed and not self.closed:
-            _LOG.warning("DNS rejects all queries: --dns-user %r does not exist", self._user)
+            _LOG.warning(
+                "DNS rejects all queries: %s; set the flag to a user that can read the services "
+                "that DNS may expose",
+                f"--dns-user {self._user!r} does not exist"
+                if self._user
+                else "authentication is enabled, and --dns-user is not set",
+            )
         self.closed = closed
         return before != (closed, self._permissions)
 

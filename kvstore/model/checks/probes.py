@@ -23,6 +23,7 @@ from kvstore.base.network.tls_contexts import new_context, web_context
 from kvstore.model.checks import limits
 from kvstore.model.checks.grpc_health import PROTOCOL, GrpcStatusError, NotGrpcError, check_health
 from kvstore.model.checks.spec import (
+    SECRETS_HEADER,
     BadCheckError,
     Check,
     CommandProbe,
@@ -140,6 +141,8 @@ class Prober:
         import aiohttp
         from yarl import URL
 
+        if SECRETS_HEADER in probe.headers:
+            return _critical("cannot decrypt the check's secrets; register it again"), None
         parts = split_url(probe.url)
         scheme, host, port = _origin(parts, target)
         query = f"?{parts.query}" if parts.query else ""

@@ -184,6 +184,8 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 """An HTTP token: a method or a header name."""
 _HOST_NAME: Final = re.compile(r"(?=.{1,253}$)[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 RESERVED_HEADERS: Final = frozenset(("content-length", "transfer-encoding", "connection"))
+SECRETS_HEADER: Final = "Kvstore-Encrypted"
+"""Holds a probe's encrypted secrets, and is never sent (see `kvstore.registry.health.secrets`)."""
 
 
 def validate(check: Check, *, interval_min_s: float = limits.INTERVAL_MIN_S) -> Check:
@@ -270,13 +272,15 @@ def _validate_http(probe: HttpProbe) -> None:
         raise BadCheckError("URL must not contain a user name or password; use a header")
     if not _TOKEN.fullmatch(probe.method):
         raise BadCheckError(f"invalid HTTP method {probe.method!r:.40}")
-    size = sum(len(name) + len(value) for name, value in probe.headers.items())
-    if len(probe.headers) > limits.HEADERS_MAX or size > limits.HEADERS_BYTES_MAX:
+    # Encrypted secrets were within the limits before, and are validated again when decrypted.
+    headers = {name: value for name, value in probe.headers.items() if name != SECRETS_HEADER}
+    size = sum(len(name) + len(value) for name, value in headers.items())
+    if len(headers) > limits.HEADERS_MAX or size > limits.HEADERS_BYTES_MAX:
         raise BadCheckError(
             f"headers exceed the limit of {limits.HEADERS_MAX} headers or "
             f"{limits.HEADERS_BYTES_MAX} bytes"
         )
-    for name, value in probe.headers.items():
+    for name, value in headers.items():
         if not _TOKEN.fullmatch(name) or name.lower() in RESERVED_HEADERS:
             raise BadCheckError(f"header {name!r:.40} cannot be set")
         _printable(f"header {name}", value)

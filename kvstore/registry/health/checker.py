@@ -48,6 +48,7 @@ from kvstore.model.names import (
     EXTENDED_CHECKERS_PREFIX,
     TLS_CHECKERS_PREFIX,
     InstanceName,
+    ValidationError,
     checker_key,
 )
 from kvstore.model.times import rfc3339
@@ -56,6 +57,7 @@ from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.changes import InstanceUpdate
 from kvstore.registry.health.reserve import submit_health
+from kvstore.registry.health.secrets import decrypt_check, encrypt_checks, has_secrets
 from kvstore.registry.lifecycle import after_result
 from kvstore.registry.service import RegistryService, capable_members
 from kvstore.store.node.leases.calls import Renewal
@@ -227,6 +229,8 @@ class HealthChecker:
         self._dirty: dict[InstanceName, None] = {}
         self._woken = asyncio.Event()
         """Set when there are results to write."""
+        self._unencrypted: dict[InstanceName, None] = {}
+        """The instances assigned to this member that were stored with readable secrets."""
         self._tasks: list[asyncio.Task[None]] = []
         self._subscription = catalog.subscribe(self._changed)
 
@@ -242,6 +246,7 @@ class HealthChecker:
         self._tasks = [
             loop.create_task(self._run(), name="checking"),
             loop.create_task(self._write_results(), name="check results"),
+            loop.create_task(self._encrypt_stored(), name="check secrets"),
         ]
 
     async def stop(self) -> None:
@@ -350,7 +355,12 @@ class HealthChecker:
 
     def _start_checks(self, assignment: _Assignment) -> None:
         self._assignments[assignment.name] = assignment
-        for index, check in enumerate(assignment.checks):
+        if any(map(has_secrets, assignment.checks)):
+            self._unencrypted[assignment.name] = None
+        for index, stored in enumerate(assignment.checks):
+            check = stored
+            with contextlib.suppress(ValidationError):  # its probes fail and give the reason
+                check = decrypt_check(stored, assignment.name, self._node.users.state.check_key)
             # Stagger instances taken over from another member, but check a new one soon.
             spread_s = limits.FIRST_CHECK_S if assignment.is_new else check.interval_s
             self._scheduler.add(
@@ -363,10 +373,32 @@ class HealthChecker:
             )
 
     def _stop_checks(self, name: InstanceName) -> None:
+        self._unencrypted.pop(name, None)
         assignment = self._assignments.pop(name, None)
         if assignment is not None:
             for index in range(len(assignment.checks)):
                 self._scheduler.remove((name, index))
+
+    # ---- secrets ---------------------------------------------------------------------------
+
+    async def _encrypt_stored(self) -> None:
+        """Encrypts the secrets that were stored before there was a key, or through another API."""
+        PRINCIPAL.set(MEMBER)
+        users = self._node.users
+        await users.keep_protected()
+        while True:
+            for name in list(self._unencrypted):
+                try:
+                    await self._service.update(
+                        name, lambda instance, _: encrypt_checks(instance, users.state.check_key)
+                    )
+                except EtcdError as error:
+                    _LOG.info("cannot encrypt the check secrets of %s: %s; retrying", name, error)
+                    break
+                except ValueError as error:
+                    _LOG.warning("cannot encrypt the check secrets of %s: %s", name, error)
+                    self._unencrypted.pop(name, None)
+            await asyncio.sleep(limits.CHECKING_RETRY_S)
 
     # ---- heartbeats ------------------------------------------------------------------------
 

@@ -9,9 +9,13 @@ costs no more than one reader and cannot fill the read queue.
 from __future__ import annotations
 
 import asyncio
+import logging
+import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
+
+import msgpack
 
 from kvstore.errors import LEADER_CHANGED, USER_EMPTY, USER_NOT_FOUND, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done
@@ -36,7 +40,7 @@ from kvstore.store.statemachine.auth.changes import (
 )
 from kvstore.store.statemachine.auth.state import ROOT, Permission, Token, User
 from kvstore.store.statemachine.command import CommandKind, login_payload
-from kvstore.store.statemachine.features import ACL_TOKENS, AUTH
+from kvstore.store.statemachine.features import ACL_TOKENS, AUTH, PRIVATE_DATA
 from kvstore.store.statemachine.limits import SLICE_VALUES
 
 __all__ = (
@@ -59,6 +63,8 @@ __all__ = (
     "normalize_hash",
 )
 
+_LOG = logging.getLogger(__name__)
+
 T = TypeVar("T")
 _Renewals: TypeAlias = Sequence[tuple[Principal | None, int]]
 """Lease IDs, each with the principal that wants to renew it."""
@@ -66,6 +72,8 @@ _READ_ATTEMPTS: Final = 3
 """A leader change fails the read in flight."""
 _TRY_CATCH_UP_S: Final = 2.0
 """Well below etcdctl's default timeout."""
+_CHECK_KEY_BYTES: Final = 64
+_PROTECT_RETRY_S: Final = 2.0
 
 
 def is_denied(error: EtcdError) -> bool:
@@ -108,6 +116,8 @@ class Users:
         """The latest round of catching up."""
         self._round_started = True
         """Whether that round has started its read, and so cannot serve further requests."""
+        self._changed = asyncio.Event()
+        """Set and replaced by each change and login."""
 
     @property
     def state(self) -> AuthState:
@@ -126,7 +136,13 @@ class Users:
 
     def subscribe(self, callback: Callable[[AuthState, Sequence[Login]], None]) -> None:
         """Calls `callback` for each change and login, before any client gets a response."""
-        self._core.applier.on_auth = callback
+
+        def on_auth(auth: AuthState, logins: Sequence[Login]) -> None:
+            callback(auth, logins)
+            self._changed.set()
+            self._changed = asyncio.Event()
+
+        self._core.applier.on_auth = on_auth
 
     async def change(self, change: AuthChange, request: bytes, principal: Principal | None) -> int:
         """Applies an authentication change, and returns the store revision, which is unaffected.
@@ -146,6 +162,32 @@ class Users:
         if change is AuthChange.ACL:
             await self._enable_feature(ACL_TOKENS)
         return (await node.write_async(CommandKind.AUTH_CHANGE, payload, principal)).revision
+
+    async def protect(self, tree_prefix: bytes = b"") -> None:
+        """Withdraws ZooKeeper's prefix, if given, from other APIs, and creates the key for the
+        secrets of checks. Raises EtcdError, for example until all members support that."""
+        auth = self.state
+        if not auth.check_key or (tree_prefix and tree_prefix not in auth.tree_prefixes):
+            await self._enable_feature(PRIVATE_DATA)
+            request = msgpack.packb([tree_prefix, secrets.token_bytes(_CHECK_KEY_BYTES)])
+            await self.change(AuthChange.PROTECT, request, MEMBER)
+
+    async def keep_protected(self, tree_prefix: bytes = b"") -> None:
+        """Waits for the first user, which precedes authentication, and then retries `protect` until
+        it succeeds. A cluster without users does not need the feature."""
+        while not self.state.users:
+            await self._changed.wait()
+        reported = ""
+        while True:
+            try:
+                return await self.protect(tree_prefix)
+            except EtcdError as error:
+                detach(error)
+                if error.message != reported:
+                    reported = error.message
+                    what = "ZooKeeper's keys" if tree_prefix else "the secrets of checks"
+                    _LOG.warning("cannot protect %s yet: %s; retrying", what, error)
+            await asyncio.sleep(_PROTECT_RETRY_S)
 
     async def log_in(self, user: str, digest: bytes, at: int) -> int:
         """Records a login whose password was verified at revision `at`. Returns the entry's index.

@@ -50,6 +50,9 @@ command."""
 LOCK_DELAYS: Final = "lock-delays"
 """Revoking the lease of a Consul session stores the delays of its locks (`leases.revoke`)."""
 
+PRIVATE_DATA: Final = "private-data"
+"""`AuthChange.PROTECT`: ZooKeeper's prefixes, and the key that encrypts the secrets of checks."""
+
 RAISE_REVISION: Final = "raise-revision"
 """Skipping revisions: the RAISE_REVISION command."""
 
@@ -80,6 +83,7 @@ KNOWN: Final[dict[str, str]] = {
     LOCK_DELAYS: "1.1.0",
     CLOCK_CORRECTION: "1.1.0",
     INCARNATIONS: "2.0.0",
+    PRIVATE_DATA: "2.0.0",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
@@ -96,6 +100,7 @@ ON_DEMAND: Final = frozenset(
         LOCK_DELAYS,
         CLOCK_CORRECTION,
         INCARNATIONS,
+        PRIVATE_DATA,
     )
 )
 """The features that the leader does not enable automatically."""

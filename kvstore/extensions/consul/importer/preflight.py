@@ -152,7 +152,7 @@ class Preflight:
 
     async def _check_dns(self, snapshot: SourceSnapshot) -> None:
         reports, from_all = await member_reports(self._client, "listen-dns")
-        self._dns_is_open = any(not (x.auth_enabled and "dns-user" in x.flags) for x in reports)
+        self._dns_is_open = any(not each.auth_enabled for each in reports)
         if (reports or not from_all) and not self._dns_is_open:
             self._warn(sorted(map(_item, await self._hidden(snapshot))), _MAYBE_EXPOSED)
 

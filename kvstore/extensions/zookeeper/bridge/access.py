@@ -1,7 +1,7 @@
 """Decides what the registry bridge may do while authentication is enabled. Performs no I/O.
 
-A node does not record who wrote it, and its key can also be read and written through the etcd API.
-The bridge therefore has only the permissions that all users of the tree have in common.
+A node does not record who wrote it, so the bridge has only the permissions that all users of the
+tree have in common.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class BridgeAccess:
         for user in auth.users if auth.enabled else ():
             permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, user))
             if permissions is not None:
-                if permissions.readable.within(self._prefix, end):
+                if permissions.in_tree.readable.within(self._prefix, end):
                     self._readers[user] = permissions
-                if permissions.writable.within(self._prefix, end):
+                if permissions.in_tree.writable.within(self._prefix, end):
                     self._writers[user] = permissions
         return (self._readers, self._writers) != before
 

@@ -42,6 +42,9 @@ class AuthChange(IntEnum):
     """Payload (msgpack): the token's name."""
     ACL = 14
     """Payload (msgpack): a list of the arguments of `AclTable.after`, applied atomically."""
+    PROTECT = 15
+    """Payload (msgpack): a ZooKeeper prefix to add, or b"", and a key for the secrets of checks,
+    which is used unless there is one. Requires the feature `PRIVATE_DATA`."""
 
 
 def change_payload(change: AuthChange, request: bytes) -> bytes:
@@ -270,6 +273,17 @@ def _acl_change(auth: AuthState, changes: Any) -> AuthState:
     return auth.changed(acl=acl)
 
 
+def _protect(auth: AuthState, request: Any) -> AuthState:
+    """Keeps the auth revision, so that no JWT becomes outdated."""
+    if type(request) is not list or [type(each) for each in request] != [bytes, bytes]:
+        raise CommandError("invalid protection, expected a prefix and a key")
+    prefix, check_key = request
+    prefixes = tuple(sorted({*auth.tree_prefixes, prefix} - {b""}))
+    if prefixes == auth.tree_prefixes and auth.check_key:
+        return auth
+    return auth.changed(tree_prefixes=prefixes, check_key=auth.check_key or check_key)
+
+
 def _without(mapping: Mapping[str, Any], name: str) -> dict[str, Any]:
     return {key: value for key, value in mapping.items() if key != name}
 
@@ -295,5 +309,6 @@ _HANDLERS: Final[Mapping[AuthChange, tuple[Any, Callable[[AuthState, Any], AuthS
     AuthChange.TOKEN_CREATE: (None, _token_create),
     AuthChange.TOKEN_REVOKE: (None, _token_revoke),
     AuthChange.ACL: (None, _acl_change),
+    AuthChange.PROTECT: (None, _protect),
 }
 """The protobuf class of each payload, or None for msgpack, and its handler."""

@@ -73,6 +73,16 @@ class KeyRanges:
             found.append((max(first, start), min(ends) if ends else None))
         return found
 
+    def without(self, prefixes: Iterable[bytes]) -> list[tuple[bytes, bytes]]:
+        """Returns the (key, range end) pairs outside sorted prefixes, which end in a slash."""
+        found: list[tuple[bytes, bytes | None]] = []
+        start = b""
+        for prefix in prefixes:
+            if start < prefix:
+                found += self.within(start, prefix)
+            start = max(start, prefix[:-1] + b"0")  # "0" is the byte after "/"
+        return [(key, end or OPEN) for key, end in (*found, *self.within(start, None))]
+
 
 def _end(key: bytes, range_end: bytes) -> bytes:
     if not range_end:
@@ -86,7 +96,16 @@ _NOTHING: Final = KeyRanges()
 class UserPermissions:
     """The permissions of a non-administrator. Administrators are represented by None."""
 
-    __slots__ = ("_admin_error", "authenticated", "error", "readable", "rules", "valid", "writable")
+    __slots__ = (
+        "_admin_error",
+        "_in_tree",
+        "authenticated",
+        "error",
+        "readable",
+        "rules",
+        "valid",
+        "writable",
+    )
 
     def __init__(
         self,
@@ -98,6 +117,7 @@ class UserPermissions:
         authenticated: bool = True,
         valid: bool = True,
         rules: RuleSet | None = None,
+        in_tree: UserPermissions | None = None,
     ) -> None:
         """Creates a permission set.
 
@@ -117,6 +137,13 @@ class UserPermissions:
         """False if the credential is outdated or revoked, or its user does not exist."""
         self.rules = rules
         """The rules of an ACL token, or None for a user."""
+        self._in_tree = in_tree
+
+    @property
+    def in_tree(self) -> UserPermissions:
+        """The permissions for ZooKeeper's operations. Only these enforce the ACLs of nodes, so the
+        tree's keys are missing from the permissions for all other requests."""
+        return self if self._in_tree is None else self._in_tree
 
     def read(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is readable."""

@@ -23,6 +23,7 @@ _ROLE: Final = b"auth/role/"
 _TOKEN: Final = b"auth/token/"
 _ACL: Final = b"auth/acl/"
 _ACL_REVISION: Final = b"auth/acl-revision"
+_PROTECTION: Final = b"auth/protection"
 
 
 def load_auth(txn: ReadTxn) -> AuthState:
@@ -36,6 +37,8 @@ def load_auth(txn: ReadTxn) -> AuthState:
     tokens: dict[str, Token] = {}
     acl_records: list[AclRecord] = []
     acl_revision = NO_ACLS.revision
+    check_key = b""
+    tree_prefixes: tuple[bytes, ...] = ()
     for key, stored in txn.scan(META, _FIRST + b"/", _END):
         name, *fields = msgpack.unpackb(stored)
         if key.startswith(_USER):
@@ -49,6 +52,8 @@ def load_auth(txn: ReadTxn) -> AuthState:
             acl_records.append(AclRecord(*msgpack.unpackb(stored, use_list=False)))
         elif key == _ACL_REVISION:
             acl_revision = name
+        elif key == _PROTECTION:
+            check_key, tree_prefixes = name, tuple(fields)
     return AuthState(
         enabled=enabled,
         revision=revision,
@@ -57,6 +62,8 @@ def load_auth(txn: ReadTxn) -> AuthState:
         roles=roles,
         tokens=tokens,
         acl=NO_ACLS.replaced((), acl_records, acl_revision),
+        tree_prefixes=tree_prefixes,
+        check_key=check_key,
     )
 
 
@@ -66,6 +73,8 @@ def save_auth(txn: WriteTxn, before: AuthState, after: AuthState) -> None:
     _save(txn, _USER, before.users, after.users)
     _save(txn, _ROLE, before.roles, after.roles)
     _save(txn, _TOKEN, before.tokens, after.tokens)
+    if (after.check_key, after.tree_prefixes) != (before.check_key, before.tree_prefixes):
+        txn.put(META, _PROTECTION, msgpack.packb([after.check_key, *after.tree_prefixes]))
     if after.acl.revision != before.acl.revision:
         txn.put(META, _ACL_REVISION, msgpack.packb([after.acl.revision]))
         for old, new in zip(before.acl.shards, after.acl.shards, strict=True):

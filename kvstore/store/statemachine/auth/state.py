@@ -23,6 +23,8 @@ from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, unp
 
 ROOT: Final = "root"
 """The name of the required administrator user, and of the role with full access."""
+TREE_KEYS: Final = "zookeeper-keys"
+"""The only other role whose permissions reach ZooKeeper's tree through other APIs."""
 
 READ: Final = 0
 WRITE: Final = 1
@@ -81,7 +83,10 @@ class Token(NamedTuple):
         return int.from_bytes(self.digest[:8])
 
 
-_FIELDS: Final = ("enabled", "revision", "since", "users", "roles", "tokens", "acl")
+_FIELDS: Final = (
+    *("enabled", "revision", "since", "users", "roles", "tokens", "acl"),
+    *("tree_prefixes", "check_key"),
+)
 
 
 class AuthState:
@@ -97,6 +102,8 @@ class AuthState:
         roles: Mapping[str, Role] = MappingProxyType({}),
         tokens: Mapping[str, Token] = MappingProxyType({}),
         acl: AclTable = NO_ACLS,
+        tree_prefixes: tuple[bytes, ...] = (),
+        check_key: bytes = b"",
     ) -> None:
         self.enabled = enabled
         self.revision = revision
@@ -108,6 +115,10 @@ class AuthState:
         self.roles = roles
         self.tokens = tokens
         self.acl = acl
+        self.tree_prefixes = tree_prefixes
+        """The sorted prefixes under which members have served ZooKeeper's tree."""
+        self.check_key = check_key
+        """The key that encrypts the secrets of health checks, or b"" if there is none yet."""
         self._by_user: dict[str, UserPermissions | None] = {}
         self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
         self._by_token: BoundedCache[object, UserPermissions] = BoundedCache(_CACHE_MAX)
@@ -118,7 +129,7 @@ class AuthState:
         """Returns a copy with some fields replaced."""
         current = {name: getattr(self, name) for name in _FIELDS}
         after = AuthState(**{**current, **fields})
-        if after.roles is self.roles:
+        if after.roles is self.roles and after.tree_prefixes == self.tree_prefixes:
             # Reuse the object for users whose roles are unchanged, so that callers can detect
             # changes by identity.
             for name, permissions in self._by_user.items():
@@ -230,6 +241,8 @@ class AuthState:
         if not (principal.needs and all(token.rules.allows(*each) for each in principal.needs)):
             return token
         keys = _key_ranges(principal.scope)
+        if self.tree_prefixes:
+            keys = KeyRanges(keys.without(self.tree_prefixes))
         return UserPermissions(keys, keys, authenticated=token.authenticated, rules=token.rules)
 
     def _is_revoked(self, principal: Principal) -> bool:
@@ -244,8 +257,20 @@ class AuthState:
         if user is None:
             return UNKNOWN
         if name not in self._by_user:
-            self._by_user[name] = None if ROOT in user.roles else self._merged(user.roles)
+            self._by_user[name] = None if ROOT in user.roles else self._granted(user.roles)
         return self._by_user[name]
+
+    def _granted(self, roles: tuple[str, ...]) -> UserPermissions:
+        """Returns the permissions of some roles, without the keys of ZooKeeper's tree."""
+        merged, prefixes = self._merged(roles), self.tree_prefixes
+        if not prefixes:
+            return merged
+        exempt = self._merged([name for name in roles if name == TREE_KEYS])
+        return UserPermissions(
+            KeyRanges(merged.readable.without(prefixes) + exempt.readable.without(())),
+            KeyRanges(merged.writable.without(prefixes) + exempt.writable.without(())),
+            in_tree=merged,
+        )
 
     def _merged(self, roles: Iterable[str]) -> UserPermissions:
         permissions = [

@@ -47,7 +47,8 @@ def apply_command(pending: PendingState, payload: bytes) -> Job[bytes]:
     keys = shared_keys(request.prefix)
     permissions = pending.permissions
     if permissions is not None:
-        check = permissions.write if isinstance(request, Writes) else permissions.read
+        in_tree = permissions.in_tree
+        check = in_tree.write if isinstance(request, Writes) else in_tree.read
         check(keys.prefix, range_end_of(keys.prefix))
     if isinstance(request, Writes):
         outcomes = yield from _write_all(pending, keys, request)

@@ -77,7 +77,7 @@ def test_missing_user_rejects_all_queries_and_logs_once(
     assert len(caplog.records) == 2, "the user was deleted again"
 
 
-def test_without_dns_user_all_services_are_exposed_with_warning(
+def test_without_dns_user_authentication_rejects_all_queries(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -86,9 +86,11 @@ def test_without_dns_user_all_services_are_exposed_with_warning(
     assert not caplog.records
     for _ in range(2):
         desk.responder.update_permissions(users())
-        assert codes(desk, PAYMENT, SECRET) == ["NOERROR"] * 2
+        assert codes(desk, PAYMENT, SECRET) == ["REFUSED"] * 2
     (record,) = caplog.records
-    assert "DNS exposes all services" in record.getMessage()
+    assert "--dns-user is not set" in record.getMessage()
+    desk.responder.update_permissions(users(enabled=False))
+    assert codes(desk, PAYMENT, SECRET) == ["NOERROR"] * 2
 
 
 def test_cache_survives_while_permissions_are_unchanged(desk: ResponderHarness) -> None:
