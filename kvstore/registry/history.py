@@ -9,6 +9,7 @@ skipped, because the journal does not have the changes that led to it.
 
 from __future__ import annotations
 
+import sys
 from array import array
 from bisect import bisect_left
 from collections import defaultdict
@@ -16,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.errors import Code, EtcdError
-from kvstore.model.instances import REGISTERED, Instance, Reason, ValidationError, decode
+from kvstore.model.instances import REGISTERED, Instance, Reason, ValidationError, decode, encode
 from kvstore.model.names import (
     SERVICES_PREFIX,
     InstanceName,
@@ -29,6 +30,7 @@ from kvstore.model.times import rfc3339
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.catalog_entries import CatalogEntry, Delta, recorded_reason
+from kvstore.registry.health.secrets import encrypt_checks
 from kvstore.registry.limits import CLOCK_STEP_S, HISTORY_SLICE_RECORDS
 from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
 from kvstore.store.statemachine.incarnation import is_lost
@@ -205,7 +207,7 @@ class History:
             replaced = yield from self._replaced_values(view, of, found)
             events: list[HistoryEvent] = []
             for at, each in enumerate(found, 1):
-                events.append(_to_event(each, replaced.get((each.revision, each.sub))))
+                events.append(_to_event(view, each, replaced.get((each.revision, each.sub))))
                 if at % _DECODED_SLICE_RECORDS == 0:
                     yield
             return events
@@ -334,7 +336,10 @@ class History:
             else:
                 values = yield from _from_store(view, service, at)
             newest = next(view.journal(0, at + 1, newest_first=True), None)
-            instances = [_past_instance(key, value) for key, value in sorted(values.items())]
+            instances = [
+                _past_instance(key, value and _without_secrets(view, key, value))
+                for key, value in sorted(values.items())
+            ]
             return PastService(at, newest.time_ms if newest is not None else 0, instances)
 
         return await self._node.kv.read_async(reading, linearizable=False)
@@ -504,6 +509,19 @@ def _past_instance(key: bytes, value: bytes | None) -> PastInstance:
         return PastInstance(name, None, str(error))
 
 
+def _without_secrets(view: StateView, key: bytes, value: bytes) -> bytes:
+    """Encrypts the check secrets in a value that was stored before the cluster did so."""
+    if not (view.auth.check_key and b'checks"' in value):
+        return value
+    if (instance := _past_instance(key, value).instance) is None:
+        return value
+    try:
+        encrypted = encrypt_checks(instance, view.auth.check_key)
+    except ValidationError:
+        encrypted = instance._replace(checks=())
+    return value if encrypted is instance else encode(encrypted, sys.maxsize)
+
+
 def _instance_name(key: bytes) -> InstanceName | None:
     """Returns None if the key is not an instance key."""
     try:
@@ -522,19 +540,20 @@ def _replaced_unknown_value(view: StateView, put: JournalRecord) -> bool:
     return instance is not None and 0 < instance.registered_ms < instance.changed_ms
 
 
-def _to_delta(record: JournalRecord, replaced: bytes | None) -> Delta:
+def _to_delta(view: StateView, record: JournalRecord, replaced: bytes | None) -> Delta:
     """Converts a journal record of an instance key, given the value that it replaced."""
     name = split_key(record.key)
-    entry = CatalogEntry(name, record.value, record.revision, 0)
+    entry = CatalogEntry(name, _without_secrets(view, record.key, record.value), record.revision, 0)
     if record.op == DELETE:
         return Delta(record.revision, entry, None, recorded_reason(record))
+    replaced = replaced and _without_secrets(view, record.key, replaced)
     before = None if replaced is None else CatalogEntry(name, replaced, 0, 0)
     return Delta(record.revision, before, entry, recorded_reason(record))
 
 
-def _to_event(record: JournalRecord, replaced: bytes | None) -> HistoryEvent:
+def _to_event(view: StateView, record: JournalRecord, replaced: bytes | None) -> HistoryEvent:
     """Converts a journal record of an instance key to an event."""
-    delta = _to_delta(record, replaced)
+    delta = _to_delta(view, record, replaced)
     entry = delta.after or delta.before
     assert entry is not None
     return HistoryEvent(
@@ -548,7 +567,7 @@ def _to_removal(view: StateView, record: JournalRecord, after: int) -> Removal |
     if name is None:
         return None
     if after < view.compact_revision or is_lost(view.lost_revisions, after):
-        return Removal(_to_delta(record, None), None)
+        return Removal(_to_delta(view, record, None), None)
     earlier = _stored_entry(view, name, after)
     if earlier is None:
         return None
@@ -563,4 +582,5 @@ def _stored_entry(view: StateView, name: InstanceName, revision: int) -> Catalog
     if stored is None:
         return None
     kv = KeyValue.FromString(stored)
-    return CatalogEntry(name, kv.value, kv.mod_revision, kv.lease, kv.create_revision)
+    value = _without_secrets(view, instance_key(name), kv.value)
+    return CatalogEntry(name, value, kv.mod_revision, kv.lease, kv.create_revision)

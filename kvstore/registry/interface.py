@@ -15,6 +15,7 @@ from kvstore.registry.changes import IF_TERM, InstanceUpdate, WriteBatcher
 from kvstore.registry.errors import CONTENDED, NO_CHECKERS, TERM_ENDED, no_instance, not_written
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
 from kvstore.registry.health.reserve import GROWTH_BYTES_MAX, put_in_reserve
+from kvstore.registry.health.secrets import decrypt_checks, encrypt_checks
 from kvstore.registry.history import HistoryEvent
 from kvstore.registry.lifecycle import CRITICAL_TOO_LONG, after_override, after_report, deregistered
 from kvstore.registry.limits import WRITE_BATCH_ITEMS
@@ -63,7 +64,9 @@ __all__ = (
     "after_override",
     "after_register",
     "after_report",
+    "decrypt_checks",
     "deregistered",
+    "encrypt_checks",
     "explain",
     "may_read",
     "no_instance",

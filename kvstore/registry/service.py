@@ -50,9 +50,9 @@ from kvstore.registry.errors import (
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
 from kvstore.registry.health.expiry import CONFIRMED
 from kvstore.registry.health.heartbeats import HeartbeatCallback, Heartbeats
+from kvstore.registry.health.secrets import decrypt_checks, encrypt_checks
 from kvstore.registry.health.self_preservation import SelfPreservationSettings
 from kvstore.registry.history import History
-from kvstore.registry.health.secrets import decrypt_checks, encrypt_checks
 from kvstore.registry.lifecycle import (
     after_late_report,
     after_override,

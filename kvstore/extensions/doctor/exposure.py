@@ -75,13 +75,13 @@ def _dns(member: MemberObservation, flags: Mapping[str, str]) -> Findings:
     if not member.auth_enabled and (dns := exposed_urls(_urls(flags, "listen-dns"))):
         yield Finding("info", member.name, f"DNS at {dns} serves all services to any client")
     if "listen-dns" in flags and "dns-user" not in flags:
-        remedy = "Set --dns-user to a user that can read the services that DNS may expose."
         if member.auth_enabled:
+            remedy = "Set --dns-user to a user that can read the services that DNS may expose."
             message = "DNS without --dns-user rejects all queries, from kvstore 2.0 on"
             yield Finding("warning", member.name, message, remedy)
         else:
-            message = "DNS will reject all queries once authentication is enabled"
-            yield Finding("info", member.name, message, remedy)
+            message = "with authentication, DNS would reject all queries unless you set --dns-user"
+            yield Finding("info", member.name, message)
 
 
 def _skipped_certificates(member: MemberObservation, flags: Mapping[str, str]) -> Findings:

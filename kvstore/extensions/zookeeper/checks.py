@@ -35,12 +35,10 @@ def missing_user(cluster: ClusterObservation) -> Findings:
         flags = member.flags or {}
         if "listen-zookeeper" in flags and not member.auth_enabled:
             if "zookeeper-user" not in flags:
-                message = "authentication will deny ZooKeeper clients that have no credentials"
-                remedy = "Give them passwords or certificates, or set --zookeeper-user."
-                yield Finding("info", member.name, message, remedy)
-            message = "other APIs bypass ZooKeeper's ACLs until authentication is enabled"
-            remedy = "Enable it. Tools that copy the tree's keys then need the role zookeeper-keys."
-            yield Finding("info", member.name, message, remedy)
+                message = "with authentication, ZooKeeper clients need a login or --zookeeper-user"
+                yield Finding("info", member.name, message)
+            message = "with authentication, other APIs need the role zookeeper-keys for the tree"
+            yield Finding("info", member.name, message)
 
 
 def ports(cluster: ClusterObservation) -> Findings:

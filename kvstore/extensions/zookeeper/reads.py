@@ -10,6 +10,7 @@ from kvstore.extensions.zookeeper.pipeline import Client
 from kvstore.extensions.zookeeper.watches import CHILDREN, DATA, KINDS, PERSISTENT, RECURSIVE
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import (
+    Acl,
     Code,
     EventType,
     Identity,
@@ -37,6 +38,9 @@ class Reader(Protocol):
     id: int
     client: Client
     identities: list[Identity]
+
+    def visible_acl(self, acl: tuple[Acl, ...]) -> tuple[Acl, ...]:
+        """Returns an ACL without the password hashes of other kvstore users."""
 
     def watch(self, path: str, mode: int) -> None:
         """Adds a watch."""
@@ -98,7 +102,7 @@ def list_children(reader: Reader, tree: TreeView, request: messages.GetChildren)
 
 def _get_acl(reader: Reader, tree: TreeView, request: messages.GetAcl) -> bytes:
     node = tree.read_acl(request.path, reader.identities)
-    return jute.acl_body(node.acl, node.stat)
+    return jute.acl_body(reader.visible_acl(node.acl), node.stat)
 
 
 def _multi_read(reader: Reader, tree: TreeView, request: messages.MultiRead) -> Job[bytes]:

@@ -70,6 +70,7 @@ from kvstore.store.node.interface import SLICE_S
 from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, CommandKind, Job, StateView
 from kvstore.store.statemachine.znodes import (
     GATED_SCHEMES,
+    Acl,
     Code,
     EventType,
     Identity,
@@ -478,13 +479,16 @@ class Session(Pipeline):
 
     def _is_forbidden(self, request: Request) -> Job[bool]:
         policy, principal = self._host.write_policy, self.client.principal
-        if policy is None or principal is None:
+        if principal is None:
             return False
         operations = _operations(request)
         for at in range(0, len(operations), _SLICE_OPERATIONS):
             if at:
                 yield
-            if policy.forbids(principal.user, operations[at : at + _SLICE_OPERATIONS]):
+            some = operations[at : at + _SLICE_OPERATIONS]
+            if any(map(self._has_masked_login, some)) or (
+                policy is not None and policy.forbids(principal.user, some)
+            ):
                 return True
         return False
 
@@ -723,6 +727,28 @@ class Session(Pipeline):
         self._node.write(CommandKind.ZNODES, payload, done, MEMBER)
 
     # ---- identities ------------------------------------------------------------------------
+
+    def visible_acl(self, acl: tuple[Acl, ...]) -> tuple[Acl, ...]:
+        """Masks the digests of other kvstore users, which can be unsalted password hashes."""
+        if self.client.principal is None or any(each.scheme == "super" for each in self.identities):
+            return acl
+        return tuple(
+            each._replace(id=each.id.partition(":")[0] + ":x")
+            if self._is_login(each) and Identity(each.scheme, each.id) not in self.identities
+            else each
+            for each in acl
+        )
+
+    def _is_login(self, entry: Acl) -> bool:
+        return (
+            entry.scheme == "digest" and entry.id.partition(":")[0] in self._node.users.state.users
+        )
+
+    def _has_masked_login(self, operation: Operation) -> bool:
+        """Returns whether a client writes back what `visible_acl` has masked, which would lock that
+        user out."""
+        acl: tuple[Acl, ...] = getattr(operation, "acl", ())
+        return any(each.id.endswith(":x") and self._is_login(each) for each in acl)
 
     async def _add_auth(self, request: AddAuth) -> None:
         scheme, credentials = request

@@ -79,6 +79,10 @@ def set_data(path: str, data: bytes, version: int = -1) -> bytes:
     return _INT.pack(5) + _text(path) + _buffer(data) + _INT.pack(version)
 
 
+def get_acl(path: str) -> bytes:
+    return _INT.pack(6) + _text(path)
+
+
 def set_acl(path: str, acl: Acl, version: int = -1) -> bytes:
     return _INT.pack(7) + _text(path) + _acl(acl) + _INT.pack(version)
 
@@ -194,6 +198,10 @@ class Reply:
 
     def texts(self) -> list[str]:
         return [self.text() for _ in range(self.integer())]
+
+    def acl_ids(self) -> list[str]:
+        entries = [(self.integer(), self.text(), self.text()) for _ in range(self.integer())]
+        return [id_ for _, _, id_ in entries]
 
     def stat(self) -> Stat:
         return Stat(*_STAT.unpack(self._take(_STAT.size)))

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.server.config import ServerConfig, build_config
 from kvstore.server.settings import UsageError, read_settings
+from tests.contract.declarations import LISTENERS
 
 HTTPS = ("--listen-client-urls=https://127.0.0.1:2379", "--advertise-client-urls=https://n1:2379")
 PAIR = ("--cert-file=a.pem", "--key-file=a.key")
@@ -16,6 +17,27 @@ PEERS = ("--listen-peer-urls=https://127.0.0.1:2380", "--peer-cert-file=p", "--p
 
 def config(*argv: str) -> ServerConfig:
     return build_config(read_settings(argv, {}))
+
+
+@pytest.mark.parametrize("required", ["--client-cert-auth", "--trusted-ca-file=ca.pem"])
+@pytest.mark.parametrize("flag", LISTENERS)
+def test_no_plaintext_listener_skips_required_certificates(flag: str, required: str) -> None:
+    def listening(host: str) -> tuple[str, ...]:
+        scheme = "http://" if flag.endswith("-urls") else ""
+        return (*HTTPS, *PAIR, required, f"--{flag}={scheme}{host}:9000")
+
+    for host in ("0.0.0.0", "10.0.0.1", "[::]"):
+        with pytest.raises(UsageError, match=f"--allow-plaintext={flag}$"):
+            config(*listening(host))
+        config(*listening(host), f"--allow-plaintext={flag}")
+    for host in ("127.0.0.1", "localhost", "[::1]"):
+        config(*listening(host))
+
+
+def test_a_port_that_also_accepts_plaintext_skips_required_certificates() -> None:
+    both = "--listen-client-urls=https://0.0.0.0:2379,http://0.0.0.0:2379"
+    with pytest.raises(UsageError, match="other hosts need none"):
+        config(*HTTPS, *PAIR, "--client-cert-auth", both)
 
 
 @pytest.mark.parametrize(
@@ -43,6 +65,7 @@ def config(*argv: str) -> ServerConfig:
             "mutually exclusive",
         ),
         ((PEERS[0], "--peer-auto-tls", "--peer-client-cert-auth"), "cannot be verified"),
+        (("--allow-plaintext=consul",), "'consul', which is not one of listen-client-urls"),
         ((*PEERS, "--peer-client-cert-auth"), "would be accepted as a member"),
     ],
 )

@@ -45,6 +45,7 @@ from kvstore.registry.interface import (
     CatalogEntry,
     ConflictError,
     deregistered,
+    encrypt_checks,
 )
 from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
@@ -243,6 +244,7 @@ class Restore:
             # The new lease must not make an expired check pass.
             saved = after_check_update(saved, heartbeat, "critical", EXPIRED, now_ms)
         lease = self._node.leases.new_id() if saved.ttl_s else 0
+        saved = encrypt_checks(saved, self._node.users.state.check_key)
         return saved.changed(_RESTORED, now_ms, lease=lease, stale=False)
 
 

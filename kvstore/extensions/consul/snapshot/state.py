@@ -24,7 +24,7 @@ from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.extensions.consul.snapshot.archive import KEY, NODE, QUERY, SERVICE, Record
 from kvstore.extensions.consul.storage import read_pages
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import Instance, decode
+from kvstore.model.instances import Instance, decode, encode_stored
 from kvstore.model.interface import (
     DEFAULT_NAMESPACE,
     NODES_PREFIX,
@@ -34,6 +34,7 @@ from kvstore.model.interface import (
     node_of_key,
     split_key,
 )
+from kvstore.registry.interface import decrypt_checks
 from kvstore.store.node.interface import Node
 
 PREFIXES: Final = {
@@ -77,7 +78,16 @@ class StateReader:
                 record = Record(kind, name, value.value)
                 ephemeral = kind == QUERY and bool(value.lease)
                 if ephemeral or _is_valid(record):
-                    yield StoredRecord(record, ephemeral)
+                    yield StoredRecord(self._decrypted(record), ephemeral)
+
+    def _decrypted(self, record: Record) -> Record:
+        """Decrypts the secrets of a service's checks, because another cluster lacks the key."""
+        if record.kind == SERVICE and (key := self._node.users.state.check_key):
+            with suppress(ValidationError):
+                stored = instance_in(record)
+                if (instance := decrypt_checks(stored, key)) is not stored:
+                    return record._replace(value=encode_stored(instance))
+        return record
 
     async def _values(self, prefix: bytes) -> AsyncIterator[tuple[bytes, StoredValue]]:
         async for _, kvs in read_pages(self._node, prefix, revision=self._revision):

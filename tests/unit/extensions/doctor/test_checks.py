@@ -82,6 +82,22 @@ def test_dns_user_restricts_nothing_without_authentication(
     assert any("DNS" in each.message for each in run_checks(cluster)["ports"]) == is_open
 
 
+@pytest.mark.parametrize(
+    ("flags", "remedy"),
+    [
+        ({"listen-dns": "127.0.0.1:53"}, "--dns-user"),
+        ({"listen-zookeeper": "127.0.0.1:2181"}, "--zookeeper-user"),
+        ({"listen-zookeeper": "127.0.0.1:2181"}, "zookeeper-keys"),
+        ({"listen-consul": "10.0.0.1:8500", "client-cert-auth": "true"}, "--allow-plaintext"),
+    ],
+)
+def test_what_would_stop_being_served_is_reported_beforehand(
+    flags: dict[str, str], remedy: str
+) -> None:
+    cluster = ClusterObservation(0, [member(flags=flags, auth_enabled=False)])
+    assert any(remedy in each.message + each.remedy for each in run_checks(cluster)["ports"])
+
+
 @pytest.mark.parametrize(("address", "is_open"), [("10.0.0.1:2181", True), ("127.0.0.1:1", False)])
 def test_zookeeper_user_opens_the_port_to_anyone(address: str, is_open: bool) -> None:
     flags = {"listen-zookeeper": address, "zookeeper-user": "<redacted>"}
