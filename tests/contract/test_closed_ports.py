@@ -195,7 +195,7 @@ def test_no_other_api_reaches_the_tree(secured: Secured, prefix: str) -> None:
     with zookeeper(secured, user) as client:
         assert client.call(zk.create(path, SECRET.encode(), flags=1)).error == 0
         stored = secured.root.range("/zookeeper/", prefix=True).kvs
-        (node,) = (each for each in stored if each.key.endswith(path.encode()))
+        (node,) = (each for each in stored if SECRET.encode() in each.value)
         session = max((each for each in stored if each.lease), key=lambda each: each.mod_revision)
         requests: list[tuple[str, dict[str, Any]]] = [
             (KV + "Range", TREE),

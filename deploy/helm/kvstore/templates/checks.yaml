@@ -64,10 +64,7 @@
 {{- range $api, $_ := include "kvstore.apis" . | fromYaml }}
 {{- $settings := get $.Values $api }}
 {{- $_ := set $services (print $api ".service") $settings.service }}
-{{- if and $tls.client.requireCertificates (not $settings.tls) (not $auth.enabled) }}
-{{- if eq $api "dns" }}
-{{- fail "dns.enabled would list all services to clients without a certificate: set auth.enabled" }}
-{{- end }}
+{{- if and $tls.client.requireCertificates (ne $api "dns") (not $settings.tls) (not $auth.enabled) }}
 {{- fail (printf "%s.enabled would give full access to clients without a certificate: set %s.tls or auth.enabled" $api $api) }}
 {{- end }}
 {{- range $.Values.extraArgs }}

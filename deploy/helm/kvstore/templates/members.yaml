@@ -144,15 +144,6 @@ spec:
 {{- if .Values.tls.client.requireCertificates }}
 - --client-cert-auth
 - --trusted-ca-file=/etc/kvstore/client/ca.crt
-{{- $plaintext := list }}
-{{- range $api, $_ := include "kvstore.apis" . | fromYaml }}
-{{- if not (get $.Values $api).tls }}
-{{- $plaintext = append $plaintext (print "listen-" $api) }}
-{{- end }}
-{{- end }}
-{{- if and $plaintext .Values.auth.enabled }}
-- --allow-plaintext={{ join "," $plaintext }}
-{{- end }}
 {{- end }}
 - --peer-cert-file=/etc/kvstore/peer/tls.crt
 - --peer-key-file=/etc/kvstore/peer/tls.key
