@@ -329,6 +329,9 @@ def test_a_prefix_that_encloses_everything(tmp_path: Path) -> None:
             *(f"role add {name}" for name in ("root", "ops")),
             *(f"user grant-role {name} {name}" for name in ("root", "ops")),
             *(f"role grant-permission ops readwrite {each} --prefix" for each in ("/z/", "/c/")),
+            "role add zookeeper-keys",
+            "role grant-permission zookeeper-keys readwrite /z/ --prefix",
+            "user grant-role ops zookeeper-keys",
             "auth enable",
         ):
             result = CliRunner().invoke(cli, [f"--endpoints={member.endpoints}", *command.split()])

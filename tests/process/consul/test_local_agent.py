@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 import dns.message
 import dns.query
+import dns.rcode
 import pytest
 
 from kvstore.client import Client, users
@@ -220,6 +221,8 @@ def test_clients_have_only_their_own_token_or_the_default_token(site):
     client.put("agent/check/pass/service:app")
     expected = {"serfHealth": "passing", "service:app": "passing", "service:web": "critical"}
     until(lambda: member.checks() == expected, "each token registers its service")
+    query = dns.message.make_query("app.service.consul", "A")
+    assert dns.query.udp(query, "127.0.0.1", 10, site.dns_port).rcode() == dns.rcode.REFUSED
     assert local.put("kv/open")
     assert (local.get("agent/checks"), list(client.get("agent/services"))) == ({}, ["app"])
     assert Api(local.port, "unknown").send("GET", "agent/services") == (403, b"ACL not found")

@@ -81,7 +81,7 @@ _SETTINGS: Final[Mapping[str, tuple[object, str]]] = {
 }
 """By the name in `agent/self`, the value that kvstore has too, and the remedy for any other."""
 _EXPOSED: Final = (
-    "Consul hides it from DNS on some or all nodes, but a member's DNS serves all instances; "
+    "Consul hides it from DNS on some or all nodes, but no user restricts a member's DNS; "
     "enable authentication and set --dns-user, or use --accept to expose it"
 )
 _MAYBE_EXPOSED: Final = (
@@ -152,7 +152,7 @@ class Preflight:
 
     async def _check_dns(self, snapshot: SourceSnapshot) -> None:
         reports, from_all = await member_reports(self._client, "listen-dns")
-        self._dns_is_open = any(not each.auth_enabled for each in reports)
+        self._dns_is_open = any(not (x.auth_enabled and "dns-user" in x.flags) for x in reports)
         if (reports or not from_all) and not self._dns_is_open:
             self._warn(sorted(map(_item, await self._hidden(snapshot))), _MAYBE_EXPOSED)
 
