@@ -29,6 +29,24 @@ def default_user(cluster: ClusterObservation) -> Findings:
             yield Finding("warning", member.name, message, remedy)
 
 
+def missing_user(cluster: ClusterObservation) -> Findings:
+    """Reports what enabling authentication would change for ZooKeeper's clients and keys."""
+    for member in cluster.responding:
+        flags = member.flags or {}
+        if "listen-zookeeper" in flags and not member.auth_enabled:
+            if "zookeeper-user" not in flags:
+                message = "with authentication, ZooKeeper clients need a login or --zookeeper-user"
+                yield Finding("info", member.name, message)
+            message = "with authentication, other APIs need the role zookeeper-keys for the tree"
+            yield Finding("info", member.name, message)
+
+
+def ports(cluster: ClusterObservation) -> Findings:
+    """Reports who can use the tree, with and without authentication."""
+    yield from default_user(cluster)
+    yield from missing_user(cluster)
+
+
 def compaction_by_size(cluster: ClusterObservation) -> Findings:
     """Reports members whose quota a client can fill by rewriting one node."""
     for member in cluster.responding:
@@ -41,4 +59,4 @@ def compaction_by_size(cluster: ClusterObservation) -> Findings:
             yield Finding("warning", member.name, message, remedy)
 
 
-CHECKS: Final = {"ports": Check(default_user), "compaction": Check(compaction_by_size)}
+CHECKS: Final = {"ports": Check(ports), "compaction": Check(compaction_by_size)}

@@ -81,7 +81,7 @@ _SETTINGS: Final[Mapping[str, tuple[object, str]]] = {
 }
 """By the name in `agent/self`, the value that kvstore has too, and the remedy for any other."""
 _EXPOSED: Final = (
-    "Consul hides it from DNS on some or all nodes, but a member's DNS serves all instances; "
+    "Consul hides it from DNS on some or all nodes, but no user restricts a member's DNS; "
     "enable authentication and set --dns-user, or use --accept to expose it"
 )
 _MAYBE_EXPOSED: Final = (
