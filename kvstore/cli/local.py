@@ -117,6 +117,12 @@ def _report_ignored_variables() -> None:
     """Names the server settings in the environment, which the members do not inherit."""
     if reason := environment.reason_not_to_start(os.environ):
         raise click.UsageError(reason)
+    for name, value in os.environ.items():
+        if value and name.removesuffix("_FILE") in environment.ROOT_PASSWORD_VARIABLES:
+            raise click.UsageError(
+                f"{name} is not supported by a local cluster, which would accept clients without a "
+                "login. Use `kvstore serve`, or remove the variable and run `kvstore auth enable`"
+            )
     settings = {name for name in environment.FLAGS_BY_VARIABLE if os.environ.get(name)}
     settings.discard(_SECRETS_VARIABLE)
     for name in sorted((*settings, *environment.unknown_variables(os.environ))):

@@ -24,7 +24,7 @@ _FREE_FAILURES: Final = 5
 _FIRST_WAIT_S: Final = 0.25
 _LONGEST_WAIT_S: Final = 8.0
 _TRACKED_MAX: Final = 10_000
-_PASSWORD_MAX_BYTES: Final = 72
+PASSWORD_MAX_BYTES: Final = 72
 """bcrypt ignores input beyond this length."""
 
 
@@ -59,7 +59,7 @@ class Passwords:
     async def hash(self, password: str, source: str) -> str:
         """Returns the base64-encoded bcrypt hash of a password. Raises PASSWORD_TOO_LONG."""
         encoded = password.encode()
-        if len(encoded) > _PASSWORD_MAX_BYTES:
+        if len(encoded) > PASSWORD_MAX_BYTES:
             raise PASSWORD_TOO_LONG
         bcrypt = await _load_bcrypt()
         salt = bcrypt.gensalt(self._cost, prefix=b"2a")
@@ -93,7 +93,7 @@ class Passwords:
 
         def compare() -> bool:
             try:
-                return bool(bcrypt.checkpw(password.encode()[:_PASSWORD_MAX_BYTES], compared))
+                return bool(bcrypt.checkpw(password.encode()[:PASSWORD_MAX_BYTES], compared))
             except ValueError:  # not a bcrypt hash, so no password matches it
                 return False
 

@@ -18,7 +18,9 @@ from kvstore.base.parsing.go_values import (
     parse_int,
     parse_list,
 )
+from kvstore.base.parsing.text_files import read_credential
 from kvstore.model.checks.target_policy import Network, network
+from kvstore.security.passwords import PASSWORD_MAX_BYTES
 from kvstore.security.settings import LoginConfig, TlsSettings
 from kvstore.security.signed_tokens import METHODS
 from kvstore.server.component import Component, build_components
@@ -80,6 +82,8 @@ class ServerConfig:
     check_methods: tuple[str, ...]
     """The HTTP methods that agentless checks may use."""
     logins: LoginConfig
+    root_password: str = field(repr=False)
+    """The password with which to enable authentication before serving clients, or ""."""
     secrets_key_file: str
     """The file with the encryption keys for secrets. If empty, secrets are disabled."""
     log: LogConfig
@@ -173,6 +177,7 @@ def build_config(settings: Settings) -> ServerConfig:
         check_networks=_check_networks(settings),
         check_methods=_check_methods(settings, notes),
         logins=build_login_config(settings, notes),
+        root_password=_root_password(settings),
         secrets_key_file=settings.text("secrets-key-file"),
         log=_log_config(settings),
         host_whitelist=allowed_hosts(settings, notes),
@@ -308,6 +313,23 @@ def _learner_max_staleness_s(settings: Settings) -> float:
     """Returns 0 (disabled), or a limit that is long enough for a read to complete."""
     name = "learner-max-staleness"
     return _seconds(settings, name, 1.0) if settings.seconds(name) else 0.0
+
+
+def _root_password(settings: Settings) -> str:
+    path = settings.text("root-password-file")
+    origin = settings.origin("root-password-file") if path else "the environment"
+    try:
+        password = read_credential(Path(path)) if path else settings.root_password
+        size_bytes = len(password.encode())
+    except UnicodeError:
+        raise UsageError(f"the root password from {origin} is not valid UTF-8") from None
+    except (OSError, ValueError) as error:
+        raise UsageError(f"cannot read the root password from {origin}: {error}") from None
+    reject_if(
+        size_bytes > PASSWORD_MAX_BYTES,
+        f"the root password from {origin} is too long; use at most {PASSWORD_MAX_BYTES} bytes",
+    )
+    return password
 
 
 def _grpc_config(settings: Settings) -> GrpcConfig:

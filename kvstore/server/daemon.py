@@ -1,11 +1,12 @@
 """The server process: starts the member and its front ends, and shuts them down in order.
 
 The order matters. Port conflicts are detected before the data directory is touched. A new member
-opens no API until it has caught up for the first time (`startup`), so no front end needs its own
-check; meanwhile HTTP serves only probes and metrics. The client port opens once there is a leader,
-or after a timeout. HTTP opens last, so that /health and /readyz pass only when every other port is
-open. The member reports readiness when every API responds. On shutdown the front ends close before
-the member does, and the member transfers leadership.
+opens no API until it has caught up for the first time and has applied its initial root password
+(`startup`), so no front end needs its own check; meanwhile HTTP serves only probes and metrics. The
+client port opens once there is a leader, or after a timeout. HTTP opens last, so that /health and
+/readyz pass only when every other port is open. The member reports readiness when every API
+responds. On shutdown the front ends close before the member does, and the member transfers
+leadership.
 """
 
 from __future__ import annotations
@@ -205,8 +206,7 @@ class _Server:
         if config.extensive_metrics:
             api.table.enable_histograms()
 
-        if not startup.has_data(node):
-            await startup.catch_up(node, config, ports, self._tls_acceptor("http"))
+        await startup.catch_up(node, config, ports, self._tls_acceptor("http"))
         await startup.wait_for_leader(node, config.ready_timeout_s)
         await startup.wait_until_published(node, config.ready_timeout_s)
         if node.leader_id:
@@ -214,6 +214,8 @@ class _Server:
         if config.node.initial_corrupt_check:
             await startup.check_corruption(node)
 
+        if config.root_password:
+            startup.report_authentication(node)
         if (request := config.node.data_dir / root_password.FILE_NAME).exists():
             resetting = root_password.reset(node, request, config.logins.bcrypt_cost)
             self._components.callback(asyncio.create_task(resetting).cancel)

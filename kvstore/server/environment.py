@@ -22,6 +22,8 @@ FLAGS_BY_VARIABLE: Final[Mapping[str, Flag]] = {
     if env_name(name, prefix) != "ETCD_VERSION"  # Images of etcd set it to the release number.
 }
 """The variables that set a flag."""
+ROOT_PASSWORD_VARIABLES: Final = ("KVSTORE_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD")
+"""In descending order of precedence. They have no flag, because other users can see arguments."""
 
 _FOR_OTHER_PROGRAMS: Final = re.compile(
     r"""
@@ -43,19 +45,12 @@ _FOR_OTHER_PROGRAMS: Final = re.compile(
 )
 _SERVICE_ADDRESS: Final = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
 
-_ENABLE_AUTHENTICATION: Final = (
-    "the server would accept clients without a login. Remove the variable, and before you expose "
-    "the member, run `kvstore user add root` and `kvstore auth enable` "
-    "(see docs/how-to/authentication.md)"
-)
 _RESTORE_FIRST: Final = (
     "the server does not restore a backup by itself, and could start without your data. Remove the "
     "variable, and use `kvstore snapshot restore` (see docs/how-to/backup-and-restore.md)"
 )
 _UNSAFE_TO_IGNORE: Final[Mapping[str, str]] = {
     # Bitnami's image of etcd implements these in its entry point.
-    "ROOT_PASSWORD": _ENABLE_AUTHENTICATION,
-    "ROOT_PASSWORD_FILE": _ENABLE_AUTHENTICATION,
     "CONF_FILE": "the file would not be read. Set ETCD_CONFIG_FILE instead",
     "VOLUME_DIR": "the data would not be stored there. Set ETCD_DATA_DIR instead",
     # In etcd 3.3, these required client certificates.
@@ -78,6 +73,7 @@ def unknown_variables(environ: Mapping[str, str]) -> list[str]:
         if name.startswith((ETCD_PREFIX, OWN_PREFIX))
         and value
         and name not in FLAGS_BY_VARIABLE
+        and name not in ROOT_PASSWORD_VARIABLES
         and not _FOR_OTHER_PROGRAMS.fullmatch(name)
         and not (name.endswith("_PORT") and _SERVICE_ADDRESS.fullmatch(value))
     ]
@@ -90,13 +86,22 @@ def warning_about(variable: str) -> str:
     return f"{variable} is not a server setting and has no effect; {remedy}"
 
 
-def reason_not_to_start(environ: Mapping[str, str]) -> str:
+def root_passwords(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that hold root's initial password, in descending precedence."""
+    return {name: environ[name] for name in ROOT_PASSWORD_VARIABLES if environ.get(name)}
+
+
+def reason_not_to_start(environ: Mapping[str, str], *, has_root_password: bool = False) -> str:
     """Returns an error message if a variable must not be ignored, or else ""."""
     for variable in unknown_variables(environ):
         if reason := _why_unsafe(variable, environ[variable]):
             return f"{variable} is not supported: {reason}"
-    if environ.get("ALLOW_NONE_AUTHENTICATION", "").lower() in _OFF:
-        return f"turning off ALLOW_NONE_AUTHENTICATION is not supported: {_ENABLE_AUTHENTICATION}"
+    if environ.get("ALLOW_NONE_AUTHENTICATION", "").lower() in _OFF and not has_root_password:
+        return (
+            "turning off ALLOW_NONE_AUTHENTICATION is not supported without a root password: the "
+            "server would accept clients without a login. Set ETCD_ROOT_PASSWORD for `kvstore "
+            "serve`, or remove the variable"
+        )
     return ""
 
 

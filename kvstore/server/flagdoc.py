@@ -56,8 +56,8 @@ etcd, make the server exit with code 2, because ignoring them would lose data or
 
 | Variable | What to do instead |
 | --- | --- |
-| `ETCD_ROOT_PASSWORD`, `ETCD_ROOT_PASSWORD_FILE`, `ALLOW_NONE_AUTHENTICATION=no` | \
-[Enable authentication](../how-to/authentication.md). |
+| `ALLOW_NONE_AUTHENTICATION=no` without a root password | \
+[Set `ETCD_ROOT_PASSWORD`](../how-to/authentication.md#start-with-authentication). |
 | `ETCD_START_FROM_SNAPSHOT=yes`, `ETCD_DISASTER_RECOVERY=yes` | \
 [Restore the backup](../how-to/backup-and-restore.md) before the start. |
 | `ETCD_CONF_FILE` | Set `ETCD_CONFIG_FILE`. |

@@ -666,6 +666,15 @@ LOGIN_FLAGS: tuple[Flag, ...] = (
     implemented("auth-token-ttl", INT, "300", "Idle timeout of simple tokens in seconds."),
     implemented("bcrypt-cost", INT, "10", "Cost of bcrypt password hashing, from 4 to 31."),
     implemented(
+        "root-password-file",
+        TEXT,
+        "",
+        "Path to the initial password of the user root. If authentication has never been enabled, "
+        "the member enables it before it serves clients. KVSTORE_ROOT_PASSWORD can hold the "
+        "password instead.",
+        is_extension=True,
+    ),
+    implemented(
         "secrets-key-file",
         TEXT,
         "",

@@ -1,4 +1,8 @@
-"""Resets a lost root password at the request of someone who can write to the data directory."""
+"""Sets root's password at the request of whoever runs the member.
+
+An initial password enables authentication before the member serves clients. A file in the data
+directory resets a lost password.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +11,74 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from google.protobuf.message import Message
+
 from kvstore.base.parsing.text_files import read_credential
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import USER_EXISTS, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.security.passwords import Passwords
+from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine.auth.changes import AuthChange
 from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.auth.state import ROOT
+from kvstore.store.statemachine.features import AUTH
 
 _LOG = logging.getLogger(__name__)
 
 FILE_NAME: Final = "reset-root-password"
 _RETRY_S: Final = 1.0
+
+
+def was_ever_enabled(node: Node) -> bool:
+    """Returns whether this member knows that authentication is enabled, or has been disabled."""
+    return node.users.state.enabled or node.users.state.since > 0
+
+
+async def enable_authentication(node: Node, password: str, bcrypt_cost: int) -> None:
+    """Enables authentication as soon as there is a quorum, unless it has ever been enabled.
+
+    Several members may do this at once, and any of them may stop halfway. Raises ServerStopError.
+    """
+    hashed = await Passwords(bcrypt_cost).hash(password, ROOT)
+    while True:
+        try:
+            await node.linearize()
+            if was_ever_enabled(node):
+                return
+            await _enable(node, hashed)
+        except EtcdError as error:
+            detach(error)
+            # Another member may have been faster.
+            if error != USER_EXISTS and not was_ever_enabled(node):
+                _LOG.warning("authentication is not enabled yet: %s; retrying", error)
+                await asyncio.sleep(_RETRY_S)
+
+
+async def _enable(node: Node, hashed: str) -> None:
+    # Every release supports the feature, so a quorum need not wait for the other members.
+    await node.maintenance.features.demand(AUTH, assumed=tuple(node.machine.members))
+
+    async def change(kind: AuthChange, request: Message) -> None:
+        # Without a principal, the change is rejected if authentication has been enabled meanwhile.
+        await node.users.change(kind, request.SerializeToString(), None)
+
+    user = node.users.state.users.get(ROOT)
+    if user is None:
+        addition = rpc_pb2.AuthUserAddRequest(name=ROOT, hashedPassword=hashed)
+        await change(AuthChange.USER_ADD, addition)
+    elif user.no_password:
+        raise ServerStopError(
+            ExitCode.USAGE,
+            "cannot set the root password, because root was added with --no-password; start "
+            "without the password, and run `kvstore auth enable`",
+        )
+    else:
+        update = rpc_pb2.AuthUserChangePasswordRequest(name=ROOT, hashedPassword=hashed)
+        await change(AuthChange.USER_CHANGE_PASSWORD, update)
+    await change(AuthChange.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user=ROOT, role=ROOT))
+    await change(AuthChange.ENABLE, rpc_pb2.AuthEnableRequest())
+    _LOG.info("enabled authentication with the initial root password")
 
 
 async def reset(node: Node, path: Path, bcrypt_cost: int) -> None:

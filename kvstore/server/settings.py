@@ -12,7 +12,7 @@ its value only after `=`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -132,6 +132,8 @@ class Settings:
     """Warnings about settings that have no effect or that others override."""
     from_file: frozenset[str] = frozenset()
     """The flags that the configuration file sets."""
+    root_password: str = field(default="", repr=False)
+    """Root's initial password, if a variable holds it."""
 
     def _value(self, name: str, kind: type[T]) -> T:
         value = self.values[name]
@@ -177,8 +179,6 @@ def read_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
 
     for setting in (*_from_environment(environ), *_from_arguments(argv)):
         assign(*setting)
-    if not values["version"] and (reason := environment.reason_not_to_start(environ)):
-        raise UsageError(reason)
     notes += map(environment.warning_about, environment.unknown_variables(environ))
     path = values["config-file"]
     from_file = _from_file(Path(path), notes) if isinstance(path, str) and path else {}
@@ -188,7 +188,17 @@ def read_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
         values["data-dir"] = values["default-data-dir"]
     for name, origin in explicit.items():
         _check_support(FLAGS_BY_NAME[name], values[name], origin, notes)
-    return Settings(values, explicit, tuple(notes), frozenset(from_file))
+    passwords = environment.root_passwords(environ)
+    password = next(iter(passwords.values()), "")
+    has_password = bool(password or values["root-password-file"])
+    reason = environment.reason_not_to_start(environ, has_root_password=has_password)
+    if reason and not values["version"]:
+        raise UsageError(reason)
+    if passwords and values["root-password-file"]:
+        notes.append(f"{explicit['root-password-file']} overrides {' and '.join(passwords)}")
+    elif len(set(passwords.values())) > 1:
+        notes.append(" overrides ".join(passwords))
+    return Settings(values, explicit, tuple(notes), frozenset(from_file), password)
 
 
 _ExplicitSettings = dict[str, tuple[Value, str]]

@@ -20,6 +20,7 @@ from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.http2.client_socket import ProtocolFactory
 from kvstore.frontends.grpc.http2.transport import Http2Transport
 from kvstore.security.settings import TlsWrapper
+from kvstore.server import root_password
 from kvstore.server.binding import (
     Listener,
     Ports,
@@ -47,6 +48,7 @@ _LOG = logging.getLogger(__name__)
 POLL_S: Final = 0.02
 CATCHING_UP: Final = "this member has not caught up with the cluster yet and is not serving clients"
 REPAIRING: Final = "this member is repairing its log from its peers and is not serving clients"
+ENABLING_AUTHENTICATION: Final = "this member is enabling authentication and is not serving clients"
 _LOG_AFTER_S: Final = 1.0
 _WAS_HANDLING_FAULTS: Final = faulthandler.is_enabled()
 
@@ -189,7 +191,11 @@ def has_data(node: Node) -> bool:
 
 
 async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapper | None) -> None:
-    """Serves only probes and metrics until the member has caught up for the first time."""
+    """Serves only probes and metrics until the member has caught up for the first time, and has
+    applied its initial root password."""
+    needs_authentication = config.root_password and not root_password.was_ever_enabled(node)
+    if has_data(node) and not needs_authentication:
+        return
     with ExitStack() as temporary:
         # Probes may use the client ports too. The gRPC server binds them again afterwards.
         urls = config.client_urls if config.http_on_client_urls else ()
@@ -199,10 +205,26 @@ async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapp
             listeners, tls, config.host_whitelist, partial(_waits_for, node), node
         ):
             await wait_for_data(node)
+            if needs_authentication:
+                cost = config.logins.bcrypt_cost
+                await root_password.enable_authentication(node, config.root_password, cost)
 
 
 def _waits_for(node: Node) -> str:
+    if has_data(node):
+        return ENABLING_AUTHENTICATION
     return REPAIRING if node.status.repairing else CATCHING_UP
+
+
+def report_authentication(node: Node) -> None:
+    """Logs what has become of the initial root password."""
+    if node.users.state.enabled:
+        _LOG.info("authentication is enabled; only `kvstore user passwd` changes root's password")
+    else:
+        _LOG.warning(
+            "the initial root password has no effect, because authentication has been disabled; "
+            "run `kvstore auth enable`, or remove the password"
+        )
 
 
 async def wait_for_data(node: Node) -> None:

@@ -38,12 +38,13 @@ tls:
     # Require client certificates from the CA in ca.crt, and use their common names as user names. Needs secretName.
     requireCertificates: false
 
-# Creates the user `root` and enables authentication, in a Job that runs after each installation and upgrade.
 auth:
-  enabled: false
-  # Required: a Secret with root's password in the entry `password`.
+  # `auto` gives a new release authentication from its first request, and leaves an existing release as it is. `true` also
+  # enables it in an existing release, and checks it in a Job after each upgrade. `false` never enables or disables it.
+  enabled: auto
+  # A Secret with root's password in the entry `password`. Needs `enabled: true`. Default: the generated NAME-passwords.
   rootPasswordSecret: ""
-  # A Secret with tls.crt and tls.key for the Job, if tls.client.requireCertificates is set.
+  # A Secret with tls.crt and tls.key for that Job, if tls.client.requireCertificates is set.
   certificateSecret: ""
 
 # The Service for etcd clients, on port 2379.
@@ -166,7 +167,7 @@ agent:
   onlyLabeled: false
   # NAMESPACE or NAMESPACE/SERVICE to publish as Services. The namespaces must exist.
   publish: []
-  # A Secret with an access token in the entry `token`, if authentication is enabled.
+  # A Secret with an access token in the entry `token`. Default: a generated user, if the chart has enabled authentication.
   tokenSecret: ""
   # A Secret with tls.crt and tls.key, if tls.client.requireCertificates is set.
   certificateSecret: ""

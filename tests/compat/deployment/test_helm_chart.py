@@ -8,6 +8,7 @@ import os
 import shutil
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -33,6 +34,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.timeout(900)]
 
 OPENSHIFT = "security.openshift.io/v1"
 RBAC = "rbac.authorization.k8s.io"
+PASSWORDS = "kvstore-passwords"
 PODS = ("kvstore-0", "kvstore-1", "kvstore-2")
 EVERYTHING: dict[str, Any] = {
     "image": {"repository": "kvstore", "tag": "1", "pullSecrets": ["pull"]},
@@ -128,7 +130,8 @@ def test_lint(values: dict[str, Any]) -> None:
         ({"agent": {"enabled": True}}, "nothing to synchronize"),
         ({"agent": {"register": ["*"]}}, "agent.enabled"),
         ({"enabled": False}, "condition: kvstore.enabled"),
-        ({"auth": {"enabled": True}}, "needs auth.rootPasswordSecret"),
+        ({"auth": {"enabled": "yes"}}, "enabled"),
+        ({"extraEnv": [{"name": "ETCD_ROOT_PASSWORD", "value": "a"}]}, "cannot set root's"),
         ({"auth": {"rootPasswordSecret": "root"}}, "set auth.enabled"),
         ({"service": {"nodePort": 30000}}, "set service.type"),
         ({"service": {"port": 1}}, "port"),
@@ -377,7 +380,8 @@ class Members(ExitStack):
         super().__init__()
         self._release = release
         self.processes: dict[str, Any] = {}
-        self.login: tuple[str, ...] = ()
+        self.login: tuple[str, ...] | None = None
+        """The flags with the credentials. The default is root's generated password."""
 
     def start(self, *pods: str, ready: bool = True) -> None:
         workload = self._release.get("statefulsets", "kvstore", "apps")
@@ -406,7 +410,10 @@ class Members(ExitStack):
     def cli(self, *arguments: str, pod: str = "kvstore-0") -> str:
         endpoint = f"--endpoints=https://localhost:{self._release.ports[pod, 2379]}"
         authority = f"--cacert={self._release.directory}/kvstore-0-client-tls/ca.crt"
-        return kvstore(endpoint, authority, "--command-timeout=30s", *self.login, *arguments)
+        login = self.login
+        if login is None:
+            login = (f"--user=root:{self._release.secret(PASSWORDS)['password']}",)
+        return kvstore(endpoint, authority, "--command-timeout=30s", *login, *arguments)
 
     def apply_with_hook(self, values: dict[str, Any], *pods: str) -> None:
         """Applies the values, starts the pods, and runs the Job for which Helm waits."""
@@ -496,10 +503,15 @@ def quota_bytes(release: Release) -> int:
     return int(member_variables(release)["KVSTORE_QUOTA_BACKEND_BYTES"])
 
 
+def enables_authentication(release: Release) -> bool:
+    return bool(member_variables(release).get("KVSTORE_ROOT_PASSWORD_FILE"))
+
+
 def create_claim(release: Release) -> None:
     """Stands in for the StatefulSet controller."""
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}
-    claim = {"metadata": {"name": "data-kvstore-1"}, "spec": spec}
+    labels = {"app.kubernetes.io/component": "member"}
+    claim = {"metadata": {"name": "data-kvstore-1", "labels": labels}, "spec": spec}
     release.api.create(release.path("persistentvolumeclaims"), claim)
 
 
@@ -519,10 +531,13 @@ def test_a_new_release_keeps_its_state(port: int, tmp_path: Path, tool: str) -> 
         certificate = x509.load_pem_x509_certificate(each["tls.crt"].encode())
         assert (certificate.not_valid_after_utc - certificate.not_valid_before_utc).days >= 3649
     assert quota_bytes(release) == GIB
+    passwords = release.secret(PASSWORDS)
+    assert len(passwords["password"]) >= 32 and enables_authentication(release)
     release.report_ready()
 
     deploy(release, tool, {"image": {"repository": "kvstore", "tag": "next"}})
     assert [release.secret(each) for each in SECRETS] == secrets
+    assert release.secret(PASSWORDS) == passwords
     assert quota_bytes(release) == GIB
     assert member_variables(release)["KVSTORE_INITIAL_CLUSTER_STATE"] == "existing"
     roles = {each["metadata"]["name"] for each in release.get("roles", "", RBAC)["items"]}
@@ -536,6 +551,7 @@ def test_upgrading_from_1_1(port: int, tmp_path: Path, tool: str) -> None:
     deploy(release, tool.replace("reuse-values", "helm"), values, chart_at(RELEASE_1_1, tmp_path))
     create_claim(release)
     secrets = [release.secret(each) for each in SECRETS]
+    time.sleep(1)  # Creation times have a resolution of one second.
     for _ in range(2):
         if tool == "reuse-values":
             release.apply({}, "--reuse-values")
@@ -543,6 +559,7 @@ def test_upgrading_from_1_1(port: int, tmp_path: Path, tool: str) -> None:
             deploy(release, tool, values)
         assert [release.secret(each) for each in SECRETS] == secrets
         assert quota_bytes(release) == 2 * GIB
+        assert not enables_authentication(release)
         members = release.get("statefulsets", "kvstore", "apps")
         assert flag_values(members, "auto-compaction-quota-percent") == []
         # --reuse-values passes the earlier chart's defaults as if the user had set them.
@@ -552,6 +569,21 @@ def test_upgrading_from_1_1(port: int, tmp_path: Path, tool: str) -> None:
     assert "Prune=false" in annotations["argocd.argoproj.io/sync-options"]
     release.report_ready()
     assert member_variables(release)["KVSTORE_INITIAL_CLUSTER_STATE"] == "existing"
+
+
+def test_existing_volumes_keep_their_authentication_setting(port: int, tmp_path: Path) -> None:
+    release = Release(port, "volumes", tmp_path)
+    release.apply({"auth": {"enabled": False}})
+    create_claim(release)
+    release.uninstall()
+    release.apply({})
+    assert not enables_authentication(release)
+    with Members(release) as members:
+        members.apply_with_hook({"auth": {"enabled": True}}, *PODS[:2])
+        assert "Status: true" in members.cli("auth", "status")
+    passwords = release.secret(PASSWORDS)
+    release.apply({})
+    assert release.secret(PASSWORDS) == passwords and enables_authentication(release)
 
 
 def test_the_quota_fits_new_volumes_and_never_shrinks_for_data(port: int, tmp_path: Path) -> None:
@@ -692,6 +724,7 @@ def test_every_api_and_operation_with_authentication(port: int, tmp_path: Path) 
 
     with Members(release) as members:
         members.apply_with_hook(values, "kvstore-0")
+        members.login = ()
         with pytest.raises(AssertionError, match="user name is empty"):
             members.cli("get", "k")
         members.login = (f"--user=root:{password}",)
@@ -827,7 +860,26 @@ def test_the_agent_publishes_with_the_permissions_of_the_chart(port: int, tmp_pa
     with Members(release) as members:
         members.start("kvstore-0")
         members.cli("service", "register", "orders", "--address=10.1.2.3", "--port=80")
-        with release.run(release.get("deployments", "kvstore-agent", "apps"), "agent"):
+        deployment = release.get("deployments", "kvstore-agent", "apps")
+        pod = deployment["spec"]["template"]["spec"]
+        first = {"spec": {"template": {"spec": {**pod, "containers": pod["initContainers"]}}}}
+        for _ in range(2):
+            with release.run(first, "add-user") as process:
+                assert process.wait(90) == 0, members.log("add-user")
+        ports = [{"name": "http", "port": 80}]
+        release.api.create(
+            release.path("services"), {"metadata": {"name": "web"}, "spec": {"ports": ports}}
+        )
+        endpoints = {
+            "metadata": {"name": "web", "labels": {"kubernetes.io/service-name": "web"}},
+            "addressType": "IPv4",
+            "endpoints": [{"addresses": ["10.4.5.6"]}],
+            "ports": ports,
+        }
+        release.api.create(release.path("endpointslices", "", "discovery.k8s.io"), endpoints)
+        with release.run(deployment, "agent"):
+            prefix = "/kvstore/services/kvstore/web/"
+            until(lambda: "10.4.5.6" in members.cli("get", "--prefix", prefix), "an import", 60)
             path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
             api = Api(port)
             until(lambda: "10.1.2.3" in str(api.request("GET", path)), "it is published", 60)

@@ -193,7 +193,7 @@ class Release:
 
     def secret(self, name: str) -> dict[str, str]:
         entries = self.get("secrets", name)["data"]
-        return {key: base64.b64decode(value).decode() for key, value in entries.items()}
+        return {key: base64.b64decode(value or "").decode() for key, value in entries.items()}
 
     def peer_url(self, pod: str) -> str:
         return f"https://{pod}.{self._domain}:{self.ports[pod, 2380]}"
@@ -215,7 +215,11 @@ class Release:
                 variables |= self.secret(source["secretRef"]["name"])
             else:
                 variables |= self.get("configmaps", source["configMapRef"]["name"])["data"]
-        variables |= {each["name"]: each.get("value", pod) for each in container.get("env", ())}
+        for each in container.get("env", ()):
+            if source := each.get("valueFrom", {}).get("secretKeyRef"):
+                variables[each["name"]] = self.secret(source["name"])[source["key"]]
+            else:
+                variables[each["name"]] = each.get("value", pod)
         return variables
 
     def _kubeconfig(self, account: str) -> Path:

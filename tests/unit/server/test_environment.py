@@ -70,10 +70,7 @@ def test_variables_of_clients_are_no_warning() -> None:
 @pytest.mark.parametrize(
     ("name", "value", "remedy"),
     [
-        ("ETCD_ROOT_PASSWORD", SECRET, "kvstore auth enable"),
-        ("ETCD_ROOT_PASSWORD_FILE", SECRET, "kvstore auth enable"),
-        ("KVSTORE_ROOT_PASSWORD", SECRET, "kvstore auth enable"),
-        ("ALLOW_NONE_AUTHENTICATION", "no", "kvstore auth enable"),
+        ("ALLOW_NONE_AUTHENTICATION", "no", "Set ETCD_ROOT_PASSWORD"),
         ("ETCD_START_FROM_SNAPSHOT", "yes", "snapshot restore"),
         ("ETCD_DISASTER_RECOVERY", "yes", "snapshot restore"),
         ("ETCD_CONF_FILE", SECRET, "ETCD_CONFIG_FILE"),
@@ -86,6 +83,18 @@ def test_a_variable_that_protects_data_stops_the_start(name: str, value: str, re
     with pytest.raises(UsageError, match=f"{name} is not supported.*{remedy}") as error:
         read_settings([], {name: value})
     assert SECRET not in str(error.value)
+
+
+def test_a_root_password_is_never_shown() -> None:
+    environ = {"ETCD_ROOT_PASSWORD": SECRET, "ALLOW_NONE_AUTHENTICATION": "no"}
+    settings = read_settings([], environ)
+    assert settings.root_password == SECRET and not settings.notes
+    assert SECRET not in repr(settings)
+    settings = read_settings([], {**environ, "KVSTORE_ROOT_PASSWORD": "other"})
+    assert settings.root_password == "other"
+    assert settings.notes == ("KVSTORE_ROOT_PASSWORD overrides ETCD_ROOT_PASSWORD",)
+    settings = read_settings(["--root-password-file=f"], environ)
+    assert settings.notes == ("--root-password-file overrides ETCD_ROOT_PASSWORD",)
 
 
 def test_variables_that_ask_for_nothing_do_not_stop_the_start() -> None:

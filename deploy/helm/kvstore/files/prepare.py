@@ -1,13 +1,14 @@
 """Prepares an installation or upgrade from what is already in the namespace. Idempotent.
 
-It rejects a change that would lose data or the quorum, chooses the members' quota, and generates
-the Secrets that do not exist yet.
+It rejects a change that would lose data or the quorum, chooses the members' quota, decides
+whether they enable authentication, and generates the Secrets that do not exist yet.
 
 Argument: a JSON object with the fields of `Settings`.
 """
 
 import asyncio
 import json
+import secrets
 import sys
 from base64 import b64decode, b64encode
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ from kvstore.security import certificates
 CHECKSUM = "kvstore/pod-checksum"
 QUOTA = "KVSTORE_QUOTA_BACKEND_BYTES"
 SERVER_DEFAULT_QUOTA_BYTES = 2 * 1024**3
+ROOT_PASSWORD_FILE = "/etc/kvstore/root/password"
+AGENT_USER = "kubernetes-agent"
 API_GROUPS = {"statefulsets": "/apis/apps/v1", "jobs": "/apis/batch/v1"}
 
 KEEP = {
@@ -47,6 +50,9 @@ class Settings:
     """The labels and annotations of new objects."""
     certificates: dict[str, Any]
     """The `kind`, and the `required` and `optional` hosts, by the name of the Secret."""
+    authentication: str
+    """The value auth.enabled: `auto`, `true` or `false`."""
+    has_own_root_password: bool
     quota_bytes: int
     """The quota that fits the volumes."""
     is_restoring: bool
@@ -75,6 +81,14 @@ class Namespace:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
             return None
+
+    async def claims(self) -> list[Object]:
+        """Returns the members' volume claims that exist."""
+        found = [
+            await self.get("persistentvolumeclaims", f"data-{self._settings.name}-{number}")
+            for number in range(self._settings.replicas)
+        ]
+        return [each for each in found if each]
 
     async def create(self, plural: str, name: str, fields: Object) -> None:
         metadata = self._settings.metadata | {"name": name}
@@ -188,11 +202,7 @@ async def choose_quota(namespace: Namespace, settings: Settings, members: Object
     """Stores the quota that fits the volumes, but never lowers the quota of existing data."""
     name = f"{settings.name}-quota"
     stored = await namespace.get("configmaps", name)
-    found = [
-        await namespace.get("persistentvolumeclaims", f"data-{settings.name}-{number}")
-        for number in range(settings.replicas)
-    ]
-    claims = [each for each in found if each]
+    claims = await namespace.claims()
 
     if not (members or claims or settings.is_restoring):
         previous_bytes = 0
@@ -261,6 +271,58 @@ async def provide_certificates(namespace: Namespace, settings: Settings) -> None
             print(f"generated the Secret {name}")
 
 
+async def is_new_release(namespace: Namespace, settings: Settings, members: Object | None) -> bool:
+    """Returns whether no member of this release can have served a client yet."""
+    # Claims that a user has provided in advance lack the StatefulSet's labels.
+    claims = [
+        each
+        for each in await namespace.claims()
+        if each["metadata"].get("labels", {}).get("app.kubernetes.io/component") == "member"
+    ]
+    if members is None:
+        return not claims
+    if await namespace.get("configmaps", f"{settings.name}-quota"):
+        return False
+    # This script has never finished, but `kubectl apply` does not wait for it. It creates this
+    # account, which the charts without the script lack, before the StatefulSet.
+    account = await namespace.get("serviceaccounts", f"{settings.name}-init")
+    return account is not None and all(
+        each["metadata"]["creationTimestamp"] >= account["metadata"]["creationTimestamp"]
+        for each in (members, *claims)
+    )
+
+
+async def provide_passwords(
+    namespace: Namespace, settings: Settings, members: Object | None
+) -> None:
+    """Generates the passwords of root and the agent, and never replaces one.
+
+    For an existing release without authentication, the entries are empty, which records that.
+    """
+    name = f"{settings.name}-passwords"
+    stored = await namespace.get("secrets", name)
+    if settings.authentication == "true":
+        is_wanted = True
+    elif settings.is_restoring:
+        is_wanted = stored is None
+    else:
+        is_wanted = await is_new_release(namespace, settings, members)
+
+    entries = {"password": "", "password-file": "", "agent": ""}
+    if is_wanted:
+        entries["agent"] = f"{AGENT_USER}:{secrets.token_hex(24)}"
+        if not settings.has_own_root_password:
+            entries |= {"password": secrets.token_hex(24), "password-file": ROOT_PASSWORD_FILE}
+    data = {key: b64encode(value.encode()).decode() for key, value in entries.items()}
+    if stored:
+        data |= {key: value for key, value in stored.get("data", {}).items() if value}
+        await namespace.keep("secrets", stored, {"data": data})
+    else:
+        await namespace.create("secrets", name, {"data": data})
+    if not (data["password"] or settings.has_own_root_password):
+        print("the existing release keeps its authentication setting")
+
+
 async def main(settings: Settings) -> None:
     api = Api(load_access("", ""))
     try:
@@ -270,6 +332,8 @@ async def main(settings: Settings) -> None:
         await check_replicas(namespace, settings)
         if members:
             await check_quorum(namespace, settings, members)
+        if settings.authentication != "false":
+            await provide_passwords(namespace, settings, members)
         await choose_quota(namespace, settings, members)
         await provide_certificates(namespace, settings)
     except SourceError as error:

@@ -75,6 +75,25 @@ helm.sh/chart: {{ printf "kvstore-%s" .Chart.Version | replace "+" "_" | quote }
 {{ (get (first .).Values.tls (last .)).secretName | default (printf "%s-%s-tls" (include "kvstore.name" (first .)) (last .)) | quote }}
 {{- end }}
 
+{{/* Not empty if auth.enabled is `true`, as opposed to `auto` or `false`. */}}
+{{- define "kvstore.requiresAuth" -}}
+{{- if eq (toString .Values.auth.enabled) "true" }}true{{ end }}
+{{- end }}
+
+{{/* The Secret that files/prepare.py generates. Its entries are empty for a release that stays without authentication. */}}
+{{- define "kvstore.passwordsSecret" -}}
+{{ include "kvstore.name" . }}-passwords
+{{- end }}
+
+{{/* A volume with root's password in the file `password`. */}}
+{{- define "kvstore.rootVolume" -}}
+name: root
+secret:
+  secretName: {{ .Values.auth.rootPasswordSecret | default (include "kvstore.passwordsSecret" .) | quote }}
+  defaultMode: 0440
+  items: [{key: password, path: password}]
+{{- end }}
+
 {{/* The certificates in a Secret's ca.crt, in a comparable form. Empty without the Secret. Takes (list $ NAME). */}}
 {{- define "kvstore.authorities" -}}
 {{- $bundle := lookup "v1" "Secret" (first .).Release.Namespace (last .) | dig "data" "ca.crt" "" | b64dec | nospace }}

@@ -4,6 +4,8 @@
 {{- /* Roles outside the release's namespace include it in their names, so that releases do not collide. */}}
 {{- $role := printf "%s:%s" .Release.Namespace $name }}
 {{- $subject := dict "kind" "ServiceAccount" "name" $name "namespace" .Release.Namespace }}
+{{- $hasGeneratedUser := and .Values.auth.enabled (not $agent.tokenSecret) }}
+{{- $user := dict "name" "KVSTORE_USER" "valueFrom" (dict "secretKeyRef" (dict "name" (include "kvstore.passwordsSecret" .) "key" "agent")) }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -71,10 +73,35 @@ spec:
   template:
     metadata:
       labels: {{ include "kvstore.podLabels" (list . "agent") }}
+      # Restarts the agents when authentication is enabled later, so that they get their user.
+      annotations: {kvstore/authentication: {{ toString .Values.auth.enabled | quote }}}
     spec:
       serviceAccountName: {{ $name }}
       {{- include "kvstore.pod" . | nindent 6 }}
       {{- include "kvstore.placement" (list . "agent") | nindent 6 }}
+      {{- if $hasGeneratedUser }}
+      # Only this container can read root's password.
+      initContainers:
+        - name: add-user
+          {{- include "kvstore.container" . | nindent 10 }}
+          command: [python3, -c, {{ .Files.Get "files/add_agent_user.py" | toJson }}]
+          args:
+            - {{ include "kvstore.endpoint" . }}
+            - /etc/kvstore/root/password
+            - /etc/kvstore/client/ca.crt
+            {{- if $agent.certificateSecret }}
+            - /etc/kvstore/agent/tls.crt
+            - /etc/kvstore/agent/tls.key
+            {{- end }}
+          env: [{{ toJson $user }}]
+          resources: {{ toJson $agent.resources }}
+          volumeMounts:
+            - {name: root, mountPath: /etc/kvstore/root, readOnly: true}
+            - {name: ca, mountPath: /etc/kvstore/client, readOnly: true}
+            {{- if $agent.certificateSecret }}
+            - {name: certificate, mountPath: /etc/kvstore/agent, readOnly: true}
+            {{- end }}
+      {{- end }}
       containers:
         - name: agent
           {{- include "kvstore.container" . | nindent 10 }}
@@ -100,10 +127,12 @@ spec:
             {{- range $agent.extraArgs }}
             - {{ quote . }}
             {{- end }}
-          {{- with $agent.tokenSecret }}
+          {{- if $hasGeneratedUser }}
+          env: [{{ toJson $user }}]
+          {{- else if $agent.tokenSecret }}
           env:
             - name: KVSTORE_TOKEN
-              valueFrom: {secretKeyRef: {name: {{ quote . }}, key: token}}
+              valueFrom: {secretKeyRef: {name: {{ quote $agent.tokenSecret }}, key: token}}
           {{- end }}
           resources: {{ toJson $agent.resources }}
           volumeMounts:
@@ -112,6 +141,9 @@ spec:
             - {name: certificate, mountPath: /etc/kvstore/agent, readOnly: true}
             {{- end }}
       volumes:
+        {{- if $hasGeneratedUser }}
+        - {{ include "kvstore.rootVolume" . | fromYaml | toJson }}
+        {{- end }}
         - name: ca
           secret:
             secretName: {{ include "kvstore.tlsSecret" (list . "client") }}

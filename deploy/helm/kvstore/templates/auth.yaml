@@ -1,4 +1,4 @@
-{{- if and .Values.auth.enabled (not .Values.restore.from) }}
+{{- if and (include "kvstore.requiresAuth" .) (not .Values.restore.from) }}
 {{- $auth := .Values.auth }}
 {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 apiVersion: batch/v1
@@ -32,17 +32,13 @@ spec:
             requests: {cpu: 50m, memory: 128Mi}
             limits: {memory: 256Mi}
           volumeMounts:
-            - {name: password, mountPath: /etc/kvstore/root, readOnly: true}
+            - {name: root, mountPath: /etc/kvstore/root, readOnly: true}
             - {name: ca, mountPath: /etc/kvstore/client, readOnly: true}
             {{- if $auth.certificateSecret }}
             - {name: certificate, mountPath: /etc/kvstore/auth, readOnly: true}
             {{- end }}
       volumes:
-        - name: password
-          secret:
-            secretName: {{ quote $auth.rootPasswordSecret }}
-            defaultMode: 0440
-            items: [{key: password, path: password}]
+        - {{ include "kvstore.rootVolume" . | fromYaml | toJson }}
         - name: ca
           secret:
             secretName: {{ include "kvstore.tlsSecret" (list . "client") }}

@@ -46,15 +46,14 @@
 {{- end }}
 
 {{- $auth := .Values.auth }}
-{{- if $auth.enabled }}
-{{- if not $auth.rootPasswordSecret }}
-{{- fail "auth.enabled needs auth.rootPasswordSecret: set it to a Secret with the entry `password`" }}
+{{- range $flag := list "root-password" "root-password-file" }}
+{{- if and $auth.enabled (include "kvstore.extraSetting" (list $ $flag)) }}
+{{- fail "extraArgs and extraEnv cannot set root's password: set auth.enabled=true and auth.rootPasswordSecret" }}
 {{- end }}
+{{- end }}
+{{- if include "kvstore.requiresAuth" . }}
 {{- if ne $tls.client.requireCertificates (not (empty $auth.certificateSecret)) }}
 {{- fail "auth.certificateSecret and tls.client.requireCertificates need each other: set both or neither" }}
-{{- end }}
-{{- if and $agent.enabled (not (or $agent.tokenSecret $agent.certificateSecret)) }}
-{{- fail "auth.enabled would reject the agent: set agent.tokenSecret" }}
 {{- end }}
 {{- else if or $auth.rootPasswordSecret $auth.certificateSecret }}
 {{- fail "auth.rootPasswordSecret and auth.certificateSecret have no effect: set auth.enabled=true" }}
@@ -64,8 +63,8 @@
 {{- range $api, $_ := include "kvstore.apis" . | fromYaml }}
 {{- $settings := get $.Values $api }}
 {{- $_ := set $services (print $api ".service") $settings.service }}
-{{- if and $tls.client.requireCertificates (ne $api "dns") (not $settings.tls) (not $auth.enabled) }}
-{{- fail (printf "%s.enabled would give full access to clients without a certificate: set %s.tls or auth.enabled" $api $api) }}
+{{- if and $tls.client.requireCertificates (ne $api "dns") (not $settings.tls) (not (include "kvstore.requiresAuth" $)) }}
+{{- fail (printf "%s.enabled would give full access to clients without a certificate: set %s.tls or auth.enabled=true" $api $api) }}
 {{- end }}
 {{- range $.Values.extraArgs }}
 {{- if regexMatch (printf "^--listen-%s(=|$)" $api) . }}

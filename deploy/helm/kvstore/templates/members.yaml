@@ -74,6 +74,13 @@ spec:
       env:
         - name: POD
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        {{- if include "kvstore.requiresAuth" . }}
+        - {name: KVSTORE_ROOT_PASSWORD_FILE, value: /etc/kvstore/root/password}
+        {{- else if .Values.auth.enabled }}
+        # The hook decides, and no member starts before it has.
+        - name: KVSTORE_ROOT_PASSWORD_FILE
+          valueFrom: {secretKeyRef: {name: {{ include "kvstore.passwordsSecret" . }}, key: password-file}}
+        {{- end }}
         {{- range .Values.extraEnv }}
         - {{ toJson . }}
         {{- end }}
@@ -114,12 +121,18 @@ spec:
       volumeMounts:
         - {name: client-tls, mountPath: /etc/kvstore/client, readOnly: true}
         - {name: peer-tls, mountPath: /etc/kvstore/peer, readOnly: true}
+        {{- if .Values.auth.enabled }}
+        - {name: root, mountPath: /etc/kvstore/root, readOnly: true}
+        {{- end }}
         {{- include "kvstore.mounts" (list . .Values.backup) | nindent 8 }}
   volumes:
     - name: client-tls
       secret: {secretName: {{ include "kvstore.tlsSecret" (list . "client") }}, defaultMode: 0440}
     - name: peer-tls
       secret: {secretName: {{ include "kvstore.tlsSecret" (list . "peer") }}, defaultMode: 0440}
+    {{- if .Values.auth.enabled }}
+    - {{ include "kvstore.rootVolume" . | fromYaml | toJson }}
+    {{- end }}
     {{- include "kvstore.volumes" (list . .Values.backup) | nindent 4 }}
 {{- end }}
 
@@ -134,6 +147,10 @@ spec:
 - --listen-metrics-urls=http://0.0.0.0:2381
 {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
 - --listen-{{ $api }}={{ if (get $.Values $api).tls }}https://{{ end }}0.0.0.0:{{ $port }}
+{{- end }}
+{{- if and .Values.dns.enabled (not (include "kvstore.extraSetting" (list . "dns-user"))) }}
+# DNS has no login, so enabling it publishes the services that this user may read.
+- --dns-user=root
 {{- end }}
 - --auto-compaction-retention={{ include "kvstore.compactionRetention" . }}
 {{- with include "kvstore.compactionPercent" . }}

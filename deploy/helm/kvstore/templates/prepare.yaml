@@ -37,10 +37,15 @@ A hook makes the decisions that depend on what is already in the cluster, becaus
   (dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list (print $name "-cluster")) "verbs" (list "get"))
   (dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list (print $name "-quota")) "verbs" (list "get" "update"))
 }}
-{{- if $certificates }}
+{{- $secrets := keys $certificates | sortAlpha }}
+{{- if .Values.auth.enabled }}
+{{- $secrets = append $secrets (include "kvstore.passwordsSecret" .) }}
+{{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "serviceaccounts") "resourceNames" (list (print $name "-init")) "verbs" (list "get")) }}
+{{- end }}
+{{- if $secrets }}
 {{- $rules = concat $rules (list
   (dict "apiGroups" (list "") "resources" (list "secrets") "verbs" (list "create"))
-  (dict "apiGroups" (list "") "resources" (list "secrets") "resourceNames" (keys $certificates | sortAlpha) "verbs" (list "get" "update"))
+  (dict "apiGroups" (list "") "resources" (list "secrets") "resourceNames" $secrets "verbs" (list "get" "update"))
 ) }}
 {{- end }}
 
@@ -49,6 +54,8 @@ A hook makes the decisions that depend on what is already in the cluster, becaus
   "name" $name
   "metadata" (include "kvstore.labelsAndAnnotations" (list . dict) | fromYaml)
   "certificates" $certificates
+  "authentication" (toString .Values.auth.enabled)
+  "has_own_root_password" (not (empty .Values.auth.rootPasswordSecret))
   "quota_bytes" (include "kvstore.quotaBytes" . | int64)
   "is_restoring" (not (empty .Values.restore.from))
   "replicas" (int .Values.replicas)
