@@ -19,9 +19,10 @@ from kvstore.pb import rpc_pb2
 from kvstore.security.passwords import Passwords
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.store.node.node import Node
-from kvstore.store.statemachine.auth.changes import AuthChange
+from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.auth.state import ROOT
+from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import AUTH
 
 _LOG = logging.getLogger(__name__)
@@ -56,12 +57,14 @@ async def enable_authentication(node: Node, password: str, bcrypt_cost: int) -> 
 
 
 async def _enable(node: Node, hashed: str) -> None:
-    # Every release supports the feature, so a quorum need not wait for the other members.
+    """Unlike `auth enable`, this needs only a quorum, because the other members may not start
+    before this one is ready. Every release supports the feature."""
     await node.maintenance.features.demand(AUTH, assumed=tuple(node.machine.members))
 
     async def change(kind: AuthChange, request: Message) -> None:
         # Without a principal, the change is rejected if authentication has been enabled meanwhile.
-        await node.users.change(kind, request.SerializeToString(), None)
+        payload = change_payload(kind, request.SerializeToString())
+        await node.write_async(CommandKind.AUTH_CHANGE, payload)
 
     user = node.users.state.users.get(ROOT)
     if user is None:

@@ -131,6 +131,8 @@ def test_lint(values: dict[str, Any]) -> None:
         ({"agent": {"register": ["*"]}}, "agent.enabled"),
         ({"enabled": False}, "condition: kvstore.enabled"),
         ({"auth": {"enabled": "yes"}}, "enabled"),
+        ({"extraArgs": ["--peer-client-cert-auth=false"]}, "bypass authentication"),
+        ({"extraArgs": ["--listen-peer-urls=http://0.0.0.0:2380"]}, "bypass authentication"),
         ({"extraEnv": [{"name": "ETCD_ROOT_PASSWORD", "value": "a"}]}, "cannot set root's"),
         ({"auth": {"rootPasswordSecret": "root"}}, "set auth.enabled"),
         ({"service": {"nodePort": 30000}}, "set service.type"),
@@ -303,6 +305,13 @@ def test_compaction_by_size_is_left_to_the_server_unless_it_is_set(
 def test_the_default_history_covers_two_backups(values: dict[str, Any], expected: str) -> None:
     members = named(render(values))["StatefulSet", "kvstore"]
     assert flag_values(members, "auto-compaction-retention") == [expected]
+
+
+def test_apis_without_tls_stay_available_beside_required_certificates() -> None:
+    values = {**EVERYTHING, "consul": {"enabled": True}, "extraArgs": ["--dns-user=dns"]}
+    members = named(render(values))["StatefulSet", "kvstore"]
+    assert flag_values(members, "allow-plaintext") == ["listen-consul,listen-dns"]
+    assert flag_values(members, "dns-user") == ["dns"]
 
 
 def test_alert_rules_are_the_shipped_ones() -> None:
@@ -584,6 +593,14 @@ def test_existing_volumes_keep_their_authentication_setting(port: int, tmp_path:
     passwords = release.secret(PASSWORDS)
     release.apply({})
     assert release.secret(PASSWORDS) == passwords and enables_authentication(release)
+
+
+def test_a_release_is_new_until_its_hook_has_run(port: int, tmp_path: Path) -> None:
+    release = Release(port, "corrected", tmp_path)
+    release.apply_without_hooks({"image": {"repository": "mistyped"}})
+    create_claim(release)
+    deploy(release, "kubectl", {})
+    assert enables_authentication(release)
 
 
 def test_the_quota_fits_new_volumes_and_never_shrinks_for_data(port: int, tmp_path: Path) -> None:

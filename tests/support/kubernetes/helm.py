@@ -126,6 +126,11 @@ class Release:
         self._kubectl("apply", others, *prune)
         return ""
 
+    def apply_without_hooks(self, values: dict[str, Any]) -> None:
+        """Like `kubectl apply` of a chart whose hooks cannot start."""
+        resources = render(values, *self._flags)
+        self._kubectl("apply", [each for each in resources if not _hook_events(each)])
+
     def _kubectl(self, verb: str, resources: list[Any], *flags: str) -> None:
         cache = f"--cache-dir={self.directory / 'kubectl'}"
         command = [require("kubectl"), verb, "--filename=-", cache, *self._flags, *flags]

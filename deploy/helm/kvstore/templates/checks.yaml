@@ -51,6 +51,12 @@
 {{- fail "extraArgs and extraEnv cannot set root's password: set auth.enabled=true and auth.rootPasswordSecret" }}
 {{- end }}
 {{- end }}
+{{- $allowsOpenPeers := or (has "--peer-allow-unauthenticated" .Values.extraArgs) (include "kvstore.extraSetting" (list . "peer-allow-unauthenticated") | eq "true") }}
+{{- range .Values.extraArgs }}
+{{- if and $auth.enabled (not $allowsOpenPeers) (regexMatch "^--(listen-peer-urls=.*http://|peer-client-cert-auth=(?i:f|0)|peer-trusted-ca-file=$)" .) }}
+{{- fail (printf "%s in extraArgs would let anyone bypass authentication through the peer port: remove it, or set auth.enabled=false" .) }}
+{{- end }}
+{{- end }}
 {{- if include "kvstore.requiresAuth" . }}
 {{- if ne $tls.client.requireCertificates (not (empty $auth.certificateSecret)) }}
 {{- fail "auth.certificateSecret and tls.client.requireCertificates need each other: set both or neither" }}

@@ -161,6 +161,16 @@ spec:
 {{- if .Values.tls.client.requireCertificates }}
 - --client-cert-auth
 - --trusted-ca-file=/etc/kvstore/client/ca.crt
+{{- /* Except for DNS, checks.yaml accepts these listeners only with authentication. */}}
+{{- $plaintext := list }}
+{{- range $api, $_ := include "kvstore.apis" . | fromYaml }}
+{{- if not (get $.Values $api).tls }}
+{{- $plaintext = append $plaintext (print "listen-" $api) }}
+{{- end }}
+{{- end }}
+{{- with $plaintext }}
+- --allow-plaintext={{ join "," . }}
+{{- end }}
 {{- end }}
 - --peer-cert-file=/etc/kvstore/peer/tls.crt
 - --peer-key-file=/etc/kvstore/peer/tls.key
