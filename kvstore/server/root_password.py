@@ -1,4 +1,4 @@
-"""Sets root's password at the request of whoever runs the member.
+"""Sets root's password at the request of the member's operator.
 
 An initial password enables authentication before the member serves clients. A file in the data
 directory resets a lost password.

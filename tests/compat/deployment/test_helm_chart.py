@@ -307,7 +307,7 @@ def test_the_default_history_covers_two_backups(values: dict[str, Any], expected
     assert flag_values(members, "auto-compaction-retention") == [expected]
 
 
-def test_apis_without_tls_stay_available_beside_required_certificates() -> None:
+def test_apis_without_tls_stay_available_with_required_certificates() -> None:
     values = {**EVERYTHING, "consul": {"enabled": True}, "extraArgs": ["--dns-user=dns"]}
     members = named(render(values))["StatefulSet", "kvstore"]
     assert flag_values(members, "allow-plaintext") == ["listen-consul,listen-dns"]
