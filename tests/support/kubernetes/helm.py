@@ -126,6 +126,11 @@ class Release:
         self._kubectl("apply", others, *prune)
         return ""
 
+    def apply_without_hooks(self, values: dict[str, Any]) -> None:
+        """Like `kubectl apply` of a chart whose hooks cannot start."""
+        resources = render(values, *self._flags)
+        self._kubectl("apply", [each for each in resources if not _hook_events(each)])
+
     def _kubectl(self, verb: str, resources: list[Any], *flags: str) -> None:
         cache = f"--cache-dir={self.directory / 'kubectl'}"
         command = [require("kubectl"), verb, "--filename=-", cache, *self._flags, *flags]
@@ -193,7 +198,7 @@ class Release:
 
     def secret(self, name: str) -> dict[str, str]:
         entries = self.get("secrets", name)["data"]
-        return {key: base64.b64decode(value).decode() for key, value in entries.items()}
+        return {key: base64.b64decode(value or "").decode() for key, value in entries.items()}
 
     def peer_url(self, pod: str) -> str:
         return f"https://{pod}.{self._domain}:{self.ports[pod, 2380]}"
@@ -215,7 +220,11 @@ class Release:
                 variables |= self.secret(source["secretRef"]["name"])
             else:
                 variables |= self.get("configmaps", source["configMapRef"]["name"])["data"]
-        variables |= {each["name"]: each.get("value", pod) for each in container.get("env", ())}
+        for each in container.get("env", ()):
+            if source := each.get("valueFrom", {}).get("secretKeyRef"):
+                variables[each["name"]] = self.secret(source["name"])[source["key"]]
+            else:
+                variables[each["name"]] = each.get("value", pod)
         return variables
 
     def _kubeconfig(self, account: str) -> Path:

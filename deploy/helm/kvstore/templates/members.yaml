@@ -74,6 +74,13 @@ spec:
       env:
         - name: POD
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        {{- if include "kvstore.requiresAuth" . }}
+        - {name: KVSTORE_ROOT_PASSWORD_FILE, value: /etc/kvstore/root/password}
+        {{- else if .Values.auth.enabled }}
+        # The hook decides, and no member starts before it has.
+        - name: KVSTORE_ROOT_PASSWORD_FILE
+          valueFrom: {secretKeyRef: {name: {{ include "kvstore.passwordsSecret" . }}, key: password-file}}
+        {{- end }}
         {{- range .Values.extraEnv }}
         - {{ toJson . }}
         {{- end }}
@@ -114,12 +121,18 @@ spec:
       volumeMounts:
         - {name: client-tls, mountPath: /etc/kvstore/client, readOnly: true}
         - {name: peer-tls, mountPath: /etc/kvstore/peer, readOnly: true}
+        {{- if .Values.auth.enabled }}
+        - {name: root, mountPath: /etc/kvstore/root, readOnly: true}
+        {{- end }}
         {{- include "kvstore.mounts" (list . .Values.backup) | nindent 8 }}
   volumes:
     - name: client-tls
       secret: {secretName: {{ include "kvstore.tlsSecret" (list . "client") }}, defaultMode: 0440}
     - name: peer-tls
       secret: {secretName: {{ include "kvstore.tlsSecret" (list . "peer") }}, defaultMode: 0440}
+    {{- if .Values.auth.enabled }}
+    - {{ include "kvstore.rootVolume" . | fromYaml | toJson }}
+    {{- end }}
     {{- include "kvstore.volumes" (list . .Values.backup) | nindent 4 }}
 {{- end }}
 
@@ -135,6 +148,10 @@ spec:
 {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
 - --listen-{{ $api }}={{ if (get $.Values $api).tls }}https://{{ end }}0.0.0.0:{{ $port }}
 {{- end }}
+{{- if and .Values.dns.enabled (not (include "kvstore.extraSetting" (list . "dns-user"))) }}
+# DNS has no login, so enabling it publishes the services that this user may read.
+- --dns-user=root
+{{- end }}
 - --auto-compaction-retention={{ include "kvstore.compactionRetention" . }}
 {{- with include "kvstore.compactionPercent" . }}
 - --auto-compaction-quota-percent={{ . }}
@@ -144,6 +161,16 @@ spec:
 {{- if .Values.tls.client.requireCertificates }}
 - --client-cert-auth
 - --trusted-ca-file=/etc/kvstore/client/ca.crt
+{{- /* Except for DNS, checks.yaml accepts these listeners only with authentication. */}}
+{{- $plaintext := list }}
+{{- range $api, $_ := include "kvstore.apis" . | fromYaml }}
+{{- if not (get $.Values $api).tls }}
+{{- $plaintext = append $plaintext (print "listen-" $api) }}
+{{- end }}
+{{- end }}
+{{- with $plaintext }}
+- --allow-plaintext={{ join "," . }}
+{{- end }}
 {{- end }}
 - --peer-cert-file=/etc/kvstore/peer/tls.crt
 - --peer-key-file=/etc/kvstore/peer/tls.key
