@@ -82,7 +82,7 @@ def main() -> None:
         start_backend(stack, directory, backend)
         client.registry.register("payment", port=backend, address="127.0.0.1")
         start_gateway(stack, directory, endpoints, is_open, "--open")
-        start_gateway(stack, directory, endpoints, keyed)
+        start_gateway(stack, directory, endpoints, keyed, "--publish=payment")
         client.call(gateway.set_plan("gold", per_day=10**9))
         key = client.call(gateway.create_key("alice", "gold")).key
         await_up(endpoints, "gateway")

@@ -64,7 +64,7 @@ class GatewayDemo(Demo):
         """Starts a gateway with `kvstore gateway run`."""
         port = free_port()
         self.gateways.append(port)
-        arguments = ("gateway", "run", "--listen", f"127.0.0.1:{port}")
+        arguments = ("gateway", "run", "--listen", f"127.0.0.1:{port}", "--publish", "payment")
         show(f"$ kvstore {' '.join(arguments)} &")
         name = f"gateway-{port}"
         self.agents[name] = self.spawn(name, *arguments, f"--endpoints={self.endpoints}")

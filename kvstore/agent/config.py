@@ -113,6 +113,8 @@ class GatewayConfig:
     """Whether to allow requests when no member is available to verify their API key."""
     dns_zone: str = "kv.local"
     """The cluster's DNS zone, as in `payment.lb.kv.local`."""
+    published: tuple[str, ...] | None = ()
+    """The services that have a built-in host name, such as `shop/payment`. None means all."""
     tcp_ports: range = range(0)
     """Ports for non-HTTP services, one per service. If empty, they are not exposed."""
     envoy: str = ""

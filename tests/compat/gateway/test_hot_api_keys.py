@@ -26,6 +26,8 @@ from tests.support.time_limits import until
 pytestmark = [pytest.mark.compat, pytest.mark.process]
 pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 
+FLAGS = ("--publish=payment", "--publish=order", "--drain=0s")
+
 
 class Caller:
     """A client with a single connection, so that one Envoy worker thread handles all its
@@ -95,7 +97,7 @@ def test_hot_key_is_admitted_locally_and_counted(tmp_path: Path) -> None:
         client.call(gateway.set_plan("gold", per_day=100_000))
         key = client.call(gateway.create_key("alice", "gold")).key
         agent = GatewayAgent(
-            tmp_path / "gateway", cluster.endpoints, f"--listen=127.0.0.1:{port}", "--drain=0s"
+            tmp_path / "gateway", cluster.endpoints, f"--listen=127.0.0.1:{port}", *FLAGS
         )
         try:
             until(lambda: client.registry.get_instances("gateway"), "a gateway", timeout_s=30.0)
@@ -170,7 +172,7 @@ def test_quota_is_enforced_across_three_gateways(tmp_path: Path) -> None:
         for port in ports:
             listen = f"--listen=127.0.0.1:{port}"
             home = tmp_path / f"gateway-{port}"
-            stack.callback(GatewayAgent(home, cluster.endpoints, listen, "--drain=0s").close)
+            stack.callback(GatewayAgent(home, cluster.endpoints, listen, *FLAGS).close)
         until(
             lambda: len(client.registry.get_instances("gateway")) == 3, "gateways", timeout_s=60.0
         )

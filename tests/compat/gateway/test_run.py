@@ -75,6 +75,7 @@ def test_from_startup_to_exhausted_quota(tmp_path: Path) -> None:
         f"--tls-cert={issued.cert}",
         f"--tls-key={issued.key}",
         "--drain=2s",
+        "--publish=payment",
         "--tcp-ports=20000-20999",
         "--access-log=-",
     )
@@ -137,7 +138,11 @@ def test_leader_failure_causes_no_client_errors(tmp_path: Path) -> None:
         client.call(gateway.set_plan("few", per_day=90))
         key = client.call(gateway.create_key("alice", "few")).key
         agent = GatewayAgent(
-            tmp_path / "gateway", cluster.endpoints, f"--listen=127.0.0.1:{port}", "--drain=0s"
+            tmp_path / "gateway",
+            cluster.endpoints,
+            f"--listen=127.0.0.1:{port}",
+            "--publish=payment",
+            "--drain=0s",
         )
         try:
             until(lambda: client.registry.get_instances("gateway"), "a gateway", timeout_s=30.0)
@@ -196,7 +201,8 @@ class GatewaySetup:
 
     def start_gateway(self, at: int) -> GatewayAgent:
         listen = f"--listen=127.0.0.1:{self._ports[3 + at]}"
-        return GatewayAgent(self._folder("gateway"), self._endpoints, listen, "--drain=10s")
+        flags = (listen, "--publish=payment", "--drain=10s")
+        return GatewayAgent(self._folder("gateway"), self._endpoints, *flags)
 
     def statuses(self, service: str) -> list[Status]:
         return [each.status for each in self.client.registry.get_instances(service, selection=ALL)]

@@ -182,8 +182,10 @@ def _encrypt(
 ) -> None:
     if tls and tls.mode in _CUSTOM_TLS_MODES:
         is_http = backend.port.protocol.is_http
-        # An HTTP request supplies its own host name. For TCP, only the destination host is known.
-        names = _names(backend, tls) or (() if is_http else (backend.host.name,))
+        # Without `sni`, an HTTP request supplies the name to verify (`auto_san_validation`). For
+        # TCP, only the destination host is known.
+        defaults = (tls.sni, "" if is_http else backend.host.name)
+        names = _names(backend, tls) or tuple(dict.fromkeys(filter(None, defaults)))
         sni = tls.sni or ("" if is_http else backend.host.name)
         protocols = ("h2",) if backend.port.protocol.is_http2 else ("http/1.1",) if is_http else ()
         cluster.transport_socket.CopyFrom(

@@ -40,6 +40,7 @@ The object `gateway` contains:
                         {"at": "0.0.0.0:8443", "certificate": "/a/cert.pem", "key": "/a/key.pem"}]:
                        the addresses, with certificate files for those that use TLS
     zone               "kvstore.local": `payment.lb.kvstore.local` routes to the service `payment`
+    publish            ["shop/payment"]: the services that have such a name; if omitted, all do
     open               true if API keys are required only where a resource asks for them
     files              "credentials": the bootstrap cluster that serves the certificate files named
                        in resources; if omitted, Envoy reads them directly
@@ -130,6 +131,8 @@ class GatewaySettings:
     takes_proxy_protocol: bool = False
     headers_kib: int = 0
     """The request header size limit, or 0 for the default."""
+    published: frozenset[ServiceName] | None = None
+    """The services of `--publish`. None gives every service a built-in host name."""
 
 
 def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
@@ -173,7 +176,17 @@ def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
         ),
         takes_proxy_protocol=fields.get("proxy_protocol") is True,
         headers_kib=_count(fields, "headers_kib", HEADERS_KIB_MAX),
+        published=(
+            frozenset(map(_service, _field(fields, "publish", list)))
+            if "publish" in fields
+            else None
+        ),
     )
+
+
+def _service(text: Any) -> ServiceName:
+    namespace, _, service = str(text).partition("/")
+    return ServiceName(check_label(namespace, "namespace"), check_label(service, "service"))
 
 
 def _count(fields: Mapping[str, Any], name: str, maximum: int) -> int:

@@ -554,7 +554,7 @@ class ClientTls:
     subject_alt_names: Annotated[
         tuple[str, ...], ListOf(TEXT), "the certificate must have one of these"
     ] = ()
-    sni: Annotated[str, TEXT, "default: the `Host`"] = ""
+    sni: Annotated[str, TEXT, "default: the `Host`; verified unless `subjectAltNames` is set"] = ""
     insecure_skip_verify: Annotated[bool, FLAG, "accept any certificate"] = False
     namespace: str = ""
     """The namespace whose credentials the names and paths may refer to."""

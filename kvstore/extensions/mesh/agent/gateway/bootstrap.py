@@ -57,6 +57,7 @@ def bootstrap(
             for each in gateway_config.listen
         ],
         "zone": gateway_config.dns_zone,
+        **({} if gateway_config.published is None else {"publish": [*gateway_config.published]}),
         "open": gateway_config.is_open,
         "without_cluster": "allow" if gateway_config.allows_without_cluster else "refuse",
         "files": _CREDENTIALS if credentials else "",

@@ -46,7 +46,7 @@ _TCP_PORTS = "20000-20999"
 @gateway.command(
     usage_exit_code=AgentExit.USAGE,
     examples=(
-        "kvstore gateway run --listen 0.0.0.0:8080",
+        "kvstore gateway run --listen 0.0.0.0:8080 --publish payment",
         "kvstore gateway run --listen 0.0.0.0:8443 --tls-cert cert.pem --tls-key key.pem",
         "kvstore gateway run --listen 127.0.0.1:8080 --open",
     ),
@@ -77,7 +77,25 @@ _TCP_PORTS = "20000-20999"
     help="Directory of certificates and CA bundles, laid out as NAMESPACE/NAME/tls.crt, tls.key "
     "and ca.crt.",
 )
-@click.option("--open", "is_open", is_flag=True, help="Do not require API keys.")
+@click.option(
+    "--publish",
+    multiple=True,
+    metavar="SERVICE",
+    help="Serve a service, such as payment or payment.shop, as SERVICE.lb.kv.local, unless a "
+    "Gateway resource routes to it (repeatable).",
+)
+@click.option(
+    "--publish-all",
+    is_flag=True,
+    help="Serve every service as SERVICE.lb.kv.local, where the routes and rules of its other "
+    "hosts do not apply.",
+)
+@click.option(
+    "--open",
+    "is_open",
+    is_flag=True,
+    help="Do not require API keys. Implies --publish-all unless --publish is set.",
+)
 @click.option(
     "--failure-mode",
     type=click.Choice(("deny", "allow", "refuse")),  # "refuse" is the former name of "deny"
@@ -246,6 +264,7 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
         is_open=options["is_open"],
         allows_without_cluster=options["failure_mode"] == "allow",
         dns_zone=options["dns_zone"].strip().strip(".").lower(),
+        published=_published(options),
         tcp_ports=parse_flag("--tcp-ports", parse_range, tcp_ports),
         envoy=options["envoy"],
         trace_to=options["trace_to"],
@@ -270,6 +289,20 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
         drain_s=parse_flag("--drain", check_seconds, options["drain"]),
         edge=gateway_config,
     )
+
+
+def _published(options: dict[str, Any]) -> tuple[str, ...] | None:
+    """Returns the services that get a built-in host name, or None for all."""
+    if not options["publish"]:
+        return None if options["publish_all"] or options["is_open"] else ()
+    if options["publish_all"]:
+        raise ConfigError("--publish cannot be combined with --publish-all; set only one")
+    services = []
+    for name in options["publish"]:
+        service, dot, namespace = name.partition(".")
+        parts = (namespace if dot else options["namespace"], service)
+        services.append("/".join(parse_flag("--publish", check_label, part) for part in parts))
+    return tuple(services)
 
 
 def _labels(options: dict[str, Any]) -> dict[str, str]:
@@ -309,9 +342,12 @@ def _startup_message(config: ServiceConfig) -> Iterator[str]:
     host = f"SERVICE.lb.{gateway_config.dns_zone}"
     key_policy = "does not require an API key" if gateway_config.is_open else "requires an API key"
     base_url = url(first, f"[{ip}]" if ":" in ip else ip)
-    yield (
-        f"The gateway is listening on {base_url} and {key_policy}. To send a request to a service:"
-    )
+    status = f"The gateway is listening on {base_url} and {key_policy}."
+    if gateway_config.published == ():
+        yield f"{status} It serves the hosts of Gateway resources."
+        yield f"To serve a service as {host}, start it with --publish SERVICE."
+        return
+    yield f"{status} To send a request to a service:"
     yield ""
     key = ""
     if not gateway_config.is_open:

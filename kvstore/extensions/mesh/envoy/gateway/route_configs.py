@@ -1,8 +1,9 @@
 """Builds a gateway's route configurations, with configured hosts and built-in service host names.
 
 A built-in name such as `payment.lb.kvstore.local` routes to the service `payment` without any
-resource. There may be thousands of services, so a configuration is built incrementally: each
-virtual host is serialized once and cached, and the bytes are concatenated.
+resource, if the gateway publishes it. There may be thousands of services, so a configuration is
+built incrementally: each virtual host is serialized once and cached, and the bytes are
+concatenated.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, merged
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_token_buckets
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort
+from kvstore.extensions.mesh.envoy.gateway.published import published_services
 from kvstore.extensions.mesh.envoy.gateway.routes import (
     AMBIGUOUS_PATH,
     GatewayRoutes,
@@ -181,7 +183,7 @@ class _Table:
     # ---- built-in host names -------------------------------------------------------------------
 
     def add_services(self) -> Iterator[None]:
-        """Adds the built-in host names of all services, yielding periodically."""
+        """Adds the built-in host names of the published services, yielding periodically."""
         context, suffix = self._context, self._settings.suffix
         domain = context.push.domain
         retries = context.push.policies.settings.default_http_retry_policy
@@ -190,12 +192,13 @@ class _Table:
         taken = frozenset(name for name in self._taken if covers(f"*.{suffix}", name))
         routed, patterns = self._routed_services()
         defined = self._defined_services()
+        published = published_services(context)
         names = yield from _sorted([*context.all_names(), *defined])
         before = None
         for count, service in enumerate(names):
             if count % SERVICES_IN_A_STEP == 0:
                 yield
-            if service == before:
+            if service == before or (published is not None and service not in published):
                 continue
             before = service
             port = defined[service] if service in defined else self._default_port(service)

@@ -229,8 +229,8 @@ def unknown_host(suffix: str) -> Route:
         404,
         "unknown_host",
         "this gateway has no route for host %REQ(:AUTHORITY)%",
-        f"address a service as NAME.{suffix} (`kvstore service list` shows the names), or create a "
-        "VirtualService for the host",
+        f"create a VirtualService for the host; for NAME.{suffix}, start the gateway with "
+        "`--publish NAME`, or use the service's own host if it has one",
     )
 
 
