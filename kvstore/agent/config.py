@@ -81,6 +81,8 @@ class MeshConfig:
     """Percentage of requests to trace, unless the caller has made a sampling decision."""
     access_log: str = ""
     """Access log file, or `-` for standard output. If empty, access logging is disabled."""
+    credentials: str = ""
+    """Optional directory of the client certificates that DestinationRules may name."""
     share: EnvoyConfig = EnvoyConfig()
     transparent: bool = False
     """Whether all of the application's connections are intercepted by the sidecar."""

@@ -1,17 +1,21 @@
-"""Names of the certificates and CA bundles that gateways keep under `--credentials`.
+"""Names of the certificates and CA bundles that proxies keep under `--credentials`.
 
-A credential belongs to a namespace, and is the directory `NAMESPACE/NAME`. A directory `NAME` at
-the top (the flat layout) is shared: every namespace that has no credential of that name gets it.
+A credential belongs to a namespace, and is the directory `NAMESPACE/NAME`. A namespace can use no
+private key outside its own directories, whether in a directory `NAME` at the top (the flat layout)
+or at another path. `Credential.is_confined` has the exceptions.
 
-Members and gateway agents both use this module, so they agree on what a reference means.
+Members and agents both use this module, so they agree on what a reference means.
 """
 
 from __future__ import annotations
 
 import re
 from enum import StrEnum
+from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
+
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 
 _DIRECTORY_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _NAMESPACED: Final = "namespaced"
@@ -57,9 +61,27 @@ class Credential(NamedTuple):
             return self.files[0]
         return f"{self.namespace}/{self.name}" if self.namespace else self.name
 
-    @property
-    def directories(self) -> tuple[str, ...]:
-        """The directories that may hold the credential, in order of precedence."""
+    def is_confined(self, gateway_namespace: str) -> bool:
+        """Returns whether the reference may lead only into its namespace's directories.
+
+        CA bundles are not secret. The other keys on a host are for those who operate the mesh, or
+        the gateway. `gateway_namespace` is empty for a sidecar, whose host runs other workloads.
+        """
+        return not self.use.is_ca and self.namespace not in ("", ROOT_NAMESPACE, gateway_namespace)
+
+    def may_use_files(self, root: str, gateway_namespace: str = "") -> bool:
+        """Returns whether the namespace may name these paths. `root` is `--credentials`, if set."""
+        if not self.is_confined(gateway_namespace):
+            return True
+        return all(
+            root
+            and path.parent.parent == PurePosixPath(root, self.namespace)
+            and is_directory_name(path.parent.name)
+            for path in map(PurePosixPath, self.files)
+        )
+
+    def directories(self, gateway_namespace: str) -> tuple[str, ...]:
+        """Returns the directories that may hold the credential, in order of precedence."""
         if not is_directory_name(self.name):
             return ()
         flat = (f"{self.name}-cacert", self.name) if self.use.is_ca else (self.name,)
@@ -67,7 +89,8 @@ class Credential(NamedTuple):
             return flat
         # A ReferenceGrant for NAME does not cover NAME-cacert.
         own = (self.name,) if self.use is CredentialUse.CA else flat
-        return (*(f"{self.namespace}/{name}" for name in own), *flat)
+        shared = () if self.is_confined(gateway_namespace) else flat
+        return (*(f"{self.namespace}/{name}" for name in own), *shared)
 
     @property
     def sds_name(self) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvstore.extensions.mesh.credentials import Credential, CredentialUse
+from kvstore.extensions.mesh.credentials import Credential, CredentialUse, is_directory_name
 from kvstore.extensions.mesh.names import ResourceName
 from kvstore.extensions.mesh.policy.gateway_selection import serves
 from kvstore.extensions.mesh.policy.workloads import ServiceView
@@ -25,6 +25,8 @@ from kvstore.extensions.mesh.resources.common_types import (
 
 REPORT_KEY: Final = "kvstore/gateway-report"
 """The metadata key of the report."""
+PORT_RETRY_MAX_S: Final = 8.0
+"""Maximum interval at which members make a gateway try again to open a port."""
 _TABLES: Final = ("certificates", "cas", "files", "ports")
 
 
@@ -58,17 +60,14 @@ class GatewayReport:
             return cls()
         return cls(certificates, cas, files, ports, fields.get("complete") is True)
 
-    def directory_of(self, credential: Credential) -> str:
-        """Returns the listed directory that a reference resolves to, or an empty string."""
-        table = self.cas if credential.use.is_ca else self.certificates
-        return next((each for each in credential.directories if each in table), "")
-
-    def error_of(self, credential: Credential) -> str:
+    def error_of(self, credential: Credential, gateway_namespace: str) -> str:
         """Returns why a credential cannot be used, or an empty string."""
         if credential.files:
             return self.files.get(credential.sds_name, "")
-        if directory := self.directory_of(credential):
-            return (self.cas if credential.use.is_ca else self.certificates)[directory]
+        table = self.cas if credential.use.is_ca else self.certificates
+        for directory in credential.directories(gateway_namespace):
+            if directory in table:
+                return table[directory]
         return not_found(credential) if self.is_complete else ""
 
 
@@ -82,10 +81,23 @@ def _table(entries: Any) -> dict[str, str]:
 
 def not_found(credential: Credential) -> str:
     """Returns the error message for a credential that has no directory."""
-    if not credential.directories:
+    if not is_directory_name(credential.name):
         return "the name is invalid; use letters, digits, dots, hyphens and underscores"
     files = "ca.crt" if credential.use.is_ca else "tls.crt and tls.key"
     return f"not found; put {files} into {credential}/ under --credentials"
+
+
+def not_permitted(credential: Credential) -> str:
+    """Returns the error message for paths that a namespace may not name."""
+    return (
+        f"the namespace {credential.namespace} may use only its own keys; put the files into "
+        f"{credential.namespace}/NAME/ under --credentials"
+    )
+
+
+def is_socket_error(error: str) -> bool:
+    """Returns whether Envoy rejected a listener because it could not open the address."""
+    return "cannot bind" in error or "cannot listen" in error
 
 
 def port_key(port: int, *, udp: bool = False) -> str:
@@ -114,7 +126,7 @@ class RunningGateway:
         needs_upgrade = credential.use is CredentialUse.CLIENT_CERTIFICATE and not credential.files
         if needs_upgrade and REPORT_KEY not in self.labels:
             return "its version does not support named client certificates; upgrade it"
-        return self.report.error_of(credential)
+        return self.report.error_of(credential, self.namespace)
 
 
 def running_gateways(services: Iterable[ServiceView]) -> tuple[RunningGateway, ...]:

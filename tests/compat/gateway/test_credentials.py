@@ -140,7 +140,7 @@ def test_a_certificate_serves_only_its_namespace(site: Site) -> None:
     assert "cannot use the certificate other/site: not found" in warnings
     for host in ("owner.test", "guest.test"):
         until(lambda: presented(port, host) == der(owned), f"{host} is served")  # noqa: B023
-    until(lambda: "belongs to the namespace owner" in site.lint(), "the path is reported")
+    until(lambda: "other may use only its own keys" in site.lint(), "the path is reported")
     for host in ("other.test", *(f"{at}.test" for at in range(len(servers)))):
         assert presented(port, host) is None, host
 
@@ -218,15 +218,36 @@ def test_each_gateway_presents_its_own_client_certificate(site: Site) -> None:
 
 
 @pytest.mark.nightly
-def test_a_port_that_is_in_use_is_reported(site: Site) -> None:
-    def apply(port: int, name: str) -> None:
-        listeners = [{"name": name, "port": port, "protocol": "HTTP"}]
+def test_a_port_that_is_in_use_is_reported_and_retried(site: Site) -> None:
+    def status() -> str:
+        (gateway,) = site.client.registry.get_instances("gateway")
+        return str(gateway.status)
+
+    def apply(port: int) -> None:
+        listeners = [{"name": "http", "port": port, "protocol": "HTTP"}]
         site.apply(document("Gateway", "port", gatewayClassName="any", listeners=listeners))
 
     with socket.create_server(("127.0.0.1", 0)) as occupied:
         port = occupied.getsockname()[1]
-        apply(port, "http")
+        apply(port)
         until(lambda: f"cannot open port {port}" in site.lint(), "the port is reported")
-    apply(free_ports(1)[0], "http")
-    apply(port, "again")
-    until(lambda: f"cannot open port {port}" not in site.lint(), "the port is open")
+        until(lambda: status() == "DEGRADED", "the gateway reports it")
+    until(lambda: f"cannot open port {port}" not in site.lint(), "the port is open", timeout_s=30.0)
+    assert http_request(("127.0.0.1", port)).status == 404
+    until(lambda: status() == "UP", "the gateway has recovered")
+
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        apply(occupied.getsockname()[1])
+        until(lambda: status() == "DEGRADED", "the gateway reports it")
+        apply(port)
+        until(lambda: status() == "UP", "the port is not needed any more", timeout_s=40.0)
+
+
+@pytest.mark.nightly
+def test_a_deleted_certificate_is_withdrawn(site: Site) -> None:
+    (port,) = free_ports(1)
+    issued = site.put("gone/site")
+    site.apply(https_gateway("gone", port, name="site"))
+    until(lambda: presented(port, "gone.test") == der(issued), "the certificate is served")
+    shutil.rmtree(site.credentials / "gone")
+    until(lambda: presented(port, "gone.test") != der(issued), "it is withdrawn", timeout_s=30.0)

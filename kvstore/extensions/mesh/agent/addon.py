@@ -42,7 +42,7 @@ ENVOY_BYTES_MIN: Final = 64 * 1024**2
 """Minimum Envoy memory limit. With less, it would reject all requests."""
 _MESH_OPTIONS: Final = (
     *("transparent", "upstreams", "sidecar_ports", "envoy"),
-    *("trace_to", "trace_sample", "access_log"),
+    *("trace_to", "trace_sample", "access_log", "credentials"),
     *("envoy_threads", "envoy_connections", "envoy_memory"),
     *("host_ports", "exclude_inbound_ports"),
 )
@@ -162,6 +162,13 @@ class _Sidecars(AgentAddon):
             "-.",
         ),
         click.option(
+            "--credentials",
+            default="",
+            metavar="DIR",
+            help="With --mesh: directory of the client certificates and keys that DestinationRules "
+            "may name, laid out as NAMESPACE/NAME/FILE.",
+        ),
+        click.option(
             "--metrics-listen",
             default="",
             metavar="IP:PORT",
@@ -268,6 +275,7 @@ def _mesh_from_options(options: Mapping[str, Any], ports: Mapping[str, int]) -> 
         trace_to=options["trace_to"],
         trace_sample=100.0 if sample is None else sample,
         access_log=options["access_log"],
+        credentials=options["credentials"],
         share=envoy_config(options),
         transparent=options["transparent"],
         exclude_inbound_ports=parse_flag(
@@ -295,6 +303,7 @@ def _read_mesh(ports: Mapping[str, int], node: SourceNode) -> MeshConfig:
         trace_to=fields.take("trace_to", SourceNode.text, ""),
         trace_sample=fields.take("trace_sample", SourceNode.decimal, 100.0),
         access_log=fields.take("access_log", SourceNode.text, ""),
+        credentials=fields.take("credentials", SourceNode.text, ""),
         share=EnvoyConfig(
             threads=fields.take("envoy_threads", _positive, defaults.threads),
             connections=fields.take("envoy_connections", _positive, defaults.connections),

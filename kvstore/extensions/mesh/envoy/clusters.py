@@ -218,6 +218,9 @@ def _lacks_certificate(tls: ClientTls, client: XdsClient, certificate: Credentia
         return True
     if client.secrets:
         return False
+    own, root = tls.client_credential, client.key_directory
+    if own and root is not None and not own.may_use_files(root):
+        return True
     is_unknown = bool(tls.ca_credential_name) and not client.credentials
     return bool(tls.credential_name or certificate) or is_unknown
 

@@ -22,6 +22,8 @@ The node ID is `<namespace>/<service>/<instance id>`. The node metadata contains
                                `credentialName`
     secrets                    "credentials": the same cluster, if it supports namespaced
                                credentials (`kvstore.extensions.mesh.credentials`)
+    key_directory              a sidecar's `--credentials`, which holds the private keys that
+                               DestinationRules may name; empty if there is none
     fetches_keys               true if its agent fetches the keys at a `jwksUri`
     gateway                    gateway settings; see below
     redirected                 traffic interception settings; see below
@@ -323,6 +325,8 @@ class XdsClient:
     """Returns whether the client may read a service. None allows all."""
     secrets: str = ""
     """The static cluster that serves credentials by namespace. Only gateways have one."""
+    key_directory: str | None = None
+    """A sidecar's `--credentials`. None if its agent is too old to have that flag."""
     fetches_keys: bool = False
     """Whether its agent fetches the keys at a `jwksUri`. Otherwise Envoy does."""
 
@@ -366,6 +370,7 @@ def client_of_node(
         access_log=_field(fields, "access_log", str),
         credentials=_field(fields, "credentials", str),
         secrets=_field(fields, "secrets", str),
+        key_directory=_field(fields, "key_directory", str) if "key_directory" in fields else None,
         fetches_keys=_field(fields, "fetches_keys", bool),
         redirected=_redirected(_field(fields, "redirected", dict)),
         reads_reports=_field(fields, "reads_reports", bool),

@@ -193,6 +193,8 @@ class Translation:
             reduced |= {"service": "", "id": ""}
         if is_full:
             reduced["namespace"] = DEFAULT_NAMESPACE
+        if kind is not ResourceType.CLUSTER:
+            reduced["key_directory"] = None
         if kind in (ResourceType.ROUTES, ResourceType.LISTENER):
             reduced |= {"region": "", "zone": "", "identity": "", "authorities": ""}
         elif kind is ResourceType.ENDPOINTS:

@@ -1,9 +1,9 @@
-"""Warnings about credentials that running gateways cannot use or that namespaces share, and about
-ports that gateways cannot open."""
+"""Warnings about credentials that proxies cannot use, and ports that gateways cannot open."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from pathlib import PurePosixPath
 
 from kvstore.extensions.mesh.credential_references import (
     CredentialReference,
@@ -12,13 +12,13 @@ from kvstore.extensions.mesh.credential_references import (
     server_field,
 )
 from kvstore.extensions.mesh.credentials import CredentialUse
-from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, RunningGateway, running_gateways
+from kvstore.extensions.mesh.gateway_reports import not_permitted, running_gateways
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
-from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
+from kvstore.extensions.mesh.lint.warning import LintWarning
 from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.resources.common_types import CREDENTIALS_LABEL, Protocol
-from kvstore.extensions.mesh.resources.model import group_by_key
+from kvstore.extensions.mesh.resources.traffic import DestinationRule
 
 
 def check_credentials(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
@@ -37,7 +37,10 @@ def check_credentials(policies: Policies, directory: HostDirectory) -> Iterator[
         # A reference that is not permitted has a condition, which is reported with the others.
         if reference.is_permitted and (error := reference.error):
             yield LintWarning(reference.resource, reference.field, error)
-    yield from _check_sharing(references)
+        elif _is_unusable_at_sidecars(reference):
+            credential = reference.credential
+            text = f"sidecars cannot use {credential!s:.200}: {not_permitted(credential)}"
+            yield LintWarning(reference.resource, reference.field, text)
 
 
 def _reportable(reference: CredentialReference) -> CredentialReference:
@@ -49,25 +52,10 @@ def _reportable(reference: CredentialReference) -> CredentialReference:
     return reference._replace(gateways=tuple(gateways))
 
 
-def _check_sharing(references: Sequence[CredentialReference]) -> Iterator[LintWarning]:
-    users = group_by_key(
-        ((gateway.namespace, gateway.id, directory), reference)
-        for reference in references
-        for gateway in reference.gateways
-        if (directory := _directory_of(reference, gateway))
-    )
-    for (*_, directory), sharing in users.items():
-        namespaces = {it.credential.namespace or it.resource.name.namespace for it in sharing}
-        if len(namespaces) > 1 and "/" not in directory:
-            text = (
-                f"the namespaces {format_list(sorted(namespaces))} share the credential "
-                f"{directory} without a ReferenceGrant; move it to NAMESPACE/{directory}/ under "
-                "--credentials"
-            )
-            yield from (LintWarning(each.resource, each.field, text) for each in sharing)
-
-
-def _directory_of(reference: CredentialReference, gateway: RunningGateway) -> str:
-    if REPORT_KEY not in gateway.labels and CREDENTIALS_LABEL in gateway.labels.items():
-        return reference.credential.name  # an older gateway, which has only the flat layout
-    return gateway.report.directory_of(reference.credential)
+def _is_unusable_at_sidecars(reference: CredentialReference) -> bool:
+    """Returns whether a rule for sidecars names keys that no `--credentials` could permit."""
+    rule, credential = reference.resource.spec, reference.credential
+    if not isinstance(rule, DestinationRule) or (rule.workload_selector and reference.gateways):
+        return False
+    root = PurePosixPath(str(credential)).parent.parent.parent
+    return not credential.may_use_files(str(root))

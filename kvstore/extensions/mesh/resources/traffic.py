@@ -540,7 +540,9 @@ class ClientTls:
     mode: Annotated[
         ClientTlsMode, choice(ClientTlsMode), "`ISTIO_MUTUAL` uses the mesh identity"
     ] = ClientTlsMode.DISABLE
-    client_certificate: Annotated[str, TEXT, "path on the caller's host"] = ""
+    client_certificate: Annotated[
+        str, TEXT, "path on the caller's host, in `NAMESPACE/NAME/` under `--credentials`"
+    ] = ""
     private_key: Annotated[str, TEXT, "a path"] = ""
     ca_certificates: Annotated[str, TEXT, "a path; default: system CAs"] = ""
     ca_crl: Annotated[str, TEXT, "path of the revocation list"] = ""

@@ -10,6 +10,8 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 
 ABSENT: Final = ""
 """The version of a resource that does not exist."""
+_REJECTED: Final = "rejected"
+"""A version that no resource has."""
 _NOTHING: Final[frozenset[str]] = frozenset()
 
 
@@ -77,6 +79,11 @@ class AckState:
         """Marks a resource to be resent even if the client has it."""
         self.sent.pop(name, None)
         self.acked.pop(name, None)
+        self.due[name] = None
+
+    def retry(self, name: str) -> None:
+        """Marks a rejected resource to be resent, or removed if the client no longer needs it."""
+        self.sent[name] = _REJECTED
         self.due[name] = None
 
     def drop(self, name: str) -> None:

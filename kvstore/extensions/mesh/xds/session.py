@@ -11,7 +11,8 @@ state, from which `next` derives the responses.
    cluster is removed only after nothing in use refers to it.
 4. An updated cluster stays in warming until it receives endpoints, even if the client already has
    them, so they are resent after it. Otherwise Envoy waits 15 s for them.
-5. A NACKed version is not sent again. The client keeps its previous version.
+5. A NACKed version is not sent again. The client keeps its previous version. Only a gateway's
+   listener whose port could not be opened is retried (`stream`).
 
 The `delta` and `sotw` modules implement the two protocol variants.
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -12,6 +13,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.envoy.names import EDGE, INBOUND, PROXY
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient, with_announced_upstreams
 from kvstore.extensions.mesh.envoy.resources import BuildResult, Reference, ResourceType
+from kvstore.extensions.mesh.gateway_reports import PORT_RETRY_MAX_S, is_socket_error
 from kvstore.extensions.mesh.proxies import Proxy, RejectedResource, ResourceStatus
 from kvstore.extensions.mesh.xds.ack_state import ABSENT, Nack
 from kvstore.extensions.mesh.xds.authorization import ClientAccess
@@ -32,6 +34,9 @@ from kvstore.extensions.mesh.xds.session import MANY_RESOURCES, Push
 from kvstore.extensions.mesh.xds.sotw import SotwSession
 from kvstore.frontends.grpc.interface import StreamWriter
 from kvstore.model.interface import ServiceName
+
+PORT_RETRY_MIN_S: Final = 1.0
+"""Time until a gateway first tries again to open a port. It doubles with each attempt."""
 
 _LOG = logging.getLogger(__name__)
 
@@ -125,6 +130,10 @@ class XdsStream:
         self._replies: deque[bytes] = deque()
         self._secrets: deque[str] = deque()
         """The requested secrets, whose responses are encoded when they can be sent."""
+        self._port_retry: asyncio.TimerHandle | None = None
+        self._port_retry_s = PORT_RETRY_MIN_S
+        self._retried: set[Nack] = set()
+        """The rejections that led to the last retry, which are not logged again."""
         kind = SotwSession if sotw else DeltaSession
         self.session: DeltaSession | SotwSession = kind(self._lookup, self._own, self._release)
 
@@ -200,6 +209,8 @@ class XdsStream:
     def _on_ack(self, kind: ResourceType, nacks: Sequence[Nack]) -> None:
         revision, results = self._last_sent.pop(kind)
         for each in nacks:
+            if each in self._retried:
+                continue
             sources = tuple(map(str, results[each.name].sources))
             self.nack_sources[Reference(kind, each.name)] = sources
             _LOG.warning(
@@ -211,6 +222,30 @@ class XdsStream:
             if not nacks:
                 self.acked = revision
             self._member.acknowledged(self, results.values())
+        elif kind is ResourceType.LISTENER and self._port_retry is None:
+            self._schedule_port_retry()
+
+    def _closed_ports(self) -> set[Nack]:
+        """Returns the rejections of a gateway's listeners whose ports it could not open."""
+        nacks = self.session.states[ResourceType.LISTENER].nacks.values()
+        return {it for it in nacks if it.name.startswith(EDGE) and is_socket_error(it.text)}
+
+    def _schedule_port_retry(self) -> None:
+        if self._closed_ports():
+            loop = asyncio.get_running_loop()
+            self._port_retry = loop.call_later(self._port_retry_s, self._retry_ports)
+            self._port_retry_s = min(2 * self._port_retry_s, PORT_RETRY_MAX_S)
+        else:
+            self._port_retry_s = PORT_RETRY_MIN_S
+            self._retried.clear()
+
+    def _retry_ports(self) -> None:
+        """Resends those listeners, because Envoy never tries again by itself."""
+        self._port_retry = None
+        self._retried = self._closed_ports()
+        for each in self._retried:
+            self.session.states[each.kind].retry(each.name)
+        self._wake()
 
     # ---- responses -----------------------------------------------------------------------------
 
@@ -374,6 +409,8 @@ class XdsStream:
     def close(self) -> None:
         """Releases all subscriptions after the client has disconnected."""
         self.closed = True
+        if self._port_retry:
+            self._port_retry.cancel()
         entries = (*self._entries.values(), *self._previous.values())
         results = [each.result for each in entries if each.reference.type is _ENDPOINTS]
         self._release([*self._entries])

@@ -34,27 +34,35 @@ def inventory(*directories: str) -> dict[str, str]:
     return {REPORT_KEY: GatewayReport(dict.fromkeys(directories, ""), is_complete=True).encode()}
 
 
-SHARED = "the namespaces bank, shop share the credential web without a ReferenceGrant"
+MISSING = "gateway one cannot use the certificate {}/web: not found"
 
 
 @pytest.mark.parametrize(
     ("metadata", "expected"),
     [
         (inventory("shop/web", "bank/web"), []),
-        (inventory("shop/web", "web"), []),
-        (inventory("web"), [SHARED, SHARED]),
-        ({}, [SHARED, SHARED]),  # an older gateway
-        (inventory("shop/web"), ["gateway one cannot use the certificate bank/web: not found"]),
+        (inventory("shop/web", "web"), [MISSING.format("bank")]),
+        (inventory("web"), [MISSING.format("bank"), MISSING.format("shop")]),
+        ({}, []),  # an older gateway
+        (inventory("shop/web"), [MISSING.format("bank")]),
         ({REPORT_KEY: '{"certificates": [1]}'}, []),
     ],
 )
-def test_lint_reports_missing_and_shared_credentials(
-    metadata: dict[str, str], expected: list[str]
-) -> None:
+def test_lint_reports_missing_credentials(metadata: dict[str, str], expected: list[str]) -> None:
     instance = Workload("one", {"istio": "ingressgateway", "credentials": "true", **metadata}, {})
     services = [ServiceView(ServiceName("default", "gateway"), (instance,))]
     warnings = check(parsed(gateway("shop"), gateway("bank")), services)
     assert [each.text.partition(";")[0] for each in warnings] == expected
+
+
+@pytest.mark.parametrize(
+    ("directory", "is_reported"), [("/keys/shop/a", False), ("/keys/bank/a", True), ("/a", True)]
+)
+def test_lint_reports_keys_that_sidecars_cannot_use(directory: str, is_reported: bool) -> None:
+    tls = {"mode": "MUTUAL", "clientCertificate": f"{directory}/c", "privateKey": f"{directory}/k"}
+    rule = document("DestinationRule", "a", host="payment", trafficPolicy={"tls": tls})
+    warnings = check(parsed(rule | {"apiVersion": "networking.istio.io/v1"}), [])
+    assert any("shop/NAME/ under --credentials" in each.text for each in warnings) is is_reported
 
 
 @pytest.mark.parametrize(
@@ -85,4 +93,4 @@ def test_a_backend_policy_needs_a_grant_for_the_ca_of_another_namespace(
     (by_port,) = Policies(parsed(policy, *grants)).gateway_api.encryption.values()
     tls = by_port[""].spec.tls
     assert tls.ca_credential
-    assert (None if tls.is_unresolved else tls.ca_credential.directories) == directories
+    assert (None if tls.is_unresolved else tls.ca_credential.directories("default")) == directories

@@ -46,6 +46,11 @@ class CredentialFiles:
         self._previous: tuple[bytes, ...] = ()
         self._versions: list[tuple[int, ...]] = []
 
+    @property
+    def is_deleted(self) -> bool:
+        """Whether one of the files does not exist."""
+        return not all(map(os.path.exists, self.paths))
+
     def refresh(self) -> None:
         """Reads the files again if they have changed."""
         versions = [file_stamp(each) for each in self.paths]
@@ -67,6 +72,10 @@ class CredentialFiles:
         """Reverts to the previous content after Envoy has rejected the current one."""
         self.error = f"Envoy rejects {self.paths[0]}: {message}"
         self.content, self._previous = self._previous, ()
+
+    def forget(self) -> None:
+        """Discards the last valid content."""
+        self.content = self._previous = ()
 
     def _validate(self, first: bytes, second: bytes | None = None) -> None:
         try:

@@ -2,7 +2,7 @@
 
     shop/web/tls.crt, shop/web/tls.key    the certificate `web` of the namespace `shop`
     shop/web/ca.crt, shop/web/ca.crl      its CA bundle, and an optional revocation list
-    web/...                               the same for every namespace that has no `web` of its own
+    web/...                               the flat layout, whose keys are not for other namespaces
 
 All methods block on the file system, and only one may run at a time.
 """
@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 
 from kvstore.extensions.mesh.agent.gateway.credential_files import CredentialFiles
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse, is_directory_name
-from kvstore.extensions.mesh.gateway_reports import not_found
+from kvstore.extensions.mesh.gateway_reports import not_found, not_permitted
 
 _CERTIFICATE, _KEY, _CA, _CRL = "tls.crt", "tls.key", "ca.crt", "ca.crl"
 _Key: TypeAlias = tuple[CredentialUse, Path, Path | None]
@@ -25,14 +25,17 @@ _Key: TypeAlias = tuple[CredentialUse, Path, Path | None]
 class CredentialStore:
     """The credentials on one gateway's host."""
 
-    def __init__(self, root: Path | None) -> None:
+    def __init__(self, root: Path | None, namespace: str) -> None:
+        """`namespace` is that of the gateway."""
         self._root: Final = root
+        self._namespace: Final = namespace
         self._files: dict[_Key, CredentialFiles] = {}
         self._used: set[_Key] = set()
 
     def directory_of(self, credential: Credential) -> str:
         """Returns the directory that a name resolves to, or an empty string."""
-        return next((it for it in credential.directories if self._holds(it, credential.use)), "")
+        directories = credential.directories(self._namespace)
+        return next((it for it in directories if self._holds(it, credential.use)), "")
 
     def load(self, credential: Credential) -> CredentialFiles:
         """Returns the current files of a credential. Raises LookupError if there are none that its
@@ -41,6 +44,9 @@ class CredentialStore:
             if directory := self.directory_of(credential):
                 return self._in_directory(directory, credential.use)
             raise LookupError(not_found(credential))
+        root = os.path.abspath(self._root) if self._root else ""
+        if not credential.may_use_files(root, self._namespace):
+            raise LookupError(not_permitted(credential))
         first, second = credential.files
         files = self._refreshed((credential.use, Path(first), Path(second) if second else None))
         # After reading, so that a directory that appears in between is seen.

@@ -4,14 +4,15 @@ Envoy subscribes over a Unix socket when a resource needs a credential, and is s
 the files change. On its own, Envoy would only notice files that are renamed into place. Private
 keys never reach a member or the store, and certificate updates close no connections.
 
-Envoy ignores the removal of a secret. When files are deleted or become invalid, the last valid ones
-stay in use, and the gateway's report shows the error.
+When files become invalid, the last valid ones stay in use, and the gateway's report shows the
+error. The same holds for deleted files, but only for `WITHDRAWAL_S`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -23,11 +24,14 @@ from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, Delt
 from kvstore.client.transport.tls import Tls
 from kvstore.extensions.mesh.agent.gateway.credential_files import CredentialFiles
 from kvstore.extensions.mesh.agent.gateway.credential_store import CredentialStore
+from kvstore.extensions.mesh.agent.gateway.placeholder import placeholder
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_reports import GatewayReport
 
 CREDENTIALS_SCAN_S: Final = 1.0
 """Interval between scans of the credentials, and between updates of the gateway's report."""
+WITHDRAWAL_S: Final = 10.0
+"""Time for which a deleted credential stays in use, so that a rotation may delete it first."""
 
 _LOG = logging.getLogger(__name__)
 _SERVICE: Final = "envoy.service.secret.v3.SecretDiscoveryService"
@@ -42,7 +46,10 @@ class _Subscription:
     files: CredentialFiles | None = None
     content: tuple[bytes, ...] = ()
     """The last valid content."""
-    directory: str = ""
+    deleted_at: float | None = None
+    """When the files of `content` were first missed."""
+    placeholder: tuple[bytes, ...] = ()
+    """What Envoy gets if the credential has been withdrawn."""
     error: str = ""
     logged_error: str = ""
 
@@ -54,11 +61,12 @@ class Credentials:
         self,
         directory: Path | None,
         fallback: Tls | None,
+        namespace: str,
         scan_interval_s: float = CREDENTIALS_SCAN_S,
     ) -> None:
         """`directory` is the `--credentials` directory, if any. `fallback` is the fallback for
-        listeners whose certificate is missing."""
-        self._store = CredentialStore(directory)
+        listeners whose certificate is missing. `namespace` is that of the gateway."""
+        self._store = CredentialStore(directory, namespace)
         self._fallback = fallback
         self._scan_interval_s = scan_interval_s
         self._subscriptions: dict[str, _Subscription] = {}
@@ -142,7 +150,7 @@ class Credentials:
             return _secret(name, use, *subscription.content)
         if self._fallback and use is CredentialUse.CERTIFICATE:
             return _secret(name, use, self._fallback.cert or b"", self._fallback.key or b"")
-        return None
+        return _secret(name, use, *subscription.placeholder) if subscription.placeholder else None
 
     def _refresh(self, subscription: _Subscription) -> None:
         credential, before = subscription.credential, subscription.content
@@ -154,11 +162,22 @@ class Credentials:
             subscription.content, subscription.error = files.content or before, files.error
             if subscription.content != before and (before or subscription.logged_error):
                 _LOG.info("reloaded %s", files.paths[0])
+        self._withdraw_if_deleted(subscription)
         self._log_error(subscription)
-        directory = self._store.directory_of(credential)
-        if directory != subscription.directory:
-            subscription.directory = directory
-            self._log_sharing(subscription)
+
+    def _withdraw_if_deleted(self, subscription: _Subscription) -> None:
+        files, now = subscription.files, time.monotonic()
+        is_deleted = subscription.error and (files is None or files.is_deleted)
+        if not (is_deleted and subscription.content):
+            subscription.deleted_at = None
+        elif subscription.deleted_at is None:
+            subscription.deleted_at = now
+        elif now - subscription.deleted_at >= WITHDRAWAL_S:
+            _LOG.warning("withdrew the deleted credential %r", str(subscription.credential))
+            subscription.content = ()
+            subscription.placeholder = placeholder(subscription.credential.use)
+            if files:
+                files.forget()
 
     def _log_error(self, subscription: _Subscription) -> None:
         credential, files = subscription.credential, subscription.files
@@ -169,7 +188,9 @@ class Credentials:
         if is_being_replaced:
             return
         subscription.logged_error = subscription.error
-        if subscription.content:
+        if subscription.deleted_at is not None:
+            effect = f"the previous files stay in use for {WITHDRAWAL_S:g} s"
+        elif subscription.content:
             effect = "the previous files stay in use"
         elif self._fallback and credential.use is CredentialUse.CERTIFICATE:
             effect = "falling back to --tls-cert"
@@ -178,22 +199,6 @@ class Credentials:
         _LOG.warning(
             "cannot use credential %r: %r; %s", str(credential), subscription.error, effect
         )
-
-    def _log_sharing(self, subscription: _Subscription) -> None:
-        directory = subscription.directory
-        users = {
-            it.credential.namespace
-            for it in self._subscriptions.values()
-            if it.directory == directory
-        }
-        namespaces = sorted(users - {""})
-        if directory and len(namespaces) > 1:
-            _LOG.warning(
-                "the namespaces %s share the credential %s; move it to NAMESPACE/%s",
-                ", ".join(namespaces),
-                directory,
-                directory,
-            )
 
     async def reports(self) -> tuple[GatewayReport, GatewayReport]:
         """Returns a report of all credentials, and a smaller one of those that Envoy uses."""
@@ -212,7 +217,8 @@ class Credentials:
             self._refresh(each)
             if not each.credential.files:
                 table = cas if each.credential.use.is_ca else certificates
-                table[each.directory or str(each.credential)] = each.error
+                directory = self._store.directory_of(each.credential)
+                table[directory or str(each.credential)] = each.error
             elif each.error:
                 files[name] = each.error
         everything = GatewayReport(

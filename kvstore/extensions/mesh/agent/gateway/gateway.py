@@ -13,6 +13,7 @@ import contextlib
 import logging
 import os
 import re
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -25,7 +26,7 @@ from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
-from kvstore.extensions.mesh.agent.envoy.check import EnvoyCheck, ReportState
+from kvstore.extensions.mesh.agent.envoy.check import READY, EnvoyCheck, EnvoyState, ReportState
 from kvstore.extensions.mesh.agent.envoy.members import system_ca_bundle
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import UpdateRegistration
 from kvstore.extensions.mesh.agent.envoy.proxy import Proxy
@@ -34,7 +35,14 @@ from kvstore.extensions.mesh.agent.gateway.bootstrap import bootstrap, labels_of
 from kvstore.extensions.mesh.agent.gateway.certificate import Certificate
 from kvstore.extensions.mesh.agent.gateway.credentials import CREDENTIALS_SCAN_S, Credentials
 from kvstore.extensions.mesh.agent.gateway.ports import allocate_ports
-from kvstore.extensions.mesh.gateway_reports import REPORT_KEY, GatewayReport, port_key
+from kvstore.extensions.mesh.gateway_reports import (
+    PORT_RETRY_MAX_S,
+    REPORT_KEY,
+    GatewayReport,
+    is_socket_error,
+    port_key,
+)
+from kvstore.model.checks.interface import CheckStatus
 from kvstore.model.interface import METADATA_BYTES_MAX, ServiceName
 
 DNS_S: Final = 5.0
@@ -164,7 +172,9 @@ class Gateway:
         if directory and not os.path.isdir(directory):  # noqa: ASYNC240 - it does nothing else yet
             raise StartError(AgentExit.FAILED, f"--credentials: {directory} is not a directory")
         self._credentials = Credentials(
-            Path(directory) if directory else None, own.pair if own else None
+            Path(directory) if directory else None,
+            own.pair if own else None,
+            self.application.namespace,
         )
         socket = self._proxy.directory / "names.sock"
         await self._credentials.open(socket)
@@ -175,7 +185,7 @@ class Gateway:
         # `retry_identity` may publish an outdated report; the next scan corrects it.
         self._proxy.retry_identity(self.registered, partial(self._publish, update_registration))
         self._proxy.spawn(self._update_report(update_registration), "report")
-        self._check = EnvoyCheck(self._proxy, self.application.service)
+        self._check = GatewayCheck(self._proxy, self.application.service, self._port_errors)
         await self._check.run(report)
 
     async def drain(self, timeout_s: float, *, all_acknowledged: bool) -> None:
@@ -212,23 +222,52 @@ class PortErrors:
     def __init__(self, admin: Admin) -> None:
         self._admin = admin
         self._errors: dict[str, str] = {}
+        self._seen_at: dict[str, float] = {}
 
     async def poll(self) -> dict[str, str]:
         """Returns the errors by `port_key`.
 
         Envoy discards an error when any other listener changes, so an error is retained until its
-        own listener is active.
+        own listener is active. A port that cannot be opened is retried, so its error also ends
+        when it does not recur: no resource needs the port any more.
         """
+        now = time.monotonic()
         try:
-            self._errors |= await self._admin.listener_errors()
+            current = await self._admin.listener_errors()
         except AdminError as error:
             _LOG.debug("%s", error)
-        self._errors = {name: error for name, error in self._errors.items() if error}
+            current = self._errors
+        self._seen_at |= dict.fromkeys(current, now)
+        self._errors = {
+            name: error
+            for name, error in (self._errors | current).items()
+            if error
+            and not (is_socket_error(error) and now - self._seen_at[name] > 2 * PORT_RETRY_MAX_S)
+        }
+        self._seen_at = {name: self._seen_at[name] for name in self._errors}
         return {
             port_key(int(match[2]), udp=bool(match[1])): error
             for name, error in self._errors.items()
             if (match := _LISTENER.fullmatch(name))
         }
+
+
+class GatewayCheck(EnvoyCheck):
+    """The health monitor of one gateway."""
+
+    def __init__(self, proxy: Proxy, name: str, port_errors: PortErrors) -> None:
+        super().__init__(proxy, name)
+        self._port_errors = port_errors
+
+    async def check_more(self) -> EnvoyState:
+        """Reports DEGRADED while a port of a Gateway resource is closed. The others still serve."""
+        errors = await self._port_errors.poll()
+        if not errors:
+            return READY
+        port, error = min(errors.items())
+        remedy = "; retrying until it is available" if is_socket_error(error) else ""
+        text = f"cannot open port {port}: {error[:REPORT_ERROR_CHARS_MAX]}{remedy}"
+        return EnvoyState(CheckStatus.DEGRADED, text)
 
 
 def with_report(

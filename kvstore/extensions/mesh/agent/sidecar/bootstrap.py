@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -80,6 +81,7 @@ def bootstrap(
         proxy=context.proxy,
         tracing=tracing(collector, mesh.trace_sample) if collector else {},
         access_log=resolve_log_path(mesh.access_log),
+        key_directory=os.path.abspath(mesh.credentials) if mesh.credentials else "",
         inbound={
             str(each.port): {
                 "listen": format_address(each.ip, each.listen),

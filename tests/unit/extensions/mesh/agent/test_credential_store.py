@@ -39,13 +39,17 @@ def put(directory: Path, key: Any = None, subject: str = "CN=a", extension: Any 
     (directory / "tls.key").write_bytes(key.private_bytes(pem, form, serialization.NoEncryption()))
 
 
-def test_a_namespace_has_its_own_credentials_and_the_shared_ones(tmp_path: Path) -> None:
+def test_a_namespace_has_only_its_own_keys(tmp_path: Path) -> None:
     for each in ("shop/web", "shop/web-cacert", "shop/private", "web"):
         put(tmp_path / each)
-    store = CredentialStore(tmp_path)
+    store = CredentialStore(tmp_path, "edge")
     expected = {
         Credential(CERTIFICATE, "shop", "web"): "shop/web",
-        Credential(CERTIFICATE, "bank", "web"): "web",
+        Credential(CERTIFICATE, "bank", "web"): "",
+        Credential(CredentialUse.CLIENT_CERTIFICATE, "bank", "web"): "",
+        Credential(CERTIFICATE, "edge", "web"): "web",
+        Credential(CERTIFICATE, "istio-system", "web"): "web",
+        Credential(CA, "bank", "web"): "web",
         Credential(CERTIFICATE, "bank", "private"): "",
         Credential(CERTIFICATE, "bank", "shop"): "",
         Credential(CERTIFICATE, "bank", "shop/private"): "",
@@ -69,20 +73,24 @@ def test_a_path_does_not_lead_into_another_namespace(tmp_path: Path) -> None:
     for file in ("tls.crt", "tls.key"):
         (root / "shop/linked" / file).symlink_to(tmp_path / "outside" / file)
     (tmp_path / "alias").symlink_to(root / "shop/web")
-    store = CredentialStore(root)
+    store = CredentialStore(root, "edge")
 
     def load(namespace: str, directory: str) -> tuple[bytes, ...]:
         files = (f"{root}/{directory}/tls.crt", f"{root}/{directory}/tls.key")
         return store.load(Credential(CERTIFICATE, namespace, files=files)).content
 
-    for directory in ("shop/web", "shop/linked", "../alias"):
+    for directory in ("shop/web", "shop/linked"):
         assert load("shop", directory)
     for directory in ("shop/web", "shop/linked", "../alias", "bank/own/../../shop/web"):
-        for namespace in ("bank", ""):
+        for namespace in ("edge", ""):
             with pytest.raises(LookupError, match="belongs to the namespace"):
                 load(namespace, directory)
-    assert load("bank", "flat")
-    assert load("bank", "../outside")
+    for directory in ("shop/web", "bank/own/../../shop/web", "bank/..", "flat", "../outside"):
+        with pytest.raises(LookupError, match="may use only its own keys"):
+            load("bank", directory)
+    for namespace in ("edge", "istio-system"):
+        assert load(namespace, "flat")
+        assert load(namespace, "../outside")
 
 
 def test_files_that_envoy_would_reject_are_reported_and_not_served(tmp_path: Path) -> None:
@@ -97,7 +105,7 @@ def test_files_that_envoy_would_reject_are_reported_and_not_served(tmp_path: Pat
     (tmp_path / "pipe/tls.key").unlink()
     os.mkfifo(tmp_path / "pipe/tls.key")
     (tmp_path / "good/ca.crl").write_text("garbage")
-    store = CredentialStore(tmp_path)
+    store = CredentialStore(tmp_path, "edge")
     errors = store.inventory(CERTIFICATE)
     assert errors.pop("good") == ""
     expected = {
@@ -111,8 +119,8 @@ def test_files_that_envoy_would_reject_are_reported_and_not_served(tmp_path: Pat
     assert errors.keys() == expected.keys()
     for name, text in expected.items():
         assert text in errors[name]
-        assert not store.load(Credential(CERTIFICATE, "shop", name)).content
-    assert store.load(Credential(CredentialUse.CLIENT_CERTIFICATE, "shop", "nameless")).content
+        assert not store.load(Credential(CERTIFICATE, "edge", name)).content
+    assert store.load(Credential(CredentialUse.CLIENT_CERTIFICATE, "edge", "nameless")).content
     assert "ca.crl is not a revocation list" in store.inventory(CA)["good"]
 
 
@@ -123,5 +131,5 @@ def test_oversized_report_keeps_errors_and_is_marked_incomplete(in_use: int) -> 
     metadata = with_report({"label": "x" * 9_000}, GatewayReport(entries, is_complete=True), used)
     assert sum(len(name + value) for name, value in metadata.items()) <= METADATA_BYTES_MAX
     report = GatewayReport.decode(metadata[REPORT_KEY])
-    assert report.error_of(Credential(CERTIFICATE, "a", "bad")) == "malformed"
-    assert report.error_of(Credential(CERTIFICATE, "shop", "certificate-1999")) == ""
+    assert report.error_of(Credential(CERTIFICATE, "a", "bad"), "edge") == "malformed"
+    assert report.error_of(Credential(CERTIFICATE, "shop", "certificate-1999"), "edge") == ""

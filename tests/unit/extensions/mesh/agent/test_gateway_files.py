@@ -19,6 +19,7 @@ from kvstore.client.transport.tls import Tls
 from kvstore.extensions.mesh.agent.envoy.access_log import AccessLog, resolve_log_path
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
 from kvstore.extensions.mesh.agent.gateway.credentials import Credentials
+from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.event_loops import in_real_time, on_loop
 
@@ -45,7 +46,7 @@ def test_credential_name_maps_to_a_directory(
     directory = tmp_path / "all"
     put(directory / "shop", shop)
     put(tmp_path / "outside", shop)
-    credentials = Credentials(directory, Tls(cert=own.cert, key=own.key))
+    credentials = Credentials(directory, Tls(cert=own.cert, key=own.key), "default")
     found = credentials.secret("certificate|shop")
     assert found is not None
     assert certificate(found) == shop.cert.read_bytes()
@@ -61,7 +62,7 @@ def test_credential_name_maps_to_a_directory(
     assert "; falling back to --tls-cert" in logged[0]
     put(directory / "pay", new)
     assert certificate(credentials.secret("certificate|pay")) == new.cert.read_bytes()
-    assert Credentials(directory, None).secret("certificate|none") is None
+    assert Credentials(directory, None, "default").secret("certificate|none") is None
 
 
 def test_files_named_by_resources_are_reloaded(
@@ -72,7 +73,7 @@ def test_files_named_by_resources_are_reloaded(
     one, two, own = (authority.issue(hosts=[name]) for name in "abc")
     cert, key, revoked = (tmp_path / name for name in ("cert.pem", "key.pem", "crl.pem"))
     name = f"certificate|{cert}|{key}"
-    credentials = Credentials(None, Tls(cert=own.cert, key=own.key))
+    credentials = Credentials(None, Tls(cert=own.cert, key=own.key), "default")
     assert certificate(credentials.secret(name)) == own.cert.read_bytes()
     assert f"{cert}: No such file or directory" in caplog.text
     shutil.copy(one.cert, cert)
@@ -99,7 +100,7 @@ def test_partly_replaced_pair_is_ignored(tmp_path: Path, caplog: pytest.LogCaptu
     authority = CertificateAuthority(tmp_path / "authority")
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
     put(tmp_path / "shop", one)
-    credentials = Credentials(tmp_path, None)
+    credentials = Credentials(tmp_path, None, "default")
     credentials.secret("certificate|shop")
     shutil.copy(two.cert, tmp_path / "shop" / "tls.crt")
     assert certificate(credentials.secret("certificate|shop")) == one.cert.read_bytes()
@@ -113,11 +114,42 @@ def test_partly_replaced_pair_is_ignored(tmp_path: Path, caplog: pytest.LogCaptu
     assert certificate(credentials.secret("certificate|shop")) == two.cert.read_bytes()
 
 
+@pytest.mark.parametrize("use", list(CredentialUse))
+@pytest.mark.parametrize("by_path", [False, True])
+def test_deleted_credential_is_withdrawn_after_a_grace_period(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, use: CredentialUse, by_path: bool
+) -> None:
+    issued, directory = CertificateAuthority(tmp_path / "ca").issue(), tmp_path / "shop/web"
+    paths = (f"{directory}/tls.crt", "" if use.is_ca else f"{directory}/tls.key")
+    credential = Credential(use, "shop", "", paths) if by_path else Credential(use, "shop", "web")
+    credentials = Credentials(tmp_path, None, "default")
+
+    def install() -> None:
+        put(directory, issued)
+        shutil.copy(issued.cert, directory / "ca.crt")
+
+    def is_served() -> bool:
+        secret = credentials.secret(credential.sds_name)
+        assert secret is not None, "Envoy would ignore a removal"
+        return issued.cert.read_bytes() in secret.SerializeToString()
+
+    install()
+    assert is_served()
+    shutil.rmtree(directory)
+    assert is_served()
+    assert is_served()
+    monkeypatch.setattr(f"{Credentials.__module__}.WITHDRAWAL_S", 0)
+    assert not is_served()
+    assert not is_served()
+    install()
+    assert is_served()
+
+
 def test_client_ca_bundles(tmp_path: Path) -> None:
     one, two = CertificateAuthority(tmp_path / "one"), CertificateAuthority(tmp_path / "two")
     for name in ("shop", "shop-cacert"):
         (tmp_path / name).mkdir()
-    credentials = Credentials(tmp_path, None)
+    credentials = Credentials(tmp_path, None, "default")
     assert credentials.secret("authorities|shop") is None
     shutil.copy(one.file, tmp_path / "shop" / "ca.crt")
     (tmp_path / "shop" / "ca.crl").write_bytes(one.revoke())
@@ -126,14 +158,14 @@ def test_client_ca_bundles(tmp_path: Path) -> None:
     assert found.validation_context.trusted_ca.inline_bytes == one.file.read_bytes()
     assert found.validation_context.crl.inline_bytes == (tmp_path / "shop" / "ca.crl").read_bytes()
     shutil.copy(two.file, tmp_path / "shop-cacert" / "ca.crt")
-    apart = Credentials(tmp_path, None).secret("authorities|shop")
+    apart = Credentials(tmp_path, None, "default").secret("authorities|shop")
     assert apart is not None
     assert apart.validation_context.trusted_ca.inline_bytes == two.file.read_bytes()
 
 
 @in_real_time("uses grpcio")
 async def test_new_certificate_is_pushed_to_envoy(tmp_path: Path) -> None:
-    credentials = Credentials(tmp_path, None, scan_interval_s=0.01)
+    credentials = Credentials(tmp_path, None, "default", scan_interval_s=0.01)
     await credentials.open(tmp_path / "socket")
     try:
         async with grpc.aio.insecure_channel(f"unix:{tmp_path}/socket") as channel:

@@ -49,3 +49,23 @@ def test_the_gateway_flag_becomes_a_label(
     else:
         assert done.exit_code != 0
         assert "--gateway" in done.output
+
+
+@pytest.mark.parametrize(
+    ("flags", "published"),
+    [
+        ("", ()),
+        ("--publish=payment --publish=order.bank", ("shop/payment", "bank/order")),
+        ("--publish-all", None),
+        ("--open", None),
+        ("--open --publish=payment", ("shop/payment",)),
+    ],
+)
+def test_a_gateway_with_keys_publishes_nothing_by_default(
+    monkeypatch: pytest.MonkeyPatch, flags: str, published: tuple[str, ...] | None
+) -> None:
+    configs = []
+    monkeypatch.setattr(command, "run_agent", lambda *_: 0)
+    monkeypatch.setattr(command, "AgentConfig", lambda services, **_: configs.extend(services))
+    CliRunner().invoke(cli, f"gateway run --listen=127.0.0.1:8080 --namespace=shop {flags}")
+    assert [each.edge.published for each in configs] == [published]

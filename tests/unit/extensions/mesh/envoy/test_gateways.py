@@ -172,6 +172,18 @@ def test_built_in_names_qualify_other_namespaces_and_omit_the_gateway() -> None:
     assert [*hosts(of=of)] == ["*", "payment.lb.kvstore.local"]
 
 
+def test_only_published_services_have_a_built_in_name() -> None:
+    assert [*hosts(client=gateway(publish=[]))] == ["*"]
+    assert [*hosts(client=gateway(publish=["shop/order"]))] == ["*", "order.lb.kvstore.local"]
+
+
+@pytest.mark.parametrize("port", [80, 9000])
+def test_a_service_with_its_own_host_has_no_built_in_name(port: int) -> None:
+    edge = served(f"{{port: {{number: {port}, name: http, protocol: HTTP}}, hosts: ['*']}}")
+    found = hosts(edge, web(f"{{{TO}}}"), client=gateway(publish=["shop/order", "shop/payment"]))
+    assert [each for each in found if ".lb." in each] == ["order.lb.kvstore.local"]
+
+
 def test_unreadable_services_are_omitted() -> None:
     def may_read(service: ServiceName) -> bool:
         return service.service != "payment"
