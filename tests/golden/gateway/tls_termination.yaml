@@ -897,8 +897,8 @@ gateway:
               status: 404
               body_format:
                 json_format:
-                  do: address a service as NAME.lb.kvstore.local (`kvstore service list` shows the
-                    names), or create a VirtualService for the host
+                  do: create a VirtualService for the host; for NAME.lb.kvstore.local, start the gateway
+                    with `--publish NAME`, or use the service's own host if it has one
                   error: unknown_host
                   message: this gateway has no route for host %REQ(:AUTHORITY)%
                 content_type: application/json
