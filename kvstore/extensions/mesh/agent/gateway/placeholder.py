@@ -6,6 +6,7 @@ Envoy ignores the removal of a secret, so the only way to withdraw one is to rep
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -14,11 +15,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from kvstore.extensions.mesh.credentials import CredentialUse
 
-_SUBJECT = x509.Name.from_rfc4514_string("CN=withdrawn.invalid")
+_SUBJECT: Final = x509.Name.from_rfc4514_string("CN=withdrawn.invalid")
 
 
 def placeholder(use: CredentialUse) -> tuple[bytes, ...]:
-    """Returns a certificate and key that nobody trusts, or a CA bundle that trusts nobody."""
+    """Returns a self-signed certificate and its key, or a CA bundle that has signed nothing."""
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     builder = x509.CertificateBuilder(
         issuer_name=_SUBJECT,
