@@ -40,7 +40,8 @@ class GatewaySetup:
     def __init__(self, directory: Path, endpoints: str) -> None:
         self.authority = CertificateAuthority(directory / "authority")
         self.certificates = directory / "certificates"
-        self.put("shop", self.issue("shop"))
+        for namespace in ("default", "shop"):
+            self.put(f"{namespace}/shop", self.issue("shop"))
         self.backend = EchoBackend("payment", self.issue("inside"))
         self.client = Client(endpoints)
         for name in ("payment", "other"):
