@@ -262,11 +262,11 @@ class GatewayCheck(EnvoyCheck):
     async def check_more(self) -> EnvoyState:
         """Reports DEGRADED while a port of a Gateway resource is closed. The others still serve."""
         errors = await self._port_errors.poll()
-        if not errors:
+        closed = [each for each in errors.items() if is_socket_error(each[1])]
+        if not closed:
             return READY
-        port, error = min(errors.items())
-        remedy = "; retrying until it is available" if is_socket_error(error) else ""
-        text = f"cannot open port {port}: {error[:REPORT_ERROR_CHARS_MAX]}{remedy}"
+        port, error = min(closed)
+        text = f"cannot open port {port}: {error[:REPORT_ERROR_CHARS_MAX]}; retrying"
         return EnvoyState(CheckStatus.DEGRADED, text)
 
 
