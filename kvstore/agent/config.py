@@ -81,6 +81,8 @@ class MeshConfig:
     """Percentage of requests to trace, unless the caller has made a sampling decision."""
     access_log: str = ""
     """Access log file, or `-` for standard output. If empty, access logging is disabled."""
+    credentials: str = ""
+    """Optional directory of the client certificates that DestinationRules may name."""
     share: EnvoyConfig = EnvoyConfig()
     transparent: bool = False
     """Whether all of the application's connections are intercepted by the sidecar."""
@@ -113,6 +115,8 @@ class GatewayConfig:
     """Whether to allow requests when no member is available to verify their API key."""
     dns_zone: str = "kv.local"
     """The cluster's DNS zone, as in `payment.lb.kv.local`."""
+    published: tuple[str, ...] | None = ()
+    """The services that have a built-in host name, such as `shop/payment`. None means all."""
     tcp_ports: range = range(0)
     """Ports for non-HTTP services, one per service. If empty, they are not exposed."""
     envoy: str = ""

@@ -22,6 +22,8 @@ The node ID is `<namespace>/<service>/<instance id>`. The node metadata contains
                                `credentialName`
     secrets                    "credentials": the same cluster, if it supports namespaced
                                credentials (`kvstore.extensions.mesh.credentials`)
+    key_directory              a sidecar's `--credentials`, which holds the private keys that
+                               DestinationRules may name; empty if there is none
     fetches_keys               true if its agent fetches the keys at a `jwksUri`
     gateway                    gateway settings; see below
     redirected                 traffic interception settings; see below
@@ -40,6 +42,7 @@ The object `gateway` contains:
                         {"at": "0.0.0.0:8443", "certificate": "/a/cert.pem", "key": "/a/key.pem"}]:
                        the addresses, with certificate files for those that use TLS
     zone               "kvstore.local": `payment.lb.kvstore.local` routes to the service `payment`
+    publish            ["shop/payment"]: the services that have such a name; if omitted, all do
     open               true if API keys are required only where a resource asks for them
     files              "credentials": the bootstrap cluster that serves the certificate files named
                        in resources; if omitted, Envoy reads them directly
@@ -130,6 +133,8 @@ class GatewaySettings:
     takes_proxy_protocol: bool = False
     headers_kib: int = 0
     """The request header size limit, or 0 for the default."""
+    published: frozenset[ServiceName] | None = None
+    """The services of `--publish`. None gives every service a built-in host name."""
 
 
 def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
@@ -173,7 +178,17 @@ def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
         ),
         takes_proxy_protocol=fields.get("proxy_protocol") is True,
         headers_kib=_count(fields, "headers_kib", HEADERS_KIB_MAX),
+        published=(
+            frozenset(map(_service, _field(fields, "publish", list)))
+            if "publish" in fields
+            else None
+        ),
     )
+
+
+def _service(text: Any) -> ServiceName:
+    namespace, _, service = str(text).partition("/")
+    return ServiceName(check_label(namespace, "namespace"), check_label(service, "service"))
 
 
 def _count(fields: Mapping[str, Any], name: str, maximum: int) -> int:
@@ -310,6 +325,8 @@ class XdsClient:
     """Returns whether the client may read a service. None allows all."""
     secrets: str = ""
     """The static cluster that serves credentials by namespace. Only gateways have one."""
+    key_directory: str | None = None
+    """A sidecar's `--credentials`. None if its agent is too old to have that flag."""
     fetches_keys: bool = False
     """Whether its agent fetches the keys at a `jwksUri`. Otherwise Envoy does."""
 
@@ -353,6 +370,7 @@ def client_of_node(
         access_log=_field(fields, "access_log", str),
         credentials=_field(fields, "credentials", str),
         secrets=_field(fields, "secrets", str),
+        key_directory=_field(fields, "key_directory", str) if "key_directory" in fields else None,
         fetches_keys=_field(fields, "fetches_keys", bool),
         redirected=_redirected(_field(fields, "redirected", dict)),
         reads_reports=_field(fields, "reads_reports", bool),
