@@ -298,7 +298,7 @@ def main() -> None:
                 SHARED: SharingPair(directory, cluster.endpoints, "-shared"),
             }
             if options.transparent:
-                flags = ("-enclosed", "--transparent")
+                flags = ("-enclosed", "--transparent", "--run-as=root")
                 pairs[TRANSPARENT] = Pair(directory, cluster.endpoints, *flags)
             try:
                 for pair in pairs.values():

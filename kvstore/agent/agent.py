@@ -22,8 +22,8 @@ from functools import partial
 
 from kvstore.agent.addon import HostAgent, IsolatedNetwork, ProxyGroup, ServiceProxy, addons
 from kvstore.agent.child_process import CHECK_NAME, ChildProcess, keep_running
-from kvstore.agent.config import AgentConfig, ConfigError, ServiceConfig
-from kvstore.agent.confinement import ConfinedProber, Confinement, warn_of_exposure
+from kvstore.agent.config import Account, AgentConfig, ConfigError, ServiceConfig
+from kvstore.agent.confinement import ConfinedProber, run_as_prefix
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.guarded_process import GuardedProcess
 from kvstore.agent.health import HealthAggregator, SharedChecks
@@ -166,7 +166,9 @@ class Agent:
         self._client = client
         self._proxy_groups: list[ProxyGroup] = []
         self._prober = Prober()
-        self._host_prober: ProbeRunner = ConfinedProber(self._prober, Confinement.of(config))
+        self._host_prober: ProbeRunner = (
+            ConfinedProber(self._prober, config.run_as) if config.run_as else self._prober
+        )
         self._shared = SharedChecks(self._host_prober)
         self._processes: list[ChildProcess] = []
         self._services = [
@@ -207,18 +209,16 @@ class Agent:
     def _make_processes(self) -> None:
         shared: ChildProcess | None = None
         if self._config.command:
-            shared = self._make_process(
-                self._config.command, self._services, Confinement.of(self._config)
-            )
+            shared = self._make_process(self._config.command, self._services, self._config.run_as)
         for service in self._services:
             command = service.config.command
-            confinement = Confinement.of(self._config, service.config)
+            account = self._config.account_of(service.config)
             service.process = (
-                self._make_process(command, (service,), confinement) if command else shared
+                self._make_process(command, (service,), account) if command else shared
             )
 
     def _make_process(
-        self, argv: Sequence[str], services: Sequence[_Service], confinement: Confinement
+        self, argv: Sequence[str], services: Sequence[_Service], account: Account | None
     ) -> ChildProcess:
         """Creates a process. If it serves a single service, its environment identifies that
         service."""
@@ -241,7 +241,7 @@ class Agent:
         process = make(
             argv,
             environment,
-            command_prefix=(*command_prefix, *confinement.prefix),
+            command_prefix=(*command_prefix, *run_as_prefix(account)),
             inherited=lambda: [each for service in services for each in service.inherited()],
         )
         self._processes.append(process)
@@ -250,7 +250,6 @@ class Agent:
     async def run(self) -> int:
         """Runs until shutdown and returns the exit code."""
         self._install_signal_handlers()
-        warn_of_exposure(self._config)
         scheduler = Scheduler(self._prober, eager=True)
         try:
             await asyncio.gather(*(each.lock_id() for each in self._services))
@@ -325,10 +324,10 @@ class Agent:
         return code
 
     def _start(self, service: _Service, scheduler: Scheduler) -> list[asyncio.Task[None]]:
-        confinement = Confinement.of(self._config, service.config)
-        if not confinement.drops_credentials:
+        account = self._config.account_of(service.config)
+        if account is None:
             return service.start(scheduler)
-        prober = ConfinedProber(service.interception or self._prober, confinement)
+        prober = ConfinedProber(service.interception or self._prober, account)
         return service.start(scheduler, prober)
 
     def _report_status(self, process: ChildProcess, status: CheckStatus, text: str) -> None:

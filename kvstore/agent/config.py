@@ -87,8 +87,10 @@ class MeshConfig:
     exclude_inbound_ports: tuple[OpenPort, ...] = ()
     """Container ports that clients may reach without going through the sidecar."""
     host_ports: tuple[int, ...] | None = None
-    """Host ports that a transparent application may connect to. None allows all except those of
-    other workloads."""
+    """Host ports that a transparent application may connect to. If unset, it may connect to
+    none."""
+    allow_plaintext: bool = False
+    """Whether the sidecar runs without mutual TLS if the cluster issues it no certificate."""
 
 
 class ListenAddress(NamedTuple):
@@ -224,8 +226,12 @@ class AgentConfig:
     """None uses the credentials from flags or the environment."""
     run_as: Account | None = None
     """Default user for applications and their checks. None keeps the agent's user."""
-    drop_credentials: bool = False
+    drop_credentials: bool = True
     """Whether to remove the agent's credentials from the environment of applications and checks."""
+
+    def account_of(self, service: ServiceConfig) -> Account | None:
+        """Returns the user of a service's application and checks, or None for the agent's."""
+        return service.run_as or self.run_as
 
 
 # ---- single values -------------------------------------------------------------------------
@@ -392,7 +398,7 @@ def check_commands(config: AgentConfig) -> None:
 
 
 def _check_confinement(config: AgentConfig) -> None:
-    """Checks that a user or dropped credentials apply to some process. Raises ConfigError."""
+    """Checks that each user applies to some process. Raises ConfigError."""
 
     def has_process(service: ServiceConfig) -> bool:
         probes = (check.probe for check in service.checks)
@@ -406,8 +412,9 @@ def _check_confinement(config: AgentConfig) -> None:
             )
     if (
         config.services
-        and (config.run_as or config.drop_credentials)
+        and config.run_as
         and not (config.command or any(map(has_process, config.services)))
     ):
-        flag = "--run-as" if config.run_as else "--drop-credentials"
-        raise ConfigError(f"{flag} requires a COMMAND or a cmd: check; the agent starts no process")
+        raise ConfigError(
+            "--run-as requires a COMMAND or a cmd: check; the agent starts no process"
+        )

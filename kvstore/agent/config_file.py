@@ -64,7 +64,6 @@ def _config(root: SourceNode | None, source: str) -> AgentConfig:
     if root is None:
         raise DocumentError(f"{source}: the file is empty; it needs a list of services")
     fields = Fields(root)
-    sets_drop = "drop_credentials" in fields
     config = AgentConfig(
         services=fields.take("services", _services),
         cluster=_cluster(fields),
@@ -74,18 +73,12 @@ def _config(root: SourceNode | None, source: str) -> AgentConfig:
         restart=fields.take("restart", SourceNode.flag, False),
         login=_login(fields),
         run_as=_run_as(fields),
-        drop_credentials=fields.take("drop_credentials", SourceNode.flag, False),
+        drop_credentials=fields.take("drop_credentials", SourceNode.flag, True),
     )
     for addon in addons():
         config = addon.read_agent_fields(config, fields)
-    if sets_drop and not config.drop_credentials and _has_account(config):
-        raise fields.error("drop_credentials: false conflicts with run_as, which always drops them")
     fields.finish()
     return config
-
-
-def _has_account(config: AgentConfig) -> bool:
-    return bool(config.run_as or any(each.run_as for each in config.services))
 
 
 def _login(fields: Fields) -> AgentLogin | None:

@@ -1,7 +1,7 @@
-"""Drops the agent's privileges and credentials, then executes a command. Run as a script.
+"""Drops the agent's privileges, then executes a command. Run as a script.
 
 `confine.py IDS [NAME | NAME=VALUE]… -- COMMAND…` removes or sets environment variables. IDS is
-`UID,GID,GROUP…`, or `-` to keep the agent's user. The process ID stays the same.
+`UID,GID,GROUP…`. The process ID stays the same.
 """
 
 import ctypes
@@ -29,20 +29,18 @@ def main() -> None:
             os.environ[name] = value
         else:
             os.environ.pop(name, None)
-    action = f"start {argv[0]}"
-    if ids != "-":
-        uid, gid, *groups = map(int, ids.split(","))
-        action += f" as user ID {uid}"
-        try:
-            _switch_user(uid, gid, groups)
-        except OSError as error:
-            sys.stderr.write(f"kvstore agent: cannot switch to user ID {uid}: {error.strerror}\n")
-            sys.exit(FAILED)
+    uid, gid, *groups = map(int, ids.split(","))
+    try:
+        _switch_user(uid, gid, groups)
+    except OSError as error:
+        sys.stderr.write(f"kvstore agent: cannot switch to user ID {uid}: {error.strerror}\n")
+        sys.exit(FAILED)
     for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # undo Python's SIG_IGN, which exec preserves
         signal.signal(ignored, signal.SIG_DFL)
     try:
         os.execvp(argv[0], argv)
     except OSError as error:
+        action = f"start {argv[0]} as user ID {uid}"
         sys.stderr.write(f"kvstore agent: cannot {action}: {error.strerror}\n")
         sys.exit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE)
 

@@ -539,6 +539,7 @@ def test_nightly_sidecar_reaches_upstreams_alongside_a_hanging_name(names, membe
     with Client(member.endpoint, timeout=within_s(10)) as client:
         assert client.call(mesh.apply({f"{n}.json": entry(n) for n in ("hang", "slow")})).accepted
     flags = ("--service=order", "--port=7001", "--sidecar-port=7002", "--mesh", "--envoy-threads=1")
+    flags += ("--allow-plaintext",)
     command = ("sh", "-c", 'echo "$http_proxy"; exec sleep 600')
     with closing(Agent(tmp_path, member.endpoint, *flags, "--", *command)) as agent:
         proxy = until(lambda: agent.output().strip(), timeout_s=30)

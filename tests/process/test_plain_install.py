@@ -37,7 +37,7 @@ FILES = {
 NEED_AN_EXTRA = """
 gateway run --listen=127.0.0.1:{free} -> kvstore[mesh]
 agent run --service=a --port=80 --mesh -> kvstore[mesh]
-agent run --service=a --port=80 --mesh --transparent -- /bin/true -> kvstore[mesh]
+agent run --service=a --port=80 --mesh --transparent -> kvstore[mesh]
 agent run --config=shared.yaml -> kvstore[mesh]
 snapshot list s3://bucket/prefix -> kvstore[s3]
 snapshot save s3://bucket/prefix -> kvstore[s3]

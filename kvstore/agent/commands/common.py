@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.agent.config import ConfigError
+from kvstore.agent.environment import drop_credentials
 from kvstore.agent.exits import AgentExit
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
@@ -44,9 +45,13 @@ def run_agent(
     login: dict[str, Any],
     level: str,
     main: Callable[[AsyncClient], Awaitable[int]],
+    *,
+    keep_credentials: bool = False,
 ) -> int:
     """Connects to the cluster, runs `main` and returns its exit code. `login` overrides the
-    session's credentials."""
+    session's credentials. Child processes inherit those only with `keep_credentials`."""
+    if not keep_credentials:
+        drop_credentials()
 
     async def connected() -> int:
         async with session.connect_async(**login) as client:

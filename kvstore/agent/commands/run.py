@@ -191,12 +191,13 @@ def _options_of(group: Iterable[AgentAddon]) -> OptionDecorator:
 @click.option(
     "--run-as",
     metavar="USER[:GROUP]",
-    help="Operating system user for COMMAND and cmd: checks; implies --drop-credentials.",
+    help="Operating system user for COMMAND and cmd: checks.",
 )
 @click.option(
-    "--drop-credentials",
-    is_flag=True,
-    help="Remove KVSTORE_TOKEN and other credentials from the environment of COMMAND and checks.",
+    "--drop-credentials/--keep-credentials",
+    default=None,
+    help="Remove KVSTORE_TOKEN and other credentials from the environment of COMMAND and checks, "
+    "or pass them on.  [default: remove]",
 )
 @_options_of(each for each in _ADDONS if not each.source)
 @LOG_LEVEL
@@ -233,7 +234,8 @@ def run(session: Session, /, **options: Any) -> None:
             logging.getLogger(Agent.__module__).warning("%s", warning)
         return await Agent(config, client, **parts).run()
 
-    sys.exit(run_agent(session, login, options["log_level"], main))
+    keep = not config.drop_credentials
+    sys.exit(run_agent(session, login, options["log_level"], main, keep_credentials=keep))
 
 
 def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
@@ -248,13 +250,11 @@ def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
     session.apply_defaults(settings, explicit_globals(click.get_current_context()))
 
 
-_AGENT_WIDE = frozenset(("stop_timeout", "stop_with_agent", "log_level", "command")).union(
-    *(each.agent_wide_options for each in _ADDONS)
-)
+_AGENT_WIDE = frozenset(
+    ("stop_timeout", "stop_with_agent", "drop_credentials", "log_level", "command")
+).union(*(each.agent_wide_options for each in _ADDONS))
 """Options that can be combined with --config. All others describe a single service."""
-_ALLOWED_WITH_SOURCE = _AGENT_WIDE.union(
-    ("address", "ttl", "grace", "drain", "run_as", "drop_credentials")
-)
+_ALLOWED_WITH_SOURCE = _AGENT_WIDE.union(("address", "ttl", "grace", "drain", "run_as"))
 _CHECK_OPTIONS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
 
 
@@ -313,8 +313,8 @@ def _config(
         config = addon.apply_options(config, options)
     if options["run_as"] is not None:
         config = replace(config, run_as=parse_flag("--run-as", find_account, options["run_as"]))
-    if options["drop_credentials"]:
-        config = replace(config, drop_credentials=True)
+    if options["drop_credentials"] is not None:
+        config = replace(config, drop_credentials=options["drop_credentials"])
     if options["stop_timeout"] is not None:
         seconds = parse_flag("--stop-timeout", check_seconds, options["stop_timeout"])
         config = replace(config, stop_timeout_s=seconds)

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.accounts import find_account
-from kvstore.agent.confinement import Confinement
+from kvstore.agent.confinement import run_as_prefix
 from tests.compat.mesh.test_sidecars import cluster_with_ca
 from tests.compat.mesh.test_transparent import AgentAt, network_of, require_networks, with_socket
 from tests.support.agents import Agent, is_alive
@@ -93,7 +93,8 @@ class Host:
     cleanup: contextlib.ExitStack
 
     def spawn(self) -> None:
-        self.guest = self.start("guest", "--port=80", "--transparent", f"--run-as={GUEST}")
+        listed = f"--host-ports={APPLICATION},{SIDECAR},{DATABASE}"
+        self.guest = self.start("guest", "--port=80", "--transparent", f"--run-as={GUEST}", listed)
         self.payment = self.start(
             "payment", f"--port={APPLICATION}", f"--calls=payment:{APPLICATION}"
         )
@@ -179,7 +180,7 @@ def test_other_workloads_identity_cannot_be_used(host: Host) -> None:
     assert outcomes(application(host.guest), *private) == dict.fromkeys(private, REFUSED)
 
 
-def test_other_ports_of_the_host_stay_reachable(host: Host) -> None:
+def test_listed_ports_of_the_host_are_reachable(host: Host) -> None:
     public = [("127.0.0.1", SIDECAR), *((each, DATABASE) for each in ADDRESSES)]
     assert outcomes(application(host.guest), *public) == dict.fromkeys(public, "204")
 
@@ -192,14 +193,16 @@ def test_an_address_that_the_host_gets_later_is_blocked(host: Host) -> None:
     )
 
 
-@pytest.mark.nightly
-def test_host_ports_restricts_application_that_starts_later(host: Host) -> None:
-    allowed = f"--host-ports={DATABASE},{APPLICATION}"
-    late = host.start("late", "--port=8082", "--transparent", allowed)
-    by_port = {DATABASE: "204", CACHE: REFUSED, APPLICATION: REFUSED}
-    expected = {(ip, port): outcome for ip in ADDRESSES for port, outcome in by_port.items()}
-    assert outcomes(application(late), *expected) == expected
-    assert "late runs as root" in late.log()
+def test_unlisted_ports_of_the_host_are_blocked(host: Host) -> None:
+    unlisted = [(each, CACHE) for each in ADDRESSES]
+    assert outcomes(host.pid, *unlisted) == dict.fromkeys(unlisted, "204")
+    assert outcomes(application(host.guest), *unlisted) == dict.fromkeys(unlisted, REFUSED)
+
+
+def test_no_port_of_the_host_is_reachable_by_default(host: Host) -> None:
+    late = host.start("late", "--port=8082", "--transparent", f"--run-as={GUEST}")
+    targets = [(ip, port) for ip in ADDRESSES for port in (DATABASE, CACHE, APPLICATION)]
+    assert outcomes(application(late), *targets) == dict.fromkeys(targets, REFUSED)
 
 
 def test_the_application_has_no_privileges(host: Host) -> None:
@@ -208,7 +211,6 @@ def test_the_application_has_no_privileges(host: Host) -> None:
     assert (status["Groups"], status["NoNewPrivs"]) == ("", "1")
     assert [int(status[each], 16) for each in ("CapPrm", "CapEff", "CapAmb")] == [0, 0, 0]
     assert not int(status["SigIgn"], 16) >> (signal.SIGPIPE - 1) & 1
-    assert "runs as" not in host.guest.log()
     setting = "/proc/sys/net/ipv4/ip_unprivileged_port_start"
     lowest = subprocess.check_output([*inside(application(host.guest)), "cat", setting])
     assert int(lowest) == 0, "the application must be able to bind port 80"
@@ -216,7 +218,7 @@ def test_the_application_has_no_privileges(host: Host) -> None:
 
 def test_the_application_cannot_open_keys_or_admin_sockets(host: Host) -> None:
     require("curl")
-    guest = Confinement(find_account(GUEST), drops_credentials=True).prefix
+    guest = run_as_prefix(find_account(GUEST))
     folders = [*host.directory.glob("kvstore-guest-*"), *host.directory.glob("kvstore-payment-*")]
     assert len(folders) == 2
     for folder in folders:

@@ -79,6 +79,7 @@ def test_keys_are_discovered_from_issuer(tmp_path: Path, service: str) -> None:
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
         try:
             args = ("--service=payment", f"--port={port}", "--mesh", f"--sidecar-port={edge}")
+            args += ("--allow-plaintext",)
             python = ("env", f"PORT={port}", sys.executable, "-S")
             command = (*python, "-c", CALLING_SERVICE, "payment", "127.0.0.1")
             if service == "gateway":

@@ -42,6 +42,7 @@ def test_user_is_added_between_login_and_connection(
         envoy.chmod(0o755)
         (port,) = free_ports(1)
         flags = ("--service=order", "--id=order-0", f"--port={port}", "--mesh", f"--envoy={envoy}")
+        flags += ("--allow-plaintext",)
         command = (sys.executable, "-c", CALLING_SERVICE, "order")
         agent = Agent(tmp_path / "order", cluster.endpoints, *flags, "--", *command)
         try:

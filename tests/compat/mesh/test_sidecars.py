@@ -336,19 +336,12 @@ def test_application_that_is_reachable_without_its_sidecar(env: MeshSetup) -> No
     warning = "payment is reachable at 0.0.0.0"
     until(lambda: warning in open_to_all.log(), "the agent warns")
     env.client.put("/kvstore/mesh/peerauthentication/default/payment", json.dumps(STRICT))
-
-    def statuses() -> Counter[Status]:
-        return Counter(
-            each.status for each in env.client.registry.get_instances("payment", selection=ALL)
-        )
-
-    until(lambda: statuses()[Status.DEGRADED] == 1, "only the exposed instance is DEGRADED")
-    assert statuses()[Status.UP] == 2
+    assert open_to_all.wait() == 125
+    env.await_up("payment", 2)
     assert env.request("call/http://payment/").startswith("payment-")
-    open_to_all.stop()
     refused = env.start("payment-2", port, host="0.0.0.0")
     assert refused.wait() == 125
-    assert "cannot register payment: mutual TLS is required (STRICT)" in refused.log()
+    assert "cannot run payment: mutual TLS is required (STRICT)" in refused.log()
 
 
 @pytest.mark.nightly
@@ -371,12 +364,14 @@ def test_certificate_issued_after_startup(tmp_path: Path, monkeypatch: pytest.Mo
         monkeypatch.setenv("KVSTORE_USER", "order")
         monkeypatch.setenv("KVSTORE_PASSWORD", "order")
         port, other = free_ports(2)
-        cart = {"service": "cart", "id": "cart-0", "port": other, "mesh": {}}
+        cart = {"service": "cart", "id": "cart-0", "port": other}
+        cart["mesh"] = {"allow_plaintext": True}
         cart["command"] = [sys.executable, "-S", "-c", CALLING_SERVICE, "cart"]
         file = tmp_path / "services.yaml"
         file.write_text(json.dumps({"one_envoy": True, "services": [cart]}))
         sharing = Agent(tmp_path / "cart", cluster.endpoints, f"--config={file}")
-        args = ("--service=order", "--id=order-0", f"--port={port}", "--mesh", "--")
+        args = ("--service=order", "--id=order-0", f"--port={port}", "--mesh")
+        args += ("--allow-plaintext", "--")
         command = (sys.executable, "-S", "-c", CALLING_SERVICE, "order")
         agent = Agent(tmp_path / "order", cluster.endpoints, *args, *command)
         try:

@@ -222,18 +222,21 @@ class TransparentSetup:
         self.cluster = cluster
         self.client = Client(cluster.endpoints)
         self.agents: list[Agent] = []
+        self.neighbor = EchoBackend("neighbor")
 
     def begin(self) -> None:
         self.port, own, other = free_ports(3)
         self.payment = self.start("payment", f"--port={self.port}")
         args = (f"--port=tcp={self.port}", f"--sidecar-port=tcp={other}")
         self.greeting = self.start("greeting", *args, code=GREETING)
-        self.order = self.start("order", f"--port={own}")
+        self.order = self.start(
+            "order", f"--port={own}", f"--host-ports={self.neighbor.server_port}"
+        )
         for name in ("payment", "greeting", "order"):
             self.await_up(name)
 
     def start(self, service: str, *flags: str, code: str = CALLING_SERVICE) -> Agent:
-        args = (f"--service={service}", *flags, "--mesh", "--transparent")
+        args = (f"--service={service}", *flags, "--mesh", "--transparent", "--run-as=root")
         directory = self.directory / f"{service}-{len(self.agents)}"
         command = (sys.executable, "-S", "-c", code, service)
         agent = Agent(directory, self.cluster.endpoints, *args, "--", *command)
@@ -261,6 +264,7 @@ class TransparentSetup:
 
     def stop(self) -> None:
         stop_all(self.agents)
+        self.neighbor.stop()
         self.client.close()
 
 
@@ -309,13 +313,9 @@ def test_server_first_and_http_services_can_share_a_port(env: TransparentSetup) 
     assert env.fetch(f"http://payment:{env.port}/") == "payment"
 
 
-def test_host_loopback_stays_reachable(env: TransparentSetup) -> None:
-    host_server = EchoBackend("neighbor")
-    try:
-        body = json.loads(env.fetch(f"http://127.0.0.1:{host_server.server_port}/a"))
-        assert body["program"] == "neighbor"
-    finally:
-        host_server.stop()
+def test_a_listed_port_of_the_host_is_reachable(env: TransparentSetup) -> None:
+    body = json.loads(env.fetch(f"http://127.0.0.1:{env.neighbor.server_port}/a"))
+    assert body["program"] == "neighbor"
 
 
 def test_udp_that_cannot_be_redirected_fails_immediately(env: TransparentSetup) -> None:
@@ -398,6 +398,7 @@ def test_registry_only_blocks_egress(tmp_path: Path) -> None:
     with cluster, Client(cluster.endpoints) as client:
         (port,) = free_ports(1)
         args = ("--service=order", f"--port={port}", "--address=127.0.0.1", "--mesh")
+        args += ("--run-as=root", f"--host-ports={port + 1}")
         command = (sys.executable, "-S", "-c", CALLING_SERVICE, "order")
         serve = [*FAR, sys.executable, "-S", "-c", CALLING_SERVICE, "outside", "0.0.0.0"]
         with contextlib.ExitStack() as stack:
@@ -546,7 +547,7 @@ def test_missing_capabilities_are_reported(env: TransparentSetup, tmp_path: Path
     weak = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")
     (port,) = free_ports(1)
     args = ("--service=weak", f"--port={port}", "--address=127.0.0.1", "--mesh", "--transparent")
-    agent = AgentAt(weak, tmp_path, env.cluster.endpoints, *args, "--", "sleep", "600")
+    agent = AgentAt(weak, tmp_path, env.cluster.endpoints, *args, "--run-as=root", "sleep", "600")
     assert agent.wait() == 125
     assert "root or the capabilities SYS_ADMIN and NET_ADMIN" in agent.log()
     assert "started sleep" not in agent.log()

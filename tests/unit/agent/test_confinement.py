@@ -12,12 +12,8 @@ import pytest
 from kvstore.agent.accounts import find_account
 from kvstore.agent.config import Account, AgentConfig, ConfigError, OpenPort, check_commands
 from kvstore.agent.config_file import parse_config
-from kvstore.agent.confinement import (
-    ConfinedProber,
-    Confinement,
-    credential_variables,
-    warn_of_exposure,
-)
+from kvstore.agent.confinement import ConfinedProber, run_as_prefix
+from kvstore.agent.environment import credential_variables, drop_credentials
 from kvstore.cli.options import GLOBAL_OPTIONS
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check, CommandProbe, Probe, TtlProbe
@@ -36,7 +32,7 @@ def config_of(service: str, top: str = "") -> AgentConfig:
 
 
 def checked(probe: Probe, account: Account) -> ProbeResult:
-    prober = ConfinedProber(Prober(), Confinement(account, drops_credentials=True))
+    prober = ConfinedProber(Prober(), account)
     return asyncio.run(prober.probe(Check(probe, timeout_s=60.0), Target("127.0.0.1", 80)))
 
 
@@ -56,21 +52,19 @@ def test_every_login_flag_has_its_variables_removed() -> None:
     assert credential_variables(dict.fromkeys(secret + harmless, "x")) == secret
 
 
-def test_credentials_can_be_dropped_without_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dropped_credentials_reach_no_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("KVSTORE_TOKEN", "ETCDCTL_USER", "SUDO_COMMAND"):
         monkeypatch.setenv(name, "hunter2")
     monkeypatch.setenv("KVSTORE_ENDPOINTS", "n1:2379")
-    assert Confinement.of(config_of("command: [env]")).prefix == ()
-    prefix = Confinement.of(config_of("command: [env]", "drop_credentials: true")).prefix
-    output = subprocess.check_output([*prefix, "env", "--"], text=True)
-    assert "hunter2" not in output + " ".join(prefix)
+    drop_credentials()
+    output = subprocess.check_output(["env"], text=True)
+    assert "hunter2" not in output
     assert "KVSTORE_ENDPOINTS=n1:2379" in output
 
 
 @as_root
-def test_command_checks_run_as_the_user(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("KVSTORE_TOKEN", "hunter2")
-    script = "echo $(id -u) $(id -G) $HOME $USER $LOGNAME $KVSTORE_TOKEN"
+def test_command_checks_run_as_the_user() -> None:
+    script = "echo $(id -u) $(id -G) $HOME $USER $LOGNAME"
     output = checked(CommandProbe(("sh", "-c", script)), SHOP).output
     assert output.strip() == "64001 64002 64003 /srv/shop shop shop"
 
@@ -80,7 +74,7 @@ def test_capabilities_of_the_agent_are_not_passed_on() -> None:
     require("setpriv")
     agent = ("setpriv", "--securebits=+no_setuid_fixup", "--inh-caps=+kill", "--ambient-caps=+kill")
     command = ("grep", "-E", "^Cap(Inh|Prm|Eff|Amb)", "/proc/self/status")
-    output = subprocess.check_output([*agent, *Confinement(SHOP, True).prefix, *command])
+    output = subprocess.check_output([*agent, *run_as_prefix(SHOP), *command])
     assert [int(each, 16) for each in output.split()[1::2]] == [0] * 4
 
 
@@ -98,36 +92,23 @@ def test_a_ttl_check_discloses_no_file_of_another_user(tmp_path: Path) -> None:
         )
 
 
-@as_root
-@pytest.mark.parametrize(
-    ("top", "expected"),
-    [
-        ("", ["shop runs as root", "(KVSTORE_TOKEN) are inherited by shop"]),
-        ("drop_credentials: true", ["shop runs as root"]),
-        ("run_as: root", ["shop runs as root"]),
-        ('run_as: "64001:64001"', []),
-    ],
-)
-def test_warnings(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, top: str, expected: list[str]
-) -> None:
-    monkeypatch.setattr(os, "environ", {"KVSTORE_TOKEN": "hunter2"})
-    warn_of_exposure(config_of("command: [./shop], mesh: {transparent: true}", top))
-    assert all(part in message for part, message in zip(expected, caplog.messages, strict=True))
-    assert "hunter2" not in caplog.text
+def test_credentials_are_dropped_unless_the_file_keeps_them() -> None:
+    assert config_of("command: [a]").drop_credentials
+    assert not config_of("command: [a], run_as: root", "drop_credentials: false").drop_credentials
 
 
 def test_a_services_user_overrides_the_default() -> None:
     config = config_of('command: [./shop], run_as: "64001:1"', 'run_as: "64002:1"')
-    own, default = Confinement.of(config, config.services[0]), Confinement.of(config)
-    assert (own.account, default.account) == (find_account("64001:1"), find_account("64002:1"))
+    assert config.account_of(config.services[0]) == find_account("64001:1")
 
 
 def test_ports_in_the_file() -> None:
     (shop,) = config_of("mesh: {transparent: true, exclude_inbound_ports: [9090, 80/udp]}").services
     assert shop.mesh and shop.mesh.exclude_inbound_ports == (OpenPort(9090), OpenPort(80, "udp"))
     for text, ports in (("[]", ()), ("[none]", ()), ("[5432, 6379]", (5432, 6379))):
-        config = config_of(f"mesh: {{transparent: true, host_ports: {text}}}", "command: [a]")
+        config = config_of(
+            f"mesh: {{transparent: true, host_ports: {text}}}", "command: [a]\nrun_as: root"
+        )
         assert config.services[0].mesh and config.services[0].mesh.host_ports == ports
 
 
@@ -139,10 +120,10 @@ def test_ports_in_the_file() -> None:
         ("command: [a], run_as: 64001", "", "use 64001:GID"),
         ("command: [a], run_as: '4294967295:1'", "", "out of range"),
         ("command: [a], run_as: ''", "", "invalid user"),
-        ("command: [a], run_as: root", "drop_credentials: false", "conflicts with run_as"),
+        ("command: [a], mesh: {transparent: true}", "", "--transparent requires --run-as"),
+        ("mesh: {transparent: true}", "command: [a]", "--transparent requires --run-as"),
         ("run_as: root", "command: [a]", "set run_as at the top"),
         ("", "run_as: root", "--run-as requires a COMMAND"),
-        ("", "drop_credentials: true", "--drop-credentials requires a COMMAND"),
         ("mesh: {host_ports: []}", "command: [a]", "--host-ports requires --transparent"),
         ("mesh: {transparent: true, host_ports: []}", "", "--host-ports requires"),
         ("mesh: {host_ports: [none, 80]}", "", "invalid port 'none'"),

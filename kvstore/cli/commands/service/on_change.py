@@ -10,6 +10,7 @@ import click
 
 from kvstore.agent.commands.common import LOG_LEVEL, logging_to_stderr
 from kvstore.agent.config import ConfigError
+from kvstore.agent.environment import drop_credentials
 from kvstore.agent.on_change.settings import (
     DEBOUNCE_S,
     EXEC_TIMEOUT_S,
@@ -79,6 +80,11 @@ class _OnChangeCommand(RunsCommand, ServiceCommand):
     f"[default: {EXEC_TIMEOUT_S:g}s, or no limit with --once]",
 )
 @click.option("--once", is_flag=True, help="Run once and exit with the command's exit code.")
+@click.option(
+    "--keep-credentials",
+    is_flag=True,
+    help="Pass KVSTORE_TOKEN and other credentials on to COMMAND in its environment.",
+)
 @LOG_LEVEL
 @click.argument("services", nargs=-1, metavar="SERVICE... [-- COMMAND...]")
 @click.pass_obj
@@ -94,6 +100,7 @@ def on_change(
     max_wait: float,
     exec_timeout: float | None,
     once: bool,
+    keep_credentials: bool,
     log_level: str,
     **options: Any,
 ) -> None:
@@ -134,6 +141,8 @@ def on_change(
         once,
         exec_timeout,
     )
+    if not keep_credentials:
+        drop_credentials()
     if code := _run(session, settings, log_level):
         raise CliError(f"exit status {code}", code)
 

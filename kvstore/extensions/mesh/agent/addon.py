@@ -44,7 +44,7 @@ _MESH_OPTIONS: Final = (
     *("transparent", "upstreams", "sidecar_ports", "envoy"),
     *("trace_to", "trace_sample", "access_log"),
     *("envoy_threads", "envoy_connections", "envoy_memory"),
-    *("host_ports", "exclude_inbound_ports"),
+    *("host_ports", "exclude_inbound_ports", "allow_plaintext"),
 )
 """The options that require --mesh."""
 
@@ -103,17 +103,23 @@ class _Sidecars(AgentAddon):
             help="Run an Envoy sidecar for COMMAND and join the service mesh.",
         ),
         click.option(
+            "--allow-plaintext",
+            is_flag=True,
+            help="With --mesh: run without mutual TLS if the cluster issues no certificate, "
+            "instead of exiting.",
+        ),
+        click.option(
             "--transparent",
             is_flag=True,
             help="With --mesh: intercept all of COMMAND's connections, so that it can use service "
-            "names such as http://payment:8080.",
+            "names such as http://payment:8080. COMMAND requires --run-as.",
         ),
         click.option(
             "--host-ports",
             multiple=True,
             metavar="PORTS|none",
-            help="With --transparent: the only ports of this host that COMMAND may connect to; "
-            "default: all but those of other mesh workloads.",
+            help="With --transparent: the only ports of this host that COMMAND may connect to.  "
+            "[default: none]",
         ),
         click.option(
             "--exclude-inbound-ports",
@@ -213,15 +219,22 @@ class _Sidecars(AgentAddon):
                 )
             _check_one_envoy([each for each in config.services if each.mesh])
         for each in config.services:
+            has_command = bool(each.command or config.command)
             if each.mesh:
-                _check_open_ports(each, each.mesh, has_command=bool(each.command or config.command))
+                _check_open_ports(each, each.mesh, has_command=has_command)
             if each.mesh and each.mesh.transparent:
                 if not config.stop_with_agent:
                     raise ConfigError(
                         "--transparent cannot be combined with --no-stop-with-agent: the "
                         "application has no network access without the agent"
                     )
-            elif each.mesh and each.address and not (each.command or config.command):
+                if has_command and not config.account_of(each):
+                    raise ConfigError(
+                        f"{each.service}: --transparent requires --run-as, because with the "
+                        "agent's privileges the application could bypass its sidecar; give it a "
+                        "user of its own, such as --run-as 1500:1500"
+                    )
+            elif each.mesh and each.address and not has_command:
                 raise ConfigError(
                     f"{each.service}: a sidecar must run on the same host as its application; "
                     "omit the address, or let the agent start the application"
@@ -269,6 +282,7 @@ def _mesh_from_options(options: Mapping[str, Any], ports: Mapping[str, int]) -> 
         trace_sample=100.0 if sample is None else sample,
         access_log=options["access_log"],
         share=envoy_config(options),
+        allow_plaintext=options["allow_plaintext"],
         transparent=options["transparent"],
         exclude_inbound_ports=parse_flag(
             "--exclude-inbound-ports", parse_excluded_ports, options["exclude_inbound_ports"]
@@ -302,6 +316,7 @@ def _read_mesh(ports: Mapping[str, int], node: SourceNode) -> MeshConfig:
                 "envoy_memory", lambda it: envoy_memory(it.text()), defaults.memory_bytes
             ),
         ),
+        allow_plaintext=fields.take("allow_plaintext", SourceNode.flag, False),
         transparent=fields.take("transparent", SourceNode.flag, False),
         exclude_inbound_ports=fields.take(
             "exclude_inbound_ports", lambda it: parse_excluded_ports(it.strings()), ()

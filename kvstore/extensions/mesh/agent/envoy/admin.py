@@ -28,6 +28,9 @@ _INBOUND_FILTER: Final = {"name_regex": "(inbound|edge).*"}
 """Filter for the inbound and gateway resources in a config dump."""
 _TABLES: Final = {"resource": "dynamic_route_configs", **_INBOUND_FILTER}
 _LISTENERS: Final = {"resource": "dynamic_listeners", **_INBOUND_FILTER}
+_REQUEST_CHECKS: Final = ("tokens", "authorizers")
+"""Name prefixes of the HTTP filters that verify tokens and call CUSTOM providers (see
+`kvstore.extensions.mesh.envoy.request_rules`)."""
 
 
 class AdminError(Exception):
@@ -123,6 +126,14 @@ class Admin:
         # The query is the same for all workloads, so that a shared Envoy can reuse one response.
         resource = {"resource": "dynamic_listeners", "name_regex": "inbound.*"}
         return await self._read(partial(_chains, self._inbound), "/config_dump", **resource)
+
+    async def enforces_policies(self) -> bool:
+        """Returns whether inbound traffic is subject to an AuthorizationPolicy, other than as a dry
+        run, or to a RequestAuthentication. Raises AdminError."""
+        for read, query in ((_checks_requests, _TABLES), (_checks_connections, _LISTENERS)):
+            if await self._read(partial(read, self._inbound), "/config_dump", **query):
+                return True
+        return False
 
     async def authorization_rules(self) -> ActiveRules:
         """Returns the active authorization policies for inbound traffic. Raises AdminError."""
@@ -221,12 +232,36 @@ def _listener_errors(dump: Any) -> dict[str, str]:
 def _chains(names: str, data: Any) -> set[str]:
     """Returns the filter chain names (see `kvstore.extensions.mesh.envoy.listeners`) of the
     listeners that match the regex `names`."""
-    return {
-        chain["name"]
+    return {chain["name"] for chain in _active_chains(names, data)}
+
+
+def _active_chains(names: str, data: Any) -> list[Any]:
+    return [
+        chain
         for each in data.get("configs", ())
         if "active_state" in each and re.fullmatch(names, each["name"])
         for chain in each["active_state"]["listener"]["filter_chains"]
-    }
+    ]
+
+
+def _checks_connections(names: str, data: Any) -> bool:
+    """Returns whether a listener that matches the regex `names` authorizes TCP connections."""
+    return any(
+        "rules" in each.get("typed_config", {}) or each["name"].endswith(".ext_authz")
+        for chain in _active_chains(names, data)
+        for each in chain["filters"]
+    )
+
+
+def _checks_requests(names: str, data: Any) -> bool:
+    """Returns whether a route configuration that matches the regex `names` authenticates or
+    authorizes requests."""
+    return any(
+        "rules" in config.get("rbac", {}) or name.startswith(_REQUEST_CHECKS)
+        for each in data.get("configs", ())
+        if re.fullmatch(names, each["route_config"]["name"])
+        for name, config in each["route_config"].get("typed_per_filter_config", {}).items()
+    )
 
 
 def _numbers(data: Any) -> dict[str, int]:

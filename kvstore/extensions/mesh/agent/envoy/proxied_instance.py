@@ -113,10 +113,16 @@ class ProxiedInstance(ABC):
     # ---- startup -------------------------------------------------------------------------------
 
     async def get_identity(self) -> None:
-        """Waits until a certificate is issued or the request is rejected."""
+        """Waits until a certificate is issued or the request is rejected. Raises StartError if
+        that leaves a sidecar with plaintext that its operator has not allowed."""
         try:
             await self._identity.obtain()
         except IdentityDeniedError as error:
+            if self.config.mesh and not self.config.mesh.allow_plaintext:
+                raise failed(
+                    f"{error}. To run the sidecar without mutual TLS instead, pass "
+                    "--allow-plaintext, or set allow_plaintext under mesh in the configuration file"
+                ) from None
             self.no_identity = str(error)
             _LOG.info(
                 "%s has no certificate and is running without mutual TLS; retrying every %.0f s: "

@@ -1,8 +1,8 @@
 """Detects whether an application is reachable without going through its sidecar.
 
-An application that listens on all addresses can be reached without encryption or authorization,
-which is logged once. Under STRICT mutual TLS, such an application is rejected at startup, or marked
-DEGRADED if the policy is applied while it runs.
+An application that listens on all addresses can be reached without encryption or authorization.
+While no policy applies to it, that is logged once. Under a policy, the agent stops the application,
+whichever of the two came first: removing it from the registry would leave its port open.
 """
 
 from __future__ import annotations
@@ -16,14 +16,17 @@ from typing import Final
 
 from kvstore.agent.interface import ServiceConfig
 from kvstore.agent.runtime_interface import RegistrationRejectedError
-from kvstore.extensions.mesh.agent.envoy.addresses import parse_proc_address
+from kvstore.extensions.mesh.agent.envoy.addresses import format_address, parse_proc_address
 from kvstore.extensions.mesh.agent.envoy.check import READY, EnvoyCheck, EnvoyState
+from kvstore.extensions.mesh.agent.envoy.port_claims import parse_claims, socket_names
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.extensions.mesh.agent.sidecar.environment import LOOPBACK
-from kvstore.model.checks.interface import CheckStatus
+from kvstore.model.checks.interface import CheckStatus, GrpcProbe, HttpProbe, TcpProbe
 
 _LOG = logging.getLogger(__name__)
 _STARTING: Final = EnvoyState(CheckStatus.STARTING, "the application is not listening yet")
+_STRICT: Final = "mutual TLS is required (STRICT)"
+_REMEDY: Final = f"bind it to {LOOPBACK} only, as given in the HOST variable"
 
 
 class SidecarCheck(EnvoyCheck):
@@ -38,55 +41,58 @@ class SidecarCheck(EnvoyCheck):
         self._config = config
         self._is_transparent = is_transparent
         self._has_warned = False
+        self._is_server = any(
+            isinstance(each.probe, HttpProbe | GrpcProbe | TcpProbe) for each in config.checks
+        )
+        """Whether the application is expected to listen. One that only makes calls never does."""
 
     async def check_more(self) -> EnvoyState:
-        """Checks that the sidecar cannot be bypassed, if the policy requires mutual TLS."""
+        """Checks that the policies hold. Raises RegistrationRejectedError if they cannot."""
+        service = self._config.service
         is_strict = await self._proxy.admin.rejects_plaintext()
         if is_strict and self._proxy.no_identity:
-            return self._reject(
-                CheckStatus.DOWN, f"there is no certificate: {self._proxy.no_identity}"
-            )
+            text = f"{_STRICT}, but there is no certificate: {self._proxy.no_identity}"
+            if not self.was_up:
+                raise RegistrationRejectedError(f"cannot register {service}: {text}")
+            return EnvoyState(CheckStatus.DOWN, text)
         if self._is_transparent:
             return READY
         listens, exposed = await asyncio.to_thread(self._application_listens)
-        if exposed and is_strict:
-            return self._reject(
-                CheckStatus.DEGRADED,
-                f"the application listens on {exposed}, bypassing its sidecar; bind it to "
-                f"{LOOPBACK} only, as given in the HOST variable",
+        is_starting = self._is_server and not (listens or self.was_up)
+        if not (exposed or is_starting):
+            return READY
+        has_policy = is_strict or await self._proxy.admin.enforces_policies()
+        if is_starting:
+            return _STARTING if has_policy else READY
+        if has_policy:
+            policy = _STRICT if is_strict else "an access policy applies to it"
+            raise RegistrationRejectedError(
+                f"cannot run {service}: {policy}, but the application listens on {exposed}, "
+                f"bypassing its sidecar; {_REMEDY}, or use --transparent"
             )
-        if exposed and not self._has_warned:
+        if not self._has_warned:
             self._has_warned = True
             _LOG.warning(
-                "%s is reachable at %s, bypassing its sidecar's encryption and authorization; "
-                "bind it to %s only, as given in the HOST variable",
-                self._config.service,
+                "%s is reachable at %s, bypassing its sidecar's encryption, and will be stopped if "
+                "a policy selects it; %s",
+                service,
                 exposed,
-                LOOPBACK,
+                _REMEDY,
             )
-        return _STARTING if is_strict and not (listens or self.was_up) else READY
-
-    def _reject(self, status: CheckStatus, reason: str) -> EnvoyState:
-        """Reports a policy violation. Raises RegistrationRejectedError if the application has never
-        been UP."""
-        text = f"mutual TLS is required (STRICT), but {reason}"
-        if not self.was_up:
-            raise RegistrationRejectedError(f"cannot register {self._config.service}: {text}")
-        return EnvoyState(status, text)
+        return READY
 
     def _application_listens(self) -> tuple[bool, str]:
         """Returns whether the application is listening, and its non-loopback addresses."""
-        listeners = [
+        listeners = {
             (address, port)
             for port in self._config.ports.values()
             for address in listening_at(port)
-        ]
-        exposed = [
-            f"{address}:{port}"
-            for address, port in listeners
-            if not ipaddress.ip_address(address).is_loopback
-        ]
-        return bool(listeners), ", ".join(exposed)
+        }
+        local = {each for each in listeners if ipaddress.ip_address(each[0]).is_loopback}
+        exposed = listeners - local
+        if exposed:  # a sidecar or gateway may use the same port number on another address
+            exposed -= parse_claims(socket_names()).public
+        return bool(local or exposed), ", ".join(format_address(*each) for each in sorted(exposed))
 
 
 _TABLES: Final = ("tcp", "tcp6")

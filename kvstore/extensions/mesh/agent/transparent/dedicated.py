@@ -38,7 +38,8 @@ class DedicatedNetwork:
         self._etc = directory / "etc"
         self._rules = directory / "rules.nft"
         self._network = NetworkNamespace()
-        self._firewall = PortFirewall((config.mesh or MeshConfig()).host_ports, self._install)
+        host_ports = (config.mesh or MeshConfig()).host_ports or ()
+        self._firewall = PortFirewall(host_ports, self._install)
         self._prober: NamespaceProber | None = None
 
     @property

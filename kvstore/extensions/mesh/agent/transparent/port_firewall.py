@@ -1,9 +1,10 @@
-"""Blocks a transparent application's access to the private ports of other workloads on its host.
+"""Blocks a transparent application's access to its host, except for the ports that it may use.
 
-The firewall turns the claims of all agents (`kvstore.extensions.mesh.agent.envoy.port_claims`) into
-rules in the application's network namespace. A new agent notifies the firewall and waits for its
-confirmation before it starts Envoy or an application, so a private port is blocked before it opens.
-Polling picks up expired claims, new host addresses, and agents that send no notification.
+The private ports of other workloads are blocked even if `--host-ports` lists them. The firewall
+turns the claims of all agents (`kvstore.extensions.mesh.agent.envoy.port_claims`) into rules in the
+application's network namespace. A new agent notifies the firewall and waits for its confirmation
+before it starts Envoy or an application, so a private port is blocked before it opens. Polling
+picks up expired claims, new host addresses, and agents that send no notification.
 """
 
 from __future__ import annotations
@@ -38,11 +39,9 @@ FIREWALL_POLL_S: Final = 1.0
 class PortFirewall:
     """The port firewall of one application. Must be closed, even if `open` fails."""
 
-    def __init__(
-        self, allowed: Collection[int] | None, install: Callable[[str], Awaitable[None]]
-    ) -> None:
-        """`allowed` restricts the application to these ports of the host; None allows all that are
-        not private. `install` loads nftables rules, and raises StartError or OSError."""
+    def __init__(self, allowed: Collection[int], install: Callable[[str], Awaitable[None]]) -> None:
+        """`allowed` are the ports of the host that the application may use, unless they are
+        private. `install` loads nftables rules, and raises StartError or OSError."""
         self._allowed = allowed
         self._install = install
         self._names: set[str] = set()

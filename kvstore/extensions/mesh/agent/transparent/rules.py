@@ -8,10 +8,10 @@ then dispatch each TCP connection by its destination:
     one of the host's addresses                   a wildcard listener in this namespace
     anything else                                 Envoy
 
-Envoy connects from the host's network, so the chain `host` rejects connections to the private ports
-of other workloads (`kvstore.extensions.mesh.agent.transparent.port_firewall`). It sees every packet
-for Envoy, not only the first, so a connection that was opened before a port became private is reset
-too.
+Envoy connects from the host's network, so the chain `host` rejects connections to the host's ports
+that are private or not listed (`kvstore.extensions.mesh.agent.transparent.port_firewall`). It sees every
+packet for Envoy, not only the first, so a connection that was opened before a port became private
+is reset too.
 
 Only TCP is redirected. Other traffic to remote addresses is rejected, so the application gets an
 error instead of a timeout. DNS queries go to the agent regardless of their destination, because an
@@ -120,18 +120,17 @@ table inet kvstore {{
 """
 
 
-def host_rules(local: Iterable[str], ports: HostPorts, allowed: Collection[int] | None) -> str:
+def host_rules(local: Iterable[str], ports: HostPorts, allowed: Collection[int]) -> str:
     """Returns a script that replaces the chain `host` atomically. `local` are the host's networks.
-    Unless `allowed` is None, the host's other ports are rejected, too."""
+    Only the `allowed` ports of the host that are not private stay reachable."""
     networks = [ipaddress.ip_network(each) for each in (*_ALWAYS_LOCAL, *local)]
     ipv4 = ipaddress.collapse_addresses(n for n in networks if isinstance(n, ipaddress.IPv4Network))
     ipv6 = ipaddress.collapse_addresses(n for n in networks if isinstance(n, ipaddress.IPv6Network))
     hosts = (f"ip daddr {_set(ipv4)}", f"ip6 daddr {_set(ipv6)}")
     first, last = SIDECAR_ADDRESSES
     lines = [f"ip daddr {first}-{last} {_RESET}"]
-    if allowed is not None:
-        others = f" tcp dport != {_set(sorted(allowed))}" if allowed else ""
-        lines += (f"{host}{others} {_RESET}" for host in hosts)
+    others = f" tcp dport != {_set(sorted(allowed))}" if allowed else ""
+    lines += (f"{host}{others} {_RESET}" for host in hosts)
     lines += (_accept(OpenPort(port, "tcp", ip)) for ip, port in sorted(ports.public))
     if ports.private:
         lines += (f"{host} tcp dport {_set(sorted(ports.private))} {_RESET}" for host in hosts)

@@ -33,7 +33,7 @@ def test_locks_of_older_agents_are_private_on_loopback() -> None:
 
 def test_a_sidecar_may_have_the_port_of_an_application_on_another_address() -> None:
     found = parse_claims(("kvstore-private/8080/0a", "kvstore-public/fd00::5:8080/0b"))
-    *_, exempt, ipv4, ipv6 = host_rules(["10.0.0.5/32", "fd00::5/128"], found, None).splitlines()
+    *_, exempt, ipv4, ipv6 = host_rules(["10.0.0.5/32", "fd00::5/128"], found, [8080]).splitlines()
     assert exempt.endswith("ip6 daddr fd00::5 tcp dport 8080 accept")
     assert "10.0.0.5/32, 127.0.0.0/8 } tcp dport { 8080 } meta l4proto tcp reject" in ipv4
     assert "fd00::5/128 } tcp dport { 8080 } meta l4proto tcp reject" in ipv6
@@ -76,7 +76,7 @@ def test_a_claim_waits_until_its_port_is_blocked(
                 raise OSError("no space left")
 
     async def run() -> None:
-        firewall, held = PortFirewall(None, install), Claims()
+        firewall, held = PortFirewall((), install), Claims()
         try:
             await firewall.open()
             await held.add_private([port])
