@@ -9,9 +9,9 @@ then dispatch each TCP connection by its destination:
     anything else                                 Envoy
 
 Envoy connects from the host's network, so the chain `host` rejects connections to the host's ports
-that are private or not listed (`kvstore.extensions.mesh.agent.transparent.port_firewall`). It sees every
-packet for Envoy, not only the first, so a connection that was opened before a port became private
-is reset too.
+that are private or not listed (`kvstore.extensions.mesh.agent.transparent.port_firewall`). It sees
+every packet for Envoy, not only the first, so a connection that was opened before a port became
+private is reset too.
 
 Only TCP is redirected. Other traffic to remote addresses is rejected, so the application gets an
 error instead of a timeout. DNS queries go to the agent regardless of their destination, because an
