@@ -250,11 +250,13 @@ def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
     session.apply_defaults(settings, explicit_globals(click.get_current_context()))
 
 
-_AGENT_WIDE = frozenset(
-    ("stop_timeout", "stop_with_agent", "drop_credentials", "log_level", "command")
-).union(*(each.agent_wide_options for each in _ADDONS))
+_AGENT_WIDE = frozenset(("stop_timeout", "stop_with_agent", "log_level", "command")).union(
+    *(each.agent_wide_options for each in _ADDONS)
+)
 """Options that can be combined with --config. All others describe a single service."""
-_ALLOWED_WITH_SOURCE = _AGENT_WIDE.union(("address", "ttl", "grace", "drain", "run_as"))
+_ALLOWED_WITH_SOURCE = _AGENT_WIDE.union(
+    ("address", "ttl", "grace", "drain", "run_as", "drop_credentials")
+)
 _CHECK_OPTIONS = ("check_interval", "check_timeout", "healthy_after", "unhealthy_after")
 
 
@@ -263,12 +265,17 @@ def _explicit_options() -> dict[str, str]:
     flag."""
     context = click.get_current_context()
     return {
-        option.name: option.opts[0]
+        option.name: _given_flag(option, context.params.get(option.name))
         for option in context.command.params
         if isinstance(option, click.Option) and not isinstance(option, GlobalOption)
         if option.name is not None
         if context.get_parameter_source(option.name) is click.core.ParameterSource.COMMANDLINE
     }
+
+
+def _given_flag(option: click.Option, value: object) -> str:
+    """Returns an option's flag or, of a pair such as --on/--off, the one that sets this value."""
+    return (option.secondary_opts if option.secondary_opts and not value else option.opts)[0]
 
 
 def _config(

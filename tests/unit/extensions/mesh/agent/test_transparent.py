@@ -13,6 +13,7 @@ import dns.message
 import dns.rcode
 import pytest
 
+from kvstore.agent.accounts import find_account
 from kvstore.agent.config import AgentConfig, ConfigError, MeshConfig, ServiceConfig, check_commands
 from kvstore.agent.exits import StartError
 from kvstore.client.errors import PermissionDeniedError, UnavailableError
@@ -254,7 +255,7 @@ def test_transparent_requires_stop_with_agent() -> None:
     service = ServiceConfig(service="order", ports={"main": 8080}, mesh=mesh)
     with pytest.raises(ConfigError, match="--no-stop-with-agent"):
         check_commands(AgentConfig(services=(service,), command=("a",), stop_with_agent=False))
-    check_commands(AgentConfig(services=(service,), command=("a",)))
+    check_commands(AgentConfig(services=(service,), command=("a",), run_as=find_account("root")))
 
 
 def test_host_network_is_never_modified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
