@@ -407,7 +407,7 @@ def sidecar(site):
     command, proxy = proxy_url(site, "order")
     port, inbound = free_ports(2)
     flags = ("--service=order", f"--port={port}", f"--sidecar-port={inbound}", "--mesh")
-    run(site, "sidecar", *flags, "--envoy-threads=1", "--", *command)
+    run(site, "sidecar", *flags, "--allow-plaintext", "--envoy-threads=1", "--", *command)
     site.sidecar_proxy = proxy
     return showing(site, lambda: fetch("http://payment/", proxy()))
 
@@ -416,7 +416,8 @@ def sidecar(site):
 def shared_sidecar(site):
     envoy()
     command, proxy = proxy_url(site, "cart")
-    service = {"service": "cart", "port": free_ports(1)[0], "mesh": {}, "command": command}
+    service = {"service": "cart", "port": free_ports(1)[0], "command": command}
+    service["mesh"] = {"allow_plaintext": True}
     file = site.directory / "services.yaml"
     file.write_text(json.dumps({"one_envoy": True, "services": [service]}))
     run(site, "shared", f"--config={file}")
