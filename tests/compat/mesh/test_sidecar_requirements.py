@@ -36,7 +36,7 @@ EXPOSED = "an access policy applies to it, but the application listens on 0.0.0.
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster_with_ca(tmp_path_factory.mktemp("refusals")) as found:
+    with cluster_with_ca(tmp_path_factory.mktemp("requirements")) as found:
         yield found
 
 
