@@ -191,12 +191,13 @@ def _options_of(group: Iterable[AgentAddon]) -> OptionDecorator:
 @click.option(
     "--run-as",
     metavar="USER[:GROUP]",
-    help="Operating system user for COMMAND and cmd: checks; implies --drop-credentials.",
+    help="Operating system user for COMMAND and cmd: checks.",
 )
 @click.option(
-    "--drop-credentials",
-    is_flag=True,
-    help="Remove KVSTORE_TOKEN and other credentials from the environment of COMMAND and checks.",
+    "--drop-credentials/--keep-credentials",
+    default=None,
+    help="Remove KVSTORE_TOKEN and other credentials from the environment of COMMAND and checks, "
+    "or pass them on.  [default: remove]",
 )
 @_options_of(each for each in _ADDONS if not each.source)
 @LOG_LEVEL
@@ -233,7 +234,8 @@ def run(session: Session, /, **options: Any) -> None:
             logging.getLogger(Agent.__module__).warning("%s", warning)
         return await Agent(config, client, **parts).run()
 
-    sys.exit(run_agent(session, login, options["log_level"], main))
+    keep = not config.drop_credentials
+    sys.exit(run_agent(session, login, options["log_level"], main, keep_credentials=keep))
 
 
 def _apply_cluster_config(cluster: ClusterConfig, session: Session) -> None:
@@ -263,12 +265,17 @@ def _explicit_options() -> dict[str, str]:
     flag."""
     context = click.get_current_context()
     return {
-        option.name: option.opts[0]
+        option.name: _given_flag(option, context.params.get(option.name))
         for option in context.command.params
         if isinstance(option, click.Option) and not isinstance(option, GlobalOption)
         if option.name is not None
         if context.get_parameter_source(option.name) is click.core.ParameterSource.COMMANDLINE
     }
+
+
+def _given_flag(option: click.Option, value: object) -> str:
+    """Returns an option's flag or, of a pair such as --on/--off, the one that sets this value."""
+    return (option.secondary_opts if option.secondary_opts and not value else option.opts)[0]
 
 
 def _config(
@@ -313,8 +320,8 @@ def _config(
         config = addon.apply_options(config, options)
     if options["run_as"] is not None:
         config = replace(config, run_as=parse_flag("--run-as", find_account, options["run_as"]))
-    if options["drop_credentials"]:
-        config = replace(config, drop_credentials=True)
+    if options["drop_credentials"] is not None:
+        config = replace(config, drop_credentials=options["drop_credentials"])
     if options["stop_timeout"] is not None:
         seconds = parse_flag("--stop-timeout", check_seconds, options["stop_timeout"])
         config = replace(config, stop_timeout_s=seconds)
