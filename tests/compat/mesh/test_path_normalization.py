@@ -37,9 +37,10 @@ from tests.support.mesh.checking_gateway import (
 )
 from tests.support.mesh.envoys import Envoy, XdsServer
 from tests.support.mesh.gateways import Gateway
-from tests.support.mesh.real_backends import Backend, flask, nginx, servlet_containers
+from tests.support.mesh.real_backends import Backend, express, flask, nginx, servlet_containers
 from tests.support.mesh.samples import services
 from tests.support.mesh.streams import EchoCalls
+from tests.support.policies.readings import check_readings
 from tests.support.policies.spellings import protected_hosts, resources_of, spelling
 from tests.support.ports import free_ports
 from tests.support.sizes import nightly
@@ -395,7 +396,11 @@ def test_all_proxies_apply_the_mesh_setting(
 @pytest.fixture(scope="module")
 def backends(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Backend]]:
     with ExitStack() as stack:
-        yield {"Flask": flask(stack), "nginx": nginx(tmp_path_factory.mktemp("nginx"), stack)}
+        yield {
+            "Express": express(tmp_path_factory.mktemp("express"), stack),
+            "Flask": flask(stack),
+            "nginx": nginx(tmp_path_factory.mktemp("nginx"), stack),
+        }
 
 
 def check_backends(
@@ -453,9 +458,17 @@ def check_backends(
 def test_backends_serve_only_what_was_authorized(
     site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int, alone: bool
 ) -> None:
+    assert backends["Express"].served("/V1/Admin/") == "/v1/admin"
     assert backends["Flask"].served("/a%2Fb%3Ac") == "/a/b:c"
     assert backends["nginx"].served("/a/..%2Fb//c") == "/b/c"
     check_backends(site, sidecar, backends, seed, count, explains_alone=alone)
+
+
+@pytest.mark.parametrize(("seed", "count"), [(0, 12), *(nightly(it, 100) for it in range(1, 6))])
+def test_backends_read_only_what_was_authorized(
+    site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int
+) -> None:
+    check_readings(site, sidecar, backends, seed, count)
 
 
 @pytest.fixture(scope="module")
@@ -476,6 +489,7 @@ def test_servlet_containers_serve_only_what_was_authorized(
 ) -> None:
     assert {each.served("/a;x/b;y") for each in containers.values()} == {"/a/b"}
     check_backends(site, sidecar, backends | containers, seed, 15)
+    check_readings(site, sidecar, backends | containers, seed, 30)
 
 
 def test_harmless_spellings_are_forwarded_unchanged(site: Site) -> None:

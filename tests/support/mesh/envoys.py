@@ -22,6 +22,7 @@ import pytest
 
 from kvstore.agent.exits import StartError
 from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
+from kvstore.extensions.mesh.agent.envoy.bootstrap import RUNTIME
 from tests.support.certificates import CertificateAuthority
 from tests.support.time_limits import until, within_s
 
@@ -377,7 +378,7 @@ def _bootstrap(
 ) -> dict[str, Any]:
     ads = {"ads": {}, "resource_api_version": "V3"}
     is_http2 = metadata.get("tracing", {}).get("format") == "otlp"
-    runtime = {"re2.max_program_size.error_level": 32_768, "tracing.zipkin.flush_interval_ms": 200}
+    runtime = {**RUNTIME, "tracing.zipkin.flush_interval_ms": 200}
     return {
         "node": {
             "id": node,

@@ -63,6 +63,7 @@ _ODD_PATHS = (
     *("//admin", "/admin//users", "/./admin", "/public/../admin", "/public/%2e%2e/admin"),
     *("/public/..%2Fadmin", "/%2fadmin", "/admin%5Cusers", "/admin\\users", "/%61dmin", "/ADMIN"),
     *("/admin/", "/admin/users/..", "/admin/../public/a", "/api//admin", "/public//../admin"),
+    *("/Admin/Users", "/admin/users/", "/API/v1/items/", "/api", "/Public/a"),
 )
 _SPELLINGS = (
     *("/admin;x", "/admin;x/users", "/admin/users;x", "/public;x/a", "/public/a;x"),
@@ -402,9 +403,10 @@ class Generator:
     def _headers(self, method: str) -> dict[str, str]:
         rng = self._rng
         optional = {
-            "x-user": rng.choice(("alice", "bob", "Alice", "")),
+            "x-user": rng.choice(("alice", "bob", "Alice", "", "alice,bob", "eve,alice")),
             "x-env": rng.choice(("prod", "test")),
             "x-forwarded-for": rng.choice(("10.1.2.3", "10.9.9.9,192.0.2.1", "192.0.2.1,10.1.2.3")),
+            "x-api-client": "forged",
             "x-forwarded-client-cert": f"URI=spiffe://{IDENTITIES[0]}",
         }
         headers = {name: value for name, value in optional.items() if self._chance(0.4)}

@@ -13,6 +13,8 @@ The model follows docs/reference/mesh-resources.md instead of Istio in these pla
   claims that they need.
 - A path is rejected if a rule or a gateway's route would match it differently once an application
   has decoded it and removed its parameters, or if it has dot segments before or after a rewrite.
+- A condition that restricts a request holds if any reading of its path, host or headers matches,
+  and one that admits it needs every value of a repeated header to match.
 - A pattern in `trustDomains` that matches `cluster.local` means the mesh's domain and its aliases.
 - Where the oldest PeerAuthentication of a scope sets no mode, a newer one can set STRICT. Istio
   ignores the newer one.
@@ -158,7 +160,27 @@ def _normalize(path: str, *, strictly: bool) -> str:
 def _is_ambiguous(pattern: str, path: str) -> bool:
     """Whether a pattern matches a path differently as a servlet container reads it."""
     read = _normalize(re.sub(";[^/]*", "", path), strictly=True)
-    return _path_matches(pattern, path) != _path_matches(pattern, read)
+    start = pattern.partition("{")[0].removesuffix("*")
+    patterns = [pattern, start[:-1] if start[1:].endswith("/") else pattern]
+    return any(_path_matches(it, path) != _path_matches(it, read) for it in patterns)
+
+
+def _may_match(key: str, pattern: str, request: Request) -> bool:
+    """Whether a pattern matches a request as some backend reads it."""
+    if key == "request.path":
+        path = request.path.lower()
+        paths = (path, path.removesuffix("/"), f"{path}/")
+        return any(_path_matches(pattern.lower(), each) for each in paths)
+    if key == "request.host":
+        return _wildcard(pattern.lower(), request.host.lower().partition(":")[0])
+    if key.startswith("request.headers["):
+        return any(_wildcard(pattern, it) for it in _values(key, request))
+    return False
+
+
+def _values(key: str, request: Request) -> list[str]:
+    """Returns the values of the header in a condition's key. Commas separate repeated ones."""
+    return request.headers.get(key.partition("[")[2][:-1].lower(), "").split(",")
 
 
 def has_dot_segments(path: str) -> bool:
@@ -339,17 +361,19 @@ class Mesh:
         """Returns the patterns of the rules that can match this port and host. A sidecar normalizes
         paths for other rules too."""
 
-        def applies(condition: _Condition) -> bool:
+        def applies(condition: _Condition, action: str) -> bool:
             is_scoped = at.is_gateway or enforced
             if not is_scoped or condition.key not in ("request.host", "destination.port"):
                 return True
             test = self._test(condition.key, "", at, request, {})
             is_listed = not condition.values or any(map(test, condition.values))
+            if action in ("DENY", "CUSTOM"):
+                is_listed |= any(_may_match(condition.key, it, request) for it in condition.values)
             is_excluded = condition.key == "request.host" and any(map(test, condition.not_values))
             return is_listed and not is_excluded
 
         operations = (
-            to["operation"]
+            (to["operation"], policy["spec"].get("action", "ALLOW"))
             for policy in self._attached("AuthorizationPolicy", at)
             if not enforced or not (_is_dry_run(policy) or policy["spec"].get("action") == "AUDIT")
             for rule in policy["spec"].get("rules", ())
@@ -357,8 +381,8 @@ class Mesh:
         )
         return [
             pattern
-            for each in operations
-            if all(map(applies, _conditions(each)))
+            for each, action in operations
+            if all(applies(it, action) for it in _conditions(each))
             for pattern in (*each.get("paths", ()), *each.get("notPaths", ()))
         ]
 
@@ -433,9 +457,18 @@ class Mesh:
         def holds(condition: _Condition) -> bool:
             if condition.key.startswith("request.") and not at.is_http:
                 return True
-            test = self._test(condition.key, policy["metadata"]["namespace"], at, request, claims)
-            is_listed = not condition.values or any(map(test, condition.values))
-            return is_listed and not any(map(test, condition.not_values))
+            key = condition.key
+            test = self._test(key, policy["metadata"]["namespace"], at, request, claims)
+
+            def matches(pattern: str, admits: bool) -> bool:
+                if not admits:
+                    return test(pattern) or _may_match(key, pattern, request)
+                is_repeated = key.startswith("request.headers[") and len(_values(key, request)) > 1
+                return test(pattern) and (pattern == "*" or not is_repeated)
+
+            is_listed = any(matches(it, is_allow) for it in condition.values)
+            is_excluded = any(matches(it, not is_allow) for it in condition.not_values)
+            return (is_listed or not condition.values) and not is_excluded
 
         is_allow = policy["spec"].get("action", "ALLOW") == "ALLOW"
         for rule in policy["spec"].get("rules", ()):

@@ -43,9 +43,23 @@ class _Area(NamedTuple):
 _AREAS = (
     _Area(
         *("/v1/admin.*", {"prefix": "/v1/admin"}, "/v1/admin*", "/v1/admin/a;b", "/v1;x/items"),
-        ("/v1;x/admin", "/v1%2Fadmin", "//v1/admin", "/v1/admin/..%2Fa", "/v1/ad%6=in"),
+        (
+            "/v1;x/admin",
+            "/v1%2Fadmin",
+            "//v1/admin",
+            "/v1/admin/..%2Fa",
+            "/v1/ad%6=in",
+            "/V1/Admin",
+        ),
     ),
-    _Area("/login", {"exact": "/login"}, "/login", "/login", "/;jsessionid=1", ("/login;x",)),
+    _Area(
+        "/login",
+        {"exact": "/login"},
+        "/login",
+        "/login",
+        "/;jsessionid=1",
+        ("/login;x", "/Login", "/login/"),
+    ),
     _Area("/a:b.*", {"prefix": "/a:b"}, "/a:b*", "/a:b/c", "/a/b%3Ac", ("/a%3Ab",)),
     _Area(
         *("/büro", {"exact": "/b%C3%BCro"}, "/b%C3%BCro", "/b%C3%BCro", "/b%C3%A4ro"),
@@ -53,7 +67,7 @@ _AREAS = (
     ),
     _Area(
         *("/users/[^/]+", {"regex": "/users/[^/]+"}, "/users/{*}", "/users/1;2", "/users/1/secret"),
-        ("/users/1%2Fsecret", "/users/;x", "/users//1"),
+        ("/users/1%2Fsecret", "/users/;x", "/users//1", "/Users/1/"),
     ),
     _Area(
         *(r".*\.css", {"regex": r".*\.css"}, "*.css", "/a;x/b.css", "/admin/a;x"),
@@ -106,6 +120,9 @@ class Host(NamedTuple):
         return re.sub("[^a-z0-9]+", "-", self.title.lower()) + ".test"
 
     def exposes(self, served: str, forwarded: str) -> bool:
+        is_respelled = served.lower().rstrip("/") == forwarded.split("?")[0].lower().rstrip("/")
+        if "redirect" in self.title and is_respelled and served != forwarded:
+            return True  # a redirect is no protection, and often leads to such a spelling
         if served.startswith("/static") and not re.search(self.rewritten, forwarded.split("?")[0]):
             return True
         return re.fullmatch(self.exposed, served, re.DOTALL) is not None
@@ -177,6 +194,8 @@ def spelling(rng: Random, host: Host) -> str:
                 *[path[:slash] + rng.choice(_SLASHES) + path[slash + 1 :]] * 3,
                 f"{path[:at]}%{ord(path[at]):02{rng.choice('xX')}}{path[at + 1 :]}",
                 path + rng.choice(_ENDINGS),
+                path[:at] + path[at:].swapcase(),
+                path.removesuffix("/") if path.endswith("/") else f"{path}/",
                 host.legitimate[0] + rng.choice(("/..", "%2F..", "/..;", ";")) * 2 + path,
             )
         )

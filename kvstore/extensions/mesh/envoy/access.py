@@ -42,6 +42,7 @@ from kvstore.extensions.mesh.policy.precedence import (
     jwt_rules_of,
     request_authentications_of,
 )
+from kvstore.extensions.mesh.policy.readings import strict_rule
 from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
@@ -85,6 +86,7 @@ def rules_of(
     *,
     sees_requests: bool = True,
     sees_tokens: bool = True,
+    is_proxyless: bool = False,
     denied: Mapping[str, Policy] = {},
 ) -> list[RbacRules]:
     """Builds the rules for a workload port, in evaluation order. `denied` contains additional DENY
@@ -98,8 +100,9 @@ def rules_of(
         for at, rule in enumerate(each.spec.rules):
             seen = _evaluable(rule, sees_requests, sees_requests and sees_tokens)
             if seen == rule or each.spec.action is not Action.ALLOW:
+                strict = strict_rule(seen, each.spec.action, is_portable=is_proxyless)
                 name = f"ns[{each.name.namespace}]-policy[{each.name.name}]-rule[{at}]"
-                rbac.policies[name].CopyFrom(_policy(seen, inbound, each.name.namespace))
+                rbac.policies[name].CopyFrom(_policy(strict, inbound, each.name.namespace))
     return [each for each in by_action.values() if each.enforced or each.dry_run]
 
 

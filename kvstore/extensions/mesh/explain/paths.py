@@ -1,9 +1,10 @@
-"""Finds out whether a gateway's routes deny a request because its path is ambiguous."""
+"""Finds out whether a gateway's routes deny a request because it is ambiguous."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvstore.extensions.mesh.envoy.gateway.ambiguity import steps_of
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     PatternIndex,
     RouteEntry,
@@ -11,7 +12,6 @@ from kvstore.extensions.mesh.envoy.gateway.host_routes import (
     ambiguous_for_prefix,
     rewrite_probes,
 )
-from kvstore.extensions.mesh.envoy.gateway.spellings import with_spellings
 from kvstore.extensions.mesh.explain.rules import Attributes, claim_values
 from kvstore.extensions.mesh.resources.common_types import StringMatch, is_match
 from kvstore.extensions.mesh.resources.routing import HttpMatch
@@ -30,10 +30,14 @@ def is_ambiguous_for_routes(
     path = seen.path or ""
     if any(is_match(each, path) for each in ambiguous_for_host(entries, is_gateway_open)):
         return True
-    routes = with_spellings(entries, is_gateway_open)
-    entry = next((it for it, more in routes if _selects(it.matches[0], more, seen)), None)
-    if entry is None:
-        return False
+    steps = steps_of(entries, is_gateway_open)
+    step = next(
+        (it for it in steps if all(_selects(each, seen) for each in (*it.entry.matches, *it.also))),
+        None,
+    )
+    if step is None or step.is_guard:
+        return step is not None
+    entry = step.entry
     (match,) = entry.matches
     for regex, denied in rewrite_probes(entry.rewrite, match, patterns):
         template = re2.sub(r"(\\\\)|\\(\d)", lambda it: it[1] or rf"\g<{it[2]}>", regex.rewrite)
@@ -42,9 +46,8 @@ def is_ambiguous_for_routes(
     return any(is_match(it, path) for it in ambiguous_for_prefix(entry.rewrite, match, patterns))
 
 
-def _selects(match: HttpMatch, more: Sequence[StringMatch], seen: Attributes) -> bool:
-    """Whether a request matches a route, and `more` conditions on `:path`. The scheme is not known,
-    and always matches."""
+def _selects(match: HttpMatch, seen: Attributes) -> bool:
+    """Whether a request matches a route. The scheme is not known, and always matches."""
     headers = seen.headers or {}
     parameters = headers[":path"].partition("?")[2].split("&")
     # Envoy takes the first value, and does not decode it.
@@ -52,7 +55,6 @@ def _selects(match: HttpMatch, more: Sequence[StringMatch], seen: Attributes) ->
     case = "(?i)" if match.ignore_uri_case else ""
     conditions: Sequence[tuple[StringMatch | None, Sequence[str | None], bool]] = (
         (match.method, [headers[":method"]], True),
-        *((it, [headers[":path"]], True) for it in more),
         (match.authority, [headers[":authority"]], True),
         *((it, [headers.get(name)], True) for name, it in match.headers.items()),
         *((it, [headers.get(name)], False) for name, it in match.without_headers.items()),

@@ -148,12 +148,14 @@ def _request_test(condition: Condition, seen: Attributes) -> _Test | None:
             return _among(headers[":method"])
         case "request.host":
             host = headers[":authority"].lower()
-            return lambda it: matches(it._replace(text=it.text.lower()), host)
+            return lambda it: matches(
+                it if it.how is Match.REGEX else it._replace(text=it.text.lower()), host
+            )
         case _:
             name = condition.names[0]
             value = headers.get(":authority" if name == "host" else name)
             # For a header, `*` also matches an empty value.
-            return lambda it: value is not None and (it.how is Match.PRESENT or matches(it, value))
+            return lambda it: value is not None and is_match(it.regex, value)
 
 
 def _token_test(condition: Condition, claims: Mapping[str, Any]) -> _Test:

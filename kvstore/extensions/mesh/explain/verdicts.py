@@ -33,6 +33,7 @@ from kvstore.extensions.mesh.policy.path_normalization import (
     path_scopes,
 )
 from kvstore.extensions.mesh.policy.precedence import JwtRules
+from kvstore.extensions.mesh.policy.readings import strict_rule
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy
 from kvstore.extensions.mesh.resources.common_types import Truth
 from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
@@ -141,7 +142,7 @@ def decide(at: Enforcer, request: Request) -> Verdict:
     scopes = enforced_paths((each.spec for each in at.policies), seen.ports)
     patterns = paths_for_host(at.routes, scopes, [at.domain])
     if is_ambiguous_for_routes(at.routes, at.is_open, patterns, seen):
-        reason = f"the path is ambiguous for the routes of {request.host}; see pathNormalization"
+        reason = f"the request is ambiguous for the routes of {request.host}; see pathNormalization"
         return verdict(Outcome.DENIED, reason, _FORBIDDEN)
     undecided = next((it.reason for it in (denied, allowed) if it.truth is None), undecided)
     if undecided:
@@ -157,7 +158,7 @@ def _first_match(policies: Iterable[_Policy], seen: Attributes) -> _Match:
     result = _Match(False)
     for policy in policies:
         for rule in policy.spec.rules:
-            truth = evaluate(policy, rule, seen)
+            truth = evaluate(policy, strict_rule(rule, policy.spec.action), seen)
             if truth is False:
                 continue
             title = f"{policy.spec.action} rule of {policy} ({describe_rule(rule)})"

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
 
 from kvstore.extensions.mesh.credential_references import MODES_WITHOUT_CREDENTIALS
-from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry
+from kvstore.extensions.mesh.envoy.gateway.ambiguity import undecidable
+from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, merged
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
-from kvstore.extensions.mesh.envoy.gateway.spellings import has_uncovered_spellings
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
 from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
@@ -30,7 +30,13 @@ from kvstore.extensions.mesh.resources.common_types import (
     matches_labels,
 )
 from kvstore.extensions.mesh.resources.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
-from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, SpecT, qualified_name
+from kvstore.extensions.mesh.resources.model import (
+    AnyResource,
+    MeshResource,
+    SpecT,
+    group_by_key,
+    qualified_name,
+)
 from kvstore.extensions.mesh.resources.routing import HttpMatch, HttpRoute, VirtualService
 
 
@@ -48,8 +54,7 @@ def check_gateways(policies: Policies, directory: HostDirectory) -> Iterator[Lin
                 yield LintWarning(gateway, f"spec.servers[{at}].hosts[{host_at}]", text)
     yield from _check_ports(policies, running)
     yield from _check_denials(policies, proxies)
-    for is_gateway_open in (False, True):
-        yield from _check_spellings(policies, is_gateway_open)
+    yield from check_decidable(policies)
     for service in _user_written(policies.virtual_services):
         yield from _check_annotations(service)
         yield from _check_served(service, policies)
@@ -190,25 +195,24 @@ def _check_denials(
                 yield LintWarning(each, f"spec.rules[{at}]", f"{text} ({min(ports)}), {hint}")
 
 
-def _check_spellings(policies: Policies, is_gateway_open: bool) -> Iterator[LintWarning]:
-    """Warns if a condition that clients can evade decides whether a destination needs a key."""
-    uses = [
-        (service, at, (host.name, target.destination.host), RouteEntry(service, route))
+def check_decidable(policies: Policies) -> Iterator[LintWarning]:
+    """Yields errors for the routes of a host that differ in protection, if it cannot be decided
+    which of them a backend takes a request for. Gateways may run with or without `--open`."""
+    by_host = group_by_key(
+        ((gateway, host.name), [RouteEntry(service, route) for route in service.spec.http])
         for service in policies.virtual_services
-        if set(service.spec.all_gateways()) - {MESH}
-        for at, route in enumerate(service.spec.http)
-        for host, target in product(service.spec.hosts, route.route)
-    ]
-    known = {(hosts, entry.requires_key(is_gateway_open)) for _, _, hosts, entry in uses}
-    for service, at, hosts, entry in uses:
-        is_mixed = (hosts, True) in known and (hosts, False) in known
-        if is_mixed and any(map(has_uncovered_spellings, entry.matches)):
+        for gateway, host in product(service.spec.all_gateways(), service.spec.hosts)
+        if gateway != MESH and service.spec.http
+    )
+    for ((_, name), resources), is_gateway_open in product(by_host.items(), (False, True)):
+        for first, second, condition in undecidable(merged(resources), is_gateway_open):
+            owners = [(it.resource.parts or (it.resource,))[0] for it in (first, second)]
             text = (
-                f"{hosts[1]} has routes with and without an API key, and a client can evade this "
-                "match by repeating or escaping a header or parameter; separate them by path"
+                f"the condition on {condition:.80} in {owners[0]} separates routes of {name} that "
+                "are protected differently, but backends also accept it with escapes; match the "
+                "path with uri, and parameters by exact value or prefix"
             )
-            field = "" if service.parts else f"spec.http[{at}].match"
-            yield LintWarning(service.parts[0] if service.parts else service, field, text)
+            yield from (LintWarning(each, "", text, is_error=True) for each in owners)
 
 
 def _check_annotations(service: MeshResource[VirtualService]) -> Iterator[LintWarning]:

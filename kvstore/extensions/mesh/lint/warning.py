@@ -22,6 +22,8 @@ class LintWarning(NamedTuple):
     field: str
     """A path such as `spec.http[0].fault`, or empty for the whole resource."""
     text: str
+    is_error: bool = False
+    """Whether `mesh apply` rejects the resource for it."""
 
     @property
     def line(self) -> int:

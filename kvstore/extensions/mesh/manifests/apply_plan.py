@@ -9,11 +9,13 @@ from typing import NamedTuple
 
 from kvstore.base.parsing.go_values import json_object
 from kvstore.extensions.mesh.limits import RESOURCES_MAX
-from kvstore.extensions.mesh.lint import check
+from kvstore.extensions.mesh.lint import LintWarning, check
 from kvstore.extensions.mesh.lint.access import without_keys
+from kvstore.extensions.mesh.lint.gateway import check_decidable
 from kvstore.extensions.mesh.manifests.diff import FieldChange, changes
 from kvstore.extensions.mesh.manifests.parser import Problem, duplicate_warning, encode, read
 from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView
 from kvstore.extensions.mesh.resources.model import LATER_KINDS, AnyResource
 from kvstore.model.interface import ValidationError
@@ -121,14 +123,33 @@ def warnings(
 ) -> list[Problem]:
     """Returns the lint warnings that the applied resources would have once active, in file
     order."""
-    sources = {each.resource.key: each.source for each in applied}
-    created = {each.key: each.created for each in active if each.key in sources}
-    resources = [each for each in active if each.key not in sources]
+    return _problems(applied, check(_once_applied(applied, active), services, domain))
+
+
+def conflicts(
+    applied: Sequence[ParsedResource], active: Sequence[AnyResource], domain: str
+) -> list[Problem]:
+    """Returns the errors that depend on other resources, in file order."""
+    policies = Policies(_once_applied(applied, active), Scope(domain=domain))
+    return [*dict.fromkeys(_problems(applied, check_decidable(policies)))]
+
+
+def _once_applied(
+    applied: Sequence[ParsedResource], active: Sequence[AnyResource]
+) -> list[AnyResource]:
+    keys = {each.resource.key for each in applied}
+    created = {each.key: each.created for each in active if each.key in keys}
+    resources = [each for each in active if each.key not in keys]
     resources += (replace(it.resource, created=created.get(it.resource.key, 0)) for it in applied)
+    return resources
+
+
+def _problems(applied: Sequence[ParsedResource], findings: Iterable[LintWarning]) -> list[Problem]:
+    sources = {each.resource.key: each.source for each in applied}
     order = {source: at for at, source in enumerate(dict.fromkeys(sources.values()))}
     found = [
-        Problem(source, each.line, each.field, each.text, True, str(each.resource))
-        for each in check(resources, services, domain)
+        Problem(source, each.line, each.field, each.text, not each.is_error, str(each.resource))
+        for each in findings
         if (source := sources.get(each.resource.key)) is not None
     ]
     return sorted(found, key=lambda each: (order[each.source], each.line))

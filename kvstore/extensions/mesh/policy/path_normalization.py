@@ -22,6 +22,7 @@ from enum import StrEnum
 from typing import Final, TypeAlias
 from urllib.parse import quote, unquote
 
+from kvstore.extensions.mesh.policy.readings import strict_rule
 from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
@@ -85,7 +86,11 @@ def ambiguous_paths(patterns: Iterable[StringMatch]) -> list[str]:
     Other paths can have any spelling: `/files/*` matches `/files/a%2Fb;c` either way, and `/a%2Fb`
     neither way.
     """
-    found = {_ambiguous_for(*split_literal(it.regex)) for it in patterns}
+    parts = {split_literal(it.regex) for it in patterns}
+    # Some applications ignore a trailing slash, and so read `/files;x` as `/files/`.
+    parts |= {(start[:-1], "") for start, _ in parts if start[1:].endswith("/")}
+    parts |= {(f"{start}/", "") for start, rest in parts if not rest and start[-1:] != "/"}
+    found = {_ambiguous_for(*each) for each in parts}
     return [f"(?i){each}" for each in joined(f".*({_EVASIVE}).*", found)]
 
 
@@ -177,7 +182,7 @@ def path_scopes(policies: Iterable[AuthorizationPolicy], ports: Container[int]) 
     of a request that matches no key cannot affect any policy.
     """
     found: PathScopes = defaultdict(list)
-    for rule in (rule for policy in policies for rule in policy.rules):
+    for action, rule in ((it.action, rule) for it in policies for rule in it.rules):
         conditions = tuple(
             it._replace(names=(":authority",))
             for it in rule.conditions
@@ -187,7 +192,10 @@ def path_scopes(policies: Iterable[AuthorizationPolicy], ports: Container[int]) 
             is_here = not each.ports or any(port in ports for port in each.ports)
             if is_here and (each.paths or each.not_paths):
                 hosts = Operation(hosts=each.hosts, not_hosts=each.not_hosts)
-                found[AuthorizationRule((), (hosts,), conditions)] += each.paths + each.not_paths
+                scope = AuthorizationRule((), (hosts,), conditions)
+                if action is not Action.ALLOW:  # the readings of a host only narrow an ALLOW rule
+                    scope = strict_rule(scope, action)
+                found[scope] += each.paths + each.not_paths
     return found
 
 

@@ -211,7 +211,7 @@ def server_listener(name: str, context: TranslationContext) -> Listener:
     client, policies, labels = context.client, context.push.policies, context.caller.labels
     resources = authorization_policies_of(policies, client.namespace, labels)
     context.depend_on(*resources)
-    rules = rules_of(resources, Inbound(at.port, at, at), sees_tokens=False)
+    rules = rules_of(resources, Inbound(at.port, at, at), sees_tokens=False, is_proxyless=True)
     enforced = [
         each.enforced for each in rules if each.enforced and each.action in _ENFORCED_ACTIONS
     ]

@@ -425,9 +425,9 @@ class Operation:
     hosts: Annotated[
         tuple[StringMatch, ...],
         _ANY,
-        f"the `Host` as sent; `a.b.c:*` matches it with a port{_WILDCARDS}",
+        f"the `Host`; to [allow](#ambiguous-requests) it with a port, add `a.b.c:*`{_WILDCARDS}",
     ] = ()
-    """The `Host` as sent, including its port. Case-insensitive."""
+    """The `Host`, including its port. Case-insensitive."""
     not_hosts: Annotated[tuple[StringMatch, ...], _ANY, "none may match"] = ()
     ports: Annotated[tuple[int, ...], _PORTS, "workload port"] = ()
     not_ports: Annotated[tuple[int, ...], _PORTS, "none may match"] = ()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from kvstore.base.async_interface import FairExecutor
 from kvstore.errors import Code, EtcdError
@@ -22,6 +22,7 @@ from kvstore.extensions.mesh.manifests.apply_plan import (
     ApplyStep,
     LoadResult,
     ParsedResource,
+    conflicts,
     load,
     step_of,
     warnings,
@@ -48,6 +49,9 @@ from kvstore.registry.interface import Catalog, StoredKey
 from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import UserPermissions
 
+_ROUTE_KINDS: Final = ("VirtualService", "Route", "Gateway")
+"""The endings of the kinds that give a gateway routes."""
+
 CurrentResources: TypeAlias = Mapping[bytes, StoredKey | None]
 """The current resources by key. None means that the resource does not exist."""
 NewValues: TypeAlias = Mapping[bytes, bytes | None]
@@ -67,6 +71,8 @@ class MeshChanges:
 
     async def apply(self, request: pb.ApplyRequest, call: Call) -> pb.ApplyResponse | bytes:
         loaded = await self._load(request)
+        if not loaded.errors:
+            loaded = await self._with_conflicts(call, loaded)
         if loaded.errors:
             return pb.ApplyResponse(
                 revision=self._catalog.revision,
@@ -123,6 +129,16 @@ class MeshChanges:
         scope = Scope(messages.namespace_of(request.namespace), self._config.domain)
         files = messages.files_of(request.files)
         return await self._threads.run(partial(load, files, scope, are_new=are_new))
+
+    async def _with_conflicts(self, call: Call, loaded: LoadResult) -> LoadResult:
+        """Adds the errors of routes that conflict with each other or with stored ones."""
+        if not any(each.resource.kind.endswith(_ROUTE_KINDS) for each in loaded.resources):
+            return loaded
+        stored = await readable_by(self._catalog, self._config, self._node.users, call.principal)
+        found = await self._threads.run(
+            lambda: conflicts(loaded.resources, stored.resources, stored.domain)
+        )
+        return loaded._replace(problems=(*loaded.problems, *found))
 
     async def _permitted(self, call: Call, loaded: LoadResult, *, writes: bool) -> LoadResult:
         """Skips the Namespaces and EndpointSlices that the user has no permission for."""

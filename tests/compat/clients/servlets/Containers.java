@@ -1,3 +1,8 @@
+import java.net.URLEncoder;
+import java.nio.charset.StandardCharsets;
+import java.util.Objects;
+import java.util.function.BiConsumer;
+import java.util.function.UnaryOperator;
 import org.apache.catalina.Context;
 import org.apache.catalina.connector.Connector;
 import org.apache.catalina.startup.Tomcat;
@@ -7,6 +12,19 @@ import org.eclipse.jetty.servlet.ServletHolder;
 
 /** Runs Tomcat and Jetty, each with a servlet that responds with the path that it was mapped by. */
 public class Containers {
+  /** Reports in response headers how a container reads a request. */
+  static void report(
+      BiConsumer<String, String> set, String host, String parameter, UnaryOperator<String> get) {
+    UnaryOperator<String> header = name -> Objects.toString(get.apply(name), "");
+    set.accept("read-host", host);
+    set.accept(
+        "read-parameter", URLEncoder.encode(Objects.toString(parameter, ""), StandardCharsets.UTF_8));
+    set.accept("read-header", header.apply("x-tier"));
+    set.accept(
+        "read-identity",
+        header.apply("x-forwarded-client-cert") + header.apply("x-api-client") + header.apply("x-user"));
+  }
+
   /** The arguments are a working directory, Tomcat's port and Jetty's port. */
   public static void main(String[] arguments) throws Exception {
     Tomcat tomcat = new Tomcat();
@@ -22,6 +40,8 @@ public class Containers {
       protected void doGet(
           jakarta.servlet.http.HttpServletRequest request,
           jakarta.servlet.http.HttpServletResponse response) throws java.io.IOException {
+        report(
+            response::setHeader, request.getServerName(), request.getParameter("tier"), request::getHeader);
         response.getOutputStream().write(request.getServletPath().getBytes("UTF-8"));
       }
     });
@@ -35,6 +55,8 @@ public class Containers {
       protected void doGet(
           javax.servlet.http.HttpServletRequest request,
           javax.servlet.http.HttpServletResponse response) throws java.io.IOException {
+        report(
+            response::setHeader, request.getServerName(), request.getParameter("tier"), request::getHeader);
         response.getOutputStream().write(request.getServletPath().getBytes("UTF-8"));
       }
     }), "/");

@@ -20,6 +20,13 @@ RECONNECT_MAX_S: Final = 5.0
 KEYS_SOCKET: Final = "keys.sock"
 """Socket on which the agent serves JWKS to Envoy, in the same directory as the admin socket."""
 
+RUNTIME: Final = {
+    "re2.max_program_size.error_level": _REGEX_SIZE,
+    # Otherwise, one value of a repeated header would be enough for an ALLOW rule.
+    "envoy.reloadable_features.rbac_match_headers_individually": False,
+}
+"""Envoy's runtime settings."""
+
 _HTTP2: Final = {
     "@type": TYPE_PREFIX + HTTP_OPTIONS,
     "explicit_http_config": {"http2_protocol_options": {}},
@@ -89,11 +96,10 @@ def bootstrap(
         "miss_timeout": f"{WATCHDOG_S}s",
         "megamiss_timeout": f"{WATCHDOG_S}s",
     }
-    regex = {"re2.max_program_size.error_level": _REGEX_SIZE}
     return {
         "node": node_info,
         "admin": {"address": {"pipe": {"path": admin, "mode": 0o600}}},
-        "layered_runtime": {"layers": [{"name": "mesh", "static_layer": regex}]},
+        "layered_runtime": {"layers": [{"name": "mesh", "static_layer": dict(RUNTIME)}]},
         "dynamic_resources": {
             "ads_config": {
                 "api_type": "DELTA_GRPC",

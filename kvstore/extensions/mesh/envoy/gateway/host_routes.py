@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
+from kvstore.extensions.mesh.policy.expressions import is_within, regex_tokens
 from kvstore.extensions.mesh.policy.path_normalization import (
     DOTS,
     PathScopes,
@@ -50,7 +51,7 @@ _AT_SLASH: Final = r"/\(*\0|\0\)*(\\?/(?![?*{])|\$)|(?<!\\)\.\*\)*\0\)*$"
 at the end of the path."""
 
 PatternIndex: TypeAlias = dict[str, list[StringMatch]]
-"""Path patterns by each prefix of their `_letters`, and by all of them followed by `$`."""
+"""Path patterns by each prefix of their `letters`, and by all of them followed by `$`."""
 
 
 class RouteChecks(NamedTuple):
@@ -141,13 +142,12 @@ def merged_routes(
                 known = found.setdefault(host, {}).setdefault(resource.key, [])
                 new = (RouteEntry(resource, route) for route in routes.http)
                 known += [entry for entry in new if entry not in known]
-    return {
-        host: _ordered(sorted(by_key.values(), key=lambda entries: entries[0].resource.age))
-        for host, by_key in found.items()
-    }
+    return {host: merged(by_key.values()) for host, by_key in found.items()}
 
 
-def _ordered(resources: list[list[RouteEntry]]) -> list[RouteEntry]:
+def merged(by_resource: Iterable[list[RouteEntry]]) -> list[RouteEntry]:
+    """Merges the routes that several resources have for one host."""
+    resources = sorted(by_resource, key=lambda entries: entries[0].resource.age)
     routes = [[entry.route for entry in entries] for entries in resources]
     return [RouteEntry(resources[at][0].resource, route) for at, route in longest_first(routes)]
 
@@ -203,12 +203,12 @@ def paths_for_host(
     return group_by_key(
         (start, pattern)
         for pattern in dict.fromkeys(patterns)
-        for start in _prefixes(f"{_letters(pattern)}$")
+        for start in _prefixes(f"{letters(pattern)}$")
     )
 
 
 @lru_cache(maxsize=PATTERN_CACHE_SIZE)
-def _letters(pattern: StringMatch) -> str:
+def letters(pattern: StringMatch) -> str:
     """Returns the letters and digits that all matches start with, in lowercase.
 
     Without the cache, a host with 50 prefix rewrites takes 1.09 times the CPU time on a two-core
@@ -258,13 +258,13 @@ def rewrite_probes(
         denied = sorted({f"{before} ({after}).*" for before, after in splits})
         for edge in edges if denied else ():
             # If Envoy cannot find the place, any path of the route could evade a pattern.
-            is_usable = _is_within(edge, REGEX_STEPS_MAX)
+            is_usable = is_within(edge, REGEX_STEPS_MAX)
             yield (RegexRewrite(edge, r"\1 \2"), denied) if is_usable else (regex, [".*"])
 
 
 def _checked_splits(patterns: PatternIndex, uri: StringMatch) -> Iterator[tuple[str, str]]:
     """Yields the `_splits` of the other patterns that the paths of a route may match."""
-    own = _letters(uri)
+    own = letters(uri)
     for start in (own, *(f"{it}$" for it in _prefixes(own) if it != own)):
         for pattern in patterns.get(start, ()):
             if pattern != uri:
@@ -280,11 +280,11 @@ def _splits(pattern: StringMatch) -> list[tuple[str, str]]:
     host.
     """
     found = []
-    tokens = [it for it in _regex_tokens(pattern.regex) if it != "$"]
+    tokens = [it for it in regex_tokens(pattern.regex) if it != "$"]
     slashes = (at for at, it in enumerate(tokens) if it in ("/", r"\/") and at > 1)
     for at in (len(tokens) - 1, *slashes):
         before = f"(?i){_halves(tokens, at)[0]}"
-        if not _is_within(before, _PATTERN_STEPS_MAX):
+        if not is_within(before, _PATTERN_STEPS_MAX):
             return [(".*[^/]", "[^/?]")]
         if re.search(r"((?<!\\)\w|[-~]|\\\.)\)*$", before):  # it ends with plain text
             found.append((before, "[^/?]"))
@@ -296,24 +296,11 @@ def _splits(pattern: StringMatch) -> list[tuple[str, str]]:
     return found
 
 
-def _is_within(regex: str, steps_max: int) -> bool:
-    """Returns whether an expression is valid, and has at most this program size. Envoy rejects a
-    whole route configuration for one that exceeds its limit."""
-    import re2  # imported lazily: only hosts with rewrites need it
-
-    options = re2.Options()
-    options.log_errors = False
-    try:
-        return bool(re2.compile(regex, options).programsize <= steps_max)
-    except re2.error:
-        return False
-
-
 def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
     """Yields the expression as two groups, once for each edge of a group that the substitution puts
     next to a slash or at the end. A final slash separates the whole match from what follows it.
     Edges that can only be next to a slash of the original path are omitted."""
-    tokens = _regex_tokens(regex.match)
+    tokens = regex_tokens(regex.match)
     groups = [at for at, it in enumerate(tokens) if it == "("]
     text = regex.rewrite.replace("\\\\", "/")
     edges = {groups[int(it)] + 1 for it in "".join(re.findall(r"/((?:\\\d)+)", text))[1::2]}
@@ -324,16 +311,6 @@ def _at_segment_edges(regex: RegexRewrite) -> Iterator[str]:
         marked = "".join([*tokens[:at], "\0", *tokens[at:]]).replace("(/|$)", "/")
         if re.search(r"\||\)[?*{]|\(\?\w*U", marked) or not re.search(_AT_SLASH, marked):
             yield "({})({})".format(*_halves(tokens, at))
-
-
-def _regex_tokens(regex: str) -> list[str]:
-    """Splits an RE2 expression, enclosed in group 0. Every capturing group opens with `(`."""
-    plain = re.sub(r"\\Q(.*?)(?:\\E|$)|\\.", lambda it: re.escape(it[1] or "") or it[0], regex)
-    token = (
-        r"(?s)\(\?P?<\w+>|(\\[pPx]\{[^}]*\}|\\(?:[pP].|x..|[0-7]{1,3}|.)|%[0-7][0-9A-Fa-f]"
-        r"|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]])*\]|\(\?[\w-]*[:)]|\{\d+,?\d*\}|.)"
-    )
-    return [it or "(" for it in re.findall(token, f"({plain})")]
 
 
 def _depth(tokens: list[str]) -> int:

@@ -19,6 +19,7 @@ from envoy.config.route.v3.route_components_pb2 import (
     RouteMatch,
 )
 
+from kvstore.extensions.mesh.envoy.gateway.ambiguity import Step, steps_of
 from kvstore.extensions.mesh.envoy.gateway.client_certificates import ClientCertificates
 from kvstore.extensions.mesh.envoy.gateway.filters import (
     NO_ROUTE,
@@ -28,6 +29,7 @@ from kvstore.extensions.mesh.envoy.gateway.filters import (
     set_last_filters,
 )
 from kvstore.extensions.mesh.envoy.gateway.host_routes import (
+    PatternIndex,
     RouteEntry,
     ambiguous_for_host,
     ambiguous_for_prefix,
@@ -40,8 +42,7 @@ from kvstore.extensions.mesh.envoy.gateway.key_in_url import take_from_url
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key, require_no_key
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_rate_limits
 from kvstore.extensions.mesh.envoy.gateway.paths import normalize_route, rewrite_checks
-from kvstore.extensions.mesh.envoy.gateway.spellings import with_spellings
-from kvstore.extensions.mesh.envoy.matching import header_match
+from kvstore.extensions.mesh.envoy.matching import header_match, route_match
 from kvstore.extensions.mesh.envoy.messages import Message
 from kvstore.extensions.mesh.envoy.names import KEY_FILTER, by_grpc
 from kvstore.extensions.mesh.envoy.principals import claim
@@ -100,28 +101,37 @@ class GatewayRoutes:
         found = list(self._path_guards(entries))
         has_catch_all, parameter = False, ""
         patterns = paths_for_host(entries, self._policy_paths, domains)
-        for entry, conditions in with_spellings(entries, self._is_open):
-            (match,), (built,) = entry.matches, self._builder.routes(entry.route)
-            built.match.headers.extend(header_match(":path", it) for it in conditions)
-            _match_claims(built.match, match)
-            self._certificates.add_to_route(entry.resource, built)
-            checks = rewrite_checks(rewrite_probes(entry.rewrite, match, patterns))
-            guards = [
-                _ambiguous(built.match, header_match(":path", StringMatch(Match.REGEX, paths)))
-                for paths in reversed(ambiguous_for_prefix(entry.rewrite, match, patterns))
-            ]
-            annotations = entry.annotations
-            for each in (*guards, *self._finished(entry, built, checks)):
+        for step in steps_of(entries, self._is_open):
+            annotations = step.entry.annotations
+            for each in list(self._routes(step, patterns)):  # they are copied from each other
                 if annotations.key_parameter or annotations.key_header:
                     take_from_url(each, annotations.key_parameter, annotations.key_header)
                 found.append(each)
             parameter = annotations.key_parameter or parameter
-            has_catch_all = is_catch_all(match) and not conditions
+            has_catch_all = is_catch_all(step.entry.matches[0]) and not step.also
         if parameter and not has_catch_all:
             # Without a route, the key would stay in the URL and appear in traces.
             found.append(no_route())
             take_from_url(found[-1], parameter)
         return found
+
+    def _routes(self, step: Step, patterns: PatternIndex) -> Iterator[Route]:
+        """Builds the routes for one match."""
+        entry, (match,) = step.entry, step.entry.matches
+        if step.is_guard:
+            built = _ambiguous(route_match(match))
+        else:
+            (built,) = self._builder.routes(entry.route)
+        built.match.headers.extend(it for each in step.also for it in route_match(each).headers)
+        _match_claims(built.match, match)
+        if step.is_guard:
+            yield built
+            return
+        self._certificates.add_to_route(entry.resource, built)
+        for paths in reversed(ambiguous_for_prefix(entry.rewrite, match, patterns)):
+            yield _ambiguous(built.match, header_match(":path", StringMatch(Match.REGEX, paths)))
+        checks = rewrite_checks(rewrite_probes(entry.rewrite, match, patterns))
+        yield from self._finished(entry, built, checks)
 
     def _path_guards(self, entries: Sequence[RouteEntry]) -> Iterator[Route]:
         """Builds a host's first routes, for the paths that could evade another route."""
@@ -281,12 +291,13 @@ def too_large(match: RouteMatch, max_bytes: int) -> Route:
 
 
 def _ambiguous(match: RouteMatch, *headers: HeaderMatcher) -> Route:
-    """Builds a 403 route for ambiguous paths."""
+    """Builds a 403 route for ambiguous requests."""
     found = _error_route(
         403,
         AMBIGUOUS_PATH,
-        "the path could select another route once it is normalized",
-        "remove dot segments, path parameters, repeated slashes and unnecessary escapes",
+        "a backend could read this request as one for another route",
+        "spell the path as its route does, without dot segments, path parameters, repeated slashes "
+        "or unnecessary escapes, and send each header and parameter once",
         match,
     )
     found.match.headers.extend(headers)

@@ -67,7 +67,9 @@ def test_every_reading_of_an_unambiguous_path_matches_alike(parts_max: int) -> N
     [
         (Match.PREFIX, "/a/", "/a//b%2Fc;d", "/a;x/b"),
         (Match.PREFIX, "/a/b", "/a;x/c", "/;x/a/b"),
-        (Match.EXACT, "/a", "/a/;x", "/a;x"),
+        (Match.EXACT, "/a", "/a/b;x", "/a;x"),
+        (Match.EXACT, "/a", "/a/b;x", "/a/;x"),
+        (Match.PREFIX, "/a/", "/ab;x", "/a;x"),
         (Match.EXACT, "/%C3%BC", "/%C3%BC", "/%c3%bC"),
         (Match.PATH, "/a", "/a//b;x", "/a%2Fb"),
         (Match.SUFFIX, ".css", "/a;x/b%2Fc.css", "/a;.css"),
