@@ -98,6 +98,31 @@ def test_final_route_determines_keys_and_limits(site: Site, cause: str) -> None:
     assert [site.status(site.staff) for _ in range(3)] == [200, 200, 429]
 
 
+@pytest.mark.parametrize("setter", ["claim", "provider", "pattern"])
+def test_a_client_cannot_send_a_header_that_a_policy_sets(site: Site, setter: str) -> None:
+    rule = {"issuer": site.issuer.name, "jwksUri": f"{site.issuer.origin}/keys"}
+    rule["outputClaimToHeaders"] = [{"header": "x-role", "claim": "group"}]
+    policy = resource("RequestAuthentication", "login", {"jwtRules": [rule]})
+    if setter != "claim":
+        policy = custom("a", {"to": [{"operation": {"paths": ["/checked"]}}]})
+    options = {"headersToUpstreamOnAllow": ["x-r*"]} if setter == "pattern" else {}
+    routes = (
+        route("admins", {"headers": {"x-role": {"exact": "staff"}}}, to="b"),
+        route("underscores", {"headers": {"x_role": {"exact": "staff"}}}, to="b"),
+        route("others", {"uri": {"prefix": "/"}}),
+    )
+    site.apply(*routes)
+    with closing(site.connect()) as connection:
+        site.called()
+        assert (status(connection, {"x-role": "staff"}), site.called()) == (200, ["b"])
+        site.apply(*routes, policy, **options)
+        assert (status(connection, {"x-role": "staff"}), site.called()) == (200, ["payment"])
+    for name in ("X-Role", "x_role"):
+        assert (site.status({name: "staff"}), site.called()) == (200, ["payment"])
+    if setter == "claim":
+        assert (site.status(site.staff), site.called()) == (200, ["b"])
+
+
 def test_token_rules_apply_to_open_connections(site: Site) -> None:
     everything = route("all", {"uri": {"prefix": "/"}})
     staff = [{"when": [{"key": "request.auth.claims[group]", "values": ["staff"]}]}]

@@ -27,7 +27,7 @@ from tests.unit.extensions.mesh.builders import document
 
 pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
-PORTS = {"main": 7000, "postgres": 7001, "mail": 25}
+PORTS = {"main": 6379, "postgres": 7001, "mail": 25, "other": 7000}
 POSTGRES = bytes.fromhex("0000000804d2162f")
 REDIS = b"*1\r\n$4\r\nPING\r\n"
 GREETING = b"220 ready\r\n"
@@ -58,8 +58,8 @@ class Application(socketserver.BaseRequestHandler):
         with contextlib.suppress(OSError):
             received = self.request.recv(65_536)
             if b"x-request-id" in received:
-                head = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
-                self.request.sendall(head)
+                head = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
+                self.request.sendall(head % len(received) + received)
             elif received:
                 self.request.sendall(b"tcp:" + received)
 
@@ -126,7 +126,7 @@ class Mesh:
     def would_close_tcp_connections(self) -> bool:
         listeners = json.loads(self.envoy.admin_get("config_dump?resource=dynamic_listeners"))
         caller = "spiffe://cluster.local/ns/shop/sa/store"
-        report = OpenStream("inbound|7000", "127.0.0.1:1", "127.0.0.1:2", caller)
+        report = OpenStream("inbound|6379", "127.0.0.1:1", "127.0.0.1:2", caller)
         return ActiveRules.of({}, listeners).denies(report)
 
 
@@ -268,8 +268,30 @@ def test_disguised_requests_do_not_bypass_http_routes(mesh: Mesh) -> None:
     assert exchange(port, REDIS) == b"tcp:" + REDIS
 
 
-@pytest.mark.parametrize("declared", ["", ", name: tcp-cache", ", appProtocol: redis"])
-def test_a_service_resource_reaches_an_undeclared_port(mesh: Mesh, declared: str) -> None:
+@pytest.mark.parametrize("declared", [", name: tcp-cache", ", appProtocol: redis"])
+def test_a_service_resource_declares_tcp_for_an_unnamed_port(mesh: Mesh, declared: str) -> None:
     ports = f"ports: [{{port: 7000{declared}}}]"
     mesh.apply(document("svc", f"selector: {{app: store}}\n{ports}", name="store"))
-    until(lambda: exchange(mesh.outbound["main"], REDIS) == b"tcp:" + REDIS, "a TCP response")
+    until(lambda: exchange(mesh.outbound["other"], REDIS) == b"tcp:" + REDIS, "a TCP response")
+
+
+def test_an_unknown_port_forwards_no_unparsed_request(mesh: Mesh) -> None:
+    mesh.apply()
+    for port in mesh.both("other"):
+        assert status(port, request()) == 200
+        for data in (*disguised(), REDIS):
+            assert not exchange(port, data).startswith(b"tcp:")
+
+
+def test_a_sidecar_removes_the_headers_that_the_mesh_sets(mesh: Mesh) -> None:
+    claims = "outputClaimToHeaders: [{header: x-role, claim: role}]"
+    mesh.apply(document("ra", f"jwtRules: [{{issuer: shop, jwks: '{KEYS}', {claims}}}]"))
+    names = (
+        *("x-forwarded-client-cert", "X_Forwarded_Client_Cert", "x-forwarded.for"),
+        *("x-api-client", "x_api_plan", "X-Role", "x_role"),
+    )
+    for port in mesh.both("other"):
+        headers = "".join(f"{name}: forged\r\n" for name in names) + "x_own: kept\r\n"
+        received = exchange(port, request(headers=headers))
+        assert b"kept" in received
+        assert b"forged" not in received

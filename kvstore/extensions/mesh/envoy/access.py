@@ -38,10 +38,12 @@ from kvstore.extensions.mesh.policy.path_normalization import (
     path_scopes,
 )
 from kvstore.extensions.mesh.policy.precedence import (
+    JwtRules,
     authorization_policies_of,
     jwt_rules_of,
     request_authentications_of,
 )
+from kvstore.extensions.mesh.policy.reserved_headers import ReservedHeaders, reserved_headers
 from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
@@ -328,13 +330,22 @@ class InboundPolicies:
             context.push.policies, context.client.namespace, context.caller.labels
         )
         context.depend_on(*resources)
-        rules = jwt_rules_of(
-            context.push.policies, context.client.namespace, context.caller.labels, self._ports
-        )
+        rules = self._jwt_rules()
         found = authentication(
             rules.common, rules.by_host, agent_fetches=context.client.fetches_keys
         )
         return found or (None, [])
+
+    def reserved_headers(self) -> ReservedHeaders:
+        """Returns the request headers that these policies set."""
+        checks = self.external_checks(sees_requests=True)
+        return reserved_headers(self._jwt_rules(), (each.authorizer for each in checks))
+
+    def _jwt_rules(self) -> JwtRules:
+        context = self._context
+        return jwt_rules_of(
+            context.push.policies, context.client.namespace, context.caller.labels, self._ports
+        )
 
 
 def connection_rules(rules: RbacRules) -> Filter:

@@ -5,14 +5,15 @@ anything else takes the *fallback*, which is normally a TCP proxy.
 
 The client controls those bytes, and applications accept requests that the inspector does not
 recognize. So the fallback never grants more than HTTP would. Where a TCP proxy cannot ensure that,
-the fallback is HTTP as well, and Envoy rejects whatever it cannot parse.
+the fallback is HTTP as well, and Envoy rejects whatever it cannot parse. That includes every port
+that may serve an HTTP application, because a TCP proxy would pass on forged headers.
 
 `mesh explain` uses this module, so it must not import Envoy's messages; `inspector` has those.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -30,7 +31,12 @@ from kvstore.extensions.mesh.protocols import (
     well_known_port,
 )
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy, AuthorizationRule
-from kvstore.extensions.mesh.resources.common_types import Labels, ServicePort
+from kvstore.extensions.mesh.resources.common_types import (
+    Labels,
+    Protocol,
+    ServicePort,
+    matches_labels,
+)
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.resources.registry_entries import Resolution
 from kvstore.extensions.mesh.resources.routing import Target, weighted_targets
@@ -138,9 +144,24 @@ def _without_remote_address(rule: AuthorizationRule) -> AuthorizationRule:
     return replace(rule, sources=tuple(sources), conditions=tuple(conditions))
 
 
-def token_obstacle(policies: Policies, namespace: str, labels: Labels) -> str:
-    """Returns why token validation rules out a workload's TCP fallback; empty if it does not."""
+def inbound_obstacle(
+    policies: Policies, namespace: str, labels: Labels, name: str, ports: Collection[int]
+) -> str:
+    """Returns why a workload's port has no TCP fallback, whatever its authorization policies allow;
+    empty if it may have one. `ports` are the numbers by which the port is known."""
     for each in request_authentications_of(policies, namespace, labels):
         if each.spec.jwt_rules:
             return f"TCP would bypass the token validation of {each}"
-    return ""
+    if well_known_name(name) or any(map(well_known_port, ports)):
+        return ""
+    declared = (
+        port.target or port.number
+        for each in policies.kubernetes_services
+        if each.name.namespace == namespace
+        and matches_labels(each.spec.selector or {"app": each.name.name}, labels)
+        for port in each.spec.ports
+        if not port.protocol.is_http and port.protocol is not Protocol.UDP
+    )
+    if any(each == name or each in ports for each in declared):
+        return ""
+    return "TCP would let clients forge the headers that the sidecar sets"

@@ -20,9 +20,9 @@ from kvstore.extensions.mesh.envoy.backends import Backend
 from kvstore.extensions.mesh.envoy.detection import (
     Detection,
     fallback_policies,
+    inbound_obstacle,
     originates_tls,
     target_backends,
-    token_obstacle,
 )
 from kvstore.extensions.mesh.envoy.handshake_authorization import denies_all
 from kvstore.extensions.mesh.envoy.limits import PLAINTEXT_DETECTION_MS
@@ -115,7 +115,7 @@ def fallback_rules(context: TranslationContext, inbound: Inbound) -> Sequence[Rb
     and might allow a connection whose requests it would deny.
     """
     workload = context.push.policies, context.client.namespace, context.caller.labels
-    if token_obstacle(*workload):
+    if inbound_obstacle(*workload, inbound.name, (inbound.port, inbound.to.port)):
         return None
     rules = rules_of(fallback_policies(*workload), inbound, sees_requests=False)
     # An unrecognized request can still be judged as HTTP, which is better than closing them all.

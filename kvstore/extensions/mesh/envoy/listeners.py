@@ -74,6 +74,12 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     rule_filters,
     token_filter,
 )
+from kvstore.extensions.mesh.envoy.reserved_headers import (
+    AT_SIDECARS,
+    gateway_headers_filter,
+    policy_headers_filter,
+    reserve_headers,
+)
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.routes import application_table
 from kvstore.extensions.mesh.envoy.tls import MESH_PROTOCOL, downstream_mutual_tls
@@ -277,6 +283,9 @@ def inbound_listener(
     if protocol.is_http:
         needed.append(Reference(ResourceType.ROUTES, name))
         first = [grpc_web()] if protocol is Protocol.GRPC_WEB else []
+        # Without mutual TLS, a gateway looks like any other caller.
+        if client.identity and accepted is not MutualTls.DISABLE:
+            first.append(gateway_headers_filter())
         filters = [_inbound_manager(context, name, policies, first)]
     else:
         rules = policies.rules(sees_requests=False)
@@ -321,6 +330,7 @@ def inbound_table(
     add_rules(built, policies.rules(sees_requests=True, is_strict=is_strict))
     checks = policies.external_checks(sees_requests=True)
     add_external_checks(built, checks)
+    reserve_headers(built, policies.reserved_headers())
     return built, [f"{name}||", *key_servers, *(each.cluster for each in checks)]
 
 
@@ -407,11 +417,13 @@ def _inbound_manager(
         context.client,
         name,
         [
+            policy_headers_filter(),
             *first,
             *authorizer_filters(len(policies.external_checks(sees_requests=True))),
             token_filter(),
             *rule_filters(),
         ],
+        early_header_mutation_extensions=[AT_SIDECARS],
         forward_client_cert_details=http.HttpConnectionManager.SANITIZE_SET,
         set_current_client_cert_details=details,
         **request_reports(context.client, name),

@@ -13,10 +13,10 @@ from kvstore.extensions.mesh.envoy.detection import (
     detection_at,
     detection_of,
     fallback_policies,
+    inbound_obstacle,
     outbound_obstacle,
     port_name,
     service_port,
-    token_obstacle,
 )
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
@@ -458,15 +458,15 @@ def _inbound_obstacles(
         has_sidecar = is_in_mesh(each) or APP_PORTS_KEY in each.metadata
         if name is None or not has_sidecar or detection_at(name, port) is None:
             continue
-        if obstacle := _inbound_obstacle(context.push.policies, each, port):
+        if obstacle := _inbound_obstacle(context.push.policies, each, name, port):
             found.setdefault(obstacle, []).append(each.id)
     restricted = sum(map(len, found.values()))
     return found, 0 < restricted == len(backend.instances) + len(backend.endpoints)
 
 
-def _inbound_obstacle(policies: Policies, instance: Instance, port: int) -> str:
+def _inbound_obstacle(policies: Policies, instance: Instance, name: str, port: int) -> str:
     workload = policies, instance.namespace, labels_of(instance)
-    if obstacle := token_obstacle(*workload):
+    if obstacle := inbound_obstacle(*workload, name, (port,)):
         return obstacle
     connection = Attributes(frozenset((port,)), is_http=False)
     if admission_of(fallback_policies(*workload), connection).passes is False:

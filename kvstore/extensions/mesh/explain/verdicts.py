@@ -33,6 +33,7 @@ from kvstore.extensions.mesh.policy.path_normalization import (
     path_scopes,
 )
 from kvstore.extensions.mesh.policy.precedence import JwtRules
+from kvstore.extensions.mesh.policy.reserved_headers import reserved_headers
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy
 from kvstore.extensions.mesh.resources.common_types import Truth
 from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
@@ -96,6 +97,7 @@ class _Match(NamedTuple):
 
 def decide(at: Enforcer, request: Request) -> Verdict:
     """Evaluates a request on a connection that the listener has accepted."""
+    request = _without_reserved_headers(at, request)
     seen = _attributes(at, request)
     enforced = [each for each in at.policies if not each.spec.dry_run]
     denying = [each for each in enforced if each.spec.action is Action.DENY]
@@ -147,6 +149,15 @@ def decide(at: Enforcer, request: Request) -> Verdict:
     if undecided:
         return verdict(Outcome.UNKNOWN, undecided)
     return verdict(Outcome.ALLOWED, allowed.reason or "no ALLOW policy applies and no DENY matches")
+
+
+def _without_reserved_headers(at: Enforcer, request: Request) -> Request:
+    custom = (it.spec for it in at.policies if it.spec.provider and not it.spec.dry_run)
+    authorizers = (at.settings.authorizer(each.provider) for each in custom)
+    called = (each for each in authorizers if each and each.service != at.host)
+    reserved = reserved_headers(at.jwt_rules, called)
+    headers = {name: it for name, it in request.headers.items() if not reserved.includes(name)}
+    return replace(request, headers=headers)
 
 
 def _is_ambiguous(policy: _Policy, seen: Attributes) -> bool:

@@ -33,15 +33,11 @@ from envoy.extensions.filters.http.header_mutation.v3 import header_mutation_pb2
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
 )
-from envoy.extensions.http.early_header_mutation.header_mutation.v3 import (
-    header_mutation_pb2 as early,
-)
 from xds.type.v3.typed_struct_pb2 import TypedStruct
 
 from kvstore.extensions.mesh.envoy.authorizers import NOT_CHECKED
 from kvstore.extensions.mesh.envoy.connection_reports import request_reports
 from kvstore.extensions.mesh.envoy.filters import manager
-from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import (
     Message,
     boolean,
@@ -59,6 +55,7 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     set_action,
     skip_unless,
 )
+from kvstore.extensions.mesh.envoy.reserved_headers import AT_GATEWAYS, policy_headers_filter
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
 
 HEADERS_KIB: Final = 60
@@ -76,11 +73,6 @@ RETRY_HEADER: Final = "x-envoy-retry-on"
 """The header that makes Envoy retry a request. A route that removes it uses only its own retry
 policy."""
 _METHODS: Final = "GET|HEAD|OPTIONS|TRACE|PUT|DELETE"
-_RESERVED_HEADERS: Final = (
-    r"x[-_]api[-_](client|plan)|x_forwarded[-_].*|x-forwarded_.*|x-forwarded-.*_.*"
-)
-"""Headers that identify the client to the application and must not be set by external clients. The
-pattern also matches underscores, which CGI and WSGI treat as hyphens."""
 _NOT_FOUND: Final = 404
 NO_ROUTE: Final = (
     "no_route",
@@ -208,18 +200,6 @@ REPLIES: Final = http.LocalReplyConfig(
 
 # ---- connection manager -------------------------------------------------------------------------
 
-_CLEANED: Final = extension(
-    "envoy.http.early_header_mutation.header_mutation",
-    early.HeaderMutation(
-        mutations=[
-            HeaderMutation(
-                remove_on_match=HeaderMutation.RemoveOnMatch(
-                    key_matcher=text_match(StringMatch(Match.REGEX, _RESERVED_HEADERS))
-                )
-            )
-        ]
-    ),
-)
 _RETRY_FILTER: Final = retry_filter()
 _CERTIFICATE: Final = http.HttpConnectionManager.SetCurrentClientCertDetails(
     subject=boolean(True), dns=True, uri=True
@@ -236,12 +216,12 @@ def gateway_manager(
     return manager(
         client,
         name,
-        (*filters, _RETRY_FILTER),
+        (policy_headers_filter(), *filters, _RETRY_FILTER),
         use_remote_address=boolean(True),
         xff_num_trusted_hops=settings.trusted_hops or 0,
         max_request_headers_kb=number(settings.headers_kib or HEADERS_KIB),
         strip_trailing_host_dot=True,
-        early_header_mutation_extensions=[_CLEANED],
+        early_header_mutation_extensions=[AT_GATEWAYS],
         local_reply_config=REPLIES,
         request_headers_timeout=duration(GATEWAY_HEADERS_MS),
         stream_idle_timeout=duration(GATEWAY_IDLE_MS),

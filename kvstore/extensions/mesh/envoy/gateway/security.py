@@ -47,6 +47,7 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     set_action,
     token_filter,
 )
+from kvstore.extensions.mesh.envoy.reserved_headers import reserve_headers
 from kvstore.extensions.mesh.policy.path_normalization import PathNormalization
 from kvstore.extensions.mesh.resources.gateway import ServerTlsMode
 
@@ -86,6 +87,7 @@ def secure_table(
     add_rules(table, request_rules_of(context, port, table.name, policies))
     checks = policies.external_checks(sees_requests=True)
     add_external_checks(table, checks)
+    reserve_headers(table, policies.reserved_headers())
     tokens, key_servers = _tokens(policies)
     if tokens:
         add_tokens(table, tokens)
