@@ -180,16 +180,16 @@ def _variants(rng: Random, sent: Sent) -> list[Sent]:
     ]
 
 
-def _forwarded(site: Site, port: int, request: bytes) -> bytes | None:
-    """Returns the request as the application receives it, or None if it does not."""
-    received = site.programs["payment"].heads
-    received.clear()
+def _forwarded(site: Site, port: int, request: bytes) -> bytes:
+    """Returns the request as the application receives it, or nothing if it does not."""
+    application = site.programs["payment"]
+    application.last_head = b""
     with socket.create_connection(("127.0.0.1", port), timeout=20) as connection:
         connection.sendall(request)
         with closing(HTTPResponse(connection)) as response:
             response.begin()
             response.read()
-    return received[0] if received else None
+    return application.last_head
 
 
 def check_readings(

@@ -234,7 +234,9 @@ def _exchange(connection: socket.socket, request: Request) -> tuple[str, bool]:
     lines = [f"{request.method} {target} HTTP/1.1", f"host: {request.host}"]
     if request.is_disguised:
         lines.insert(0, "")
-    lines += (f"{name}: {value}" for name, value in headers.items())
+    for name, value in headers.items():
+        # The model joins the values of a repeated `x-user` with commas.
+        lines += (f"{name}: {it}" for it in (value.split(",") if name == "x-user" else [value]))
     connection.sendall("\r\n".join((*lines, "", "")).encode())
     with HTTPResponse(connection) as response:
         response.begin()

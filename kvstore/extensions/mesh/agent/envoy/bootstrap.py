@@ -20,13 +20,6 @@ RECONNECT_MAX_S: Final = 5.0
 KEYS_SOCKET: Final = "keys.sock"
 """Socket on which the agent serves JWKS to Envoy, in the same directory as the admin socket."""
 
-RUNTIME: Final = {
-    "re2.max_program_size.error_level": _REGEX_SIZE,
-    # Otherwise, one value of a repeated header would be enough for an ALLOW rule.
-    "envoy.reloadable_features.rbac_match_headers_individually": False,
-}
-"""Envoy's runtime settings."""
-
 _HTTP2: Final = {
     "@type": TYPE_PREFIX + HTTP_OPTIONS,
     "explicit_http_config": {"http2_protocol_options": {}},
@@ -54,6 +47,12 @@ _REJECT_PROXIED: Final = {
 _MONITORS: Final = "type.googleapis.com/envoy.extensions.resource_monitors."
 _REGEX_SIZE: Final = 32_768
 """Maximum RE2 program size. Envoy's default rejects common regular expressions."""
+RUNTIME: Final = {
+    "re2.max_program_size.error_level": _REGEX_SIZE,
+    # Otherwise, one value of a repeated header would be enough for an ALLOW rule.
+    "envoy.reloadable_features.rbac_match_headers_individually": False,
+}
+"""Envoy's runtime settings."""
 
 
 def node(config: ServiceConfig, authorities: str, **extra_metadata: Any) -> dict[str, Any]:
