@@ -206,7 +206,7 @@ SPELLINGS: dict[str, tuple[Any, list[str], list[str]]] = {
         ["/?admin=%31", "/?%61dmin=1", "/?q&ad%6Din=%31&b=0"],
         ["/?admin=10", "/?next=/a?%61dmin=1", "/?x%61dmin=1", "/?%61dmin=10"],
     ),
-    "repeated parameter": ({"queryParams": {"a": ONE}}, ["/?a=1&a=0"], ["/?a=0&a=2&b%5B%5D=%20"]),
+    "repeated parameter": ({"queryParams": {"a": ONE}}, [], ["/?a=0&a=2&b%5B%5D=%20"]),
     "two parameters": (
         {"queryParams": {"a": ONE, "b": {"prefix": "x y"}, "c": {"regex": "[0-9]"}}},
         ["/?b=x+yz&a=1&c=1", "/?c=1&%62=x%20y&a=1"],

@@ -51,7 +51,7 @@ def activate(discovery: XdsServer, envoy: Envoy, translation: Any) -> None:
     The worker has emptied that queue by the time it has served a new connection.
     """
     discovery.publish(translation)
-    assert discovery.nacks == []
+    assert discovery.nacks == [], discovery.nacks
     stats = "stats?type=Gauges&filter=total_listeners_warming"
     until(lambda: envoy.admin_get(stats).endswith(": 0\n"), "the listener is active")
 

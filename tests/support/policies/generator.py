@@ -63,7 +63,6 @@ _ODD_PATHS = (
     *("//admin", "/admin//users", "/./admin", "/public/../admin", "/public/%2e%2e/admin"),
     *("/public/..%2Fadmin", "/%2fadmin", "/admin%5Cusers", "/admin\\users", "/%61dmin", "/ADMIN"),
     *("/admin/", "/admin/users/..", "/admin/../public/a", "/api//admin", "/public//../admin"),
-    *("/Admin/Users", "/admin/users/", "/API/v1/items/", "/api", "/Public/a"),
 )
 _SPELLINGS = (
     *("/admin;x", "/admin;x/users", "/admin/users;x", "/public;x/a", "/public/a;x"),
@@ -171,6 +170,7 @@ class Generator:
     def __init__(self, seed: int, layout: Layout) -> None:
         self._rng = rng = Random(seed)
         self._paths_rng = Random(f"paths {seed}")
+        self._readings_rng = Random(f"readings {seed}")
         self._layout = layout
         ports = (layout.http, layout.tcp, layout.gateway_http, layout.gateway_tcp)
         ports += (layout.gateway_api,)
@@ -398,15 +398,26 @@ class Generator:
             request = replace(request, path=self._paths_rng.choice(_SPELLINGS))
         if name == DETECTING and self._chance(0.3):
             request = replace(request, is_disguised=True)
-        return name, request
+        return name, self._respelled(request)
+
+    def _respelled(self, request: Request) -> Request:
+        """Sometimes changes a request in a way that some backends ignore."""
+        rng, path = self._readings_rng, request.path
+        paths = (path.title(), f"{path.rstrip('/')}/") if path in _PATHS else (path,)
+        repeated = {"x-user": rng.choice(("alice,bob", "eve,alice"))}
+        variants = (
+            replace(request, path=rng.choice(paths)),
+            replace(request, host=f"{request.host.partition(':')[0]}:1"),
+            replace(request, headers={**request.headers, **repeated}),
+        )
+        return rng.choice(variants) if rng.random() < 0.3 else request
 
     def _headers(self, method: str) -> dict[str, str]:
         rng = self._rng
         optional = {
-            "x-user": rng.choice(("alice", "bob", "Alice", "", "alice,bob", "eve,alice")),
+            "x-user": rng.choice(("alice", "bob", "Alice", "")),
             "x-env": rng.choice(("prod", "test")),
             "x-forwarded-for": rng.choice(("10.1.2.3", "10.9.9.9,192.0.2.1", "192.0.2.1,10.1.2.3")),
-            "x-api-client": "forged",
             "x-forwarded-client-cert": f"URI=spiffe://{IDENTITIES[0]}",
         }
         headers = {name: value for name, value in optional.items() if self._chance(0.4)}

@@ -158,8 +158,10 @@ def _resources(at: int, host: _Host) -> Iterator[str]:
 
 
 def _escaped(rng: Random, text: str) -> str:
+    if "%" in text:
+        return text
     at = rng.choice([at for at, it in enumerate(text) if it.isalpha()])
-    return text if "%" in text else f"{text[:at]}%{ord(text[at]):02x}{text[at + 1 :]}"
+    return f"{text[:at]}%{ord(text[at]):02x}{text[at + 1 :]}"
 
 
 def _variants(rng: Random, sent: Sent) -> list[Sent]:

@@ -163,7 +163,7 @@ def _one_of(found: Sequence[Permission]) -> Permission:
 
 def _header(name: str, found: StringMatch, *, ignore_case: bool = False) -> Permission:
     matcher = header_match(name, found)
-    if ignore_case and found.how is not Match.PRESENT:
+    if ignore_case and found.how not in (Match.PRESENT, Match.REGEX):
         matcher.string_match.ignore_case = True
     return Permission(header=matcher)
 
