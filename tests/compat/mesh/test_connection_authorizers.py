@@ -21,13 +21,12 @@ from tests.support.mesh.envoys import Envoy, XdsServer, identity
 from tests.support.mesh.gateways import gateway_metadata
 from tests.support.mesh.samples import IN_MESH, services
 from tests.support.ports import free_ports
-from tests.support.time_limits import until
 from tests.unit.extensions.mesh.builders import document
 
 pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 HERE = "127.0.0.1"
-NAMES = ("tcp-feed", "tcp-exempt", "mysql", "tcp-server-first")
+NAMES = ("tcp-feed", "tcp-exempt", "mysql", "tcp-denied", "tcp-listed")
 DATA = b"prices\n"
 
 
@@ -41,7 +40,7 @@ class Feed(socketserver.BaseRequestHandler):
 
 
 class Proxy:
-    """A sidecar or a gateway with a port for each name. The policy skips `tcp-exempt`."""
+    """A sidecar or a gateway with a port for each name."""
 
     def __init__(self, kind: str, directory: Path, stack: ExitStack) -> None:
         self.provider = AuthorizationServer()
@@ -57,10 +56,17 @@ class Proxy:
         instances = [Instance("shop", "check", "1", HERE, {"grpc": self.provider.grpc_port})]
         check = f"{{service: check.shop.svc.cluster.local, port: {self.provider.grpc_port}}}"
         settings = f"meshConfig: {{extensionProviders: [{{name: a, envoyExtAuthzGrpc: {check}}}]}}"
-        rule = f"{{to: [{{operation: {{notPorts: ['{listening['tcp-exempt']}']}}}}]}}"
+        exempt = [str(listening[name]) for name in ("tcp-exempt", "tcp-denied", "tcp-listed")]
+        rule = f"{{to: [{{operation: {{notPorts: {exempt}}}}}]}}"
+        by_address = ", ".join(
+            f"{{to: [{{operation: {{ports: ['{listening[name]}']}}}}], "
+            f"from: [{{source: {{{field}: [127.0.0.0/8]}}}}]}}"
+            for name, field in (("tcp-denied", "ipBlocks"), ("tcp-listed", "notRemoteIpBlocks"))
+        )
         resources = [
             document("iop", settings, namespace="istio-system"),
             document("ap", f"action: CUSTOM\nprovider: {{name: a}}\nrules: [{rule}]"),
+            document("ap", f"action: DENY\nrules: [{by_address}]", name="addresses"),
         ]
         if kind == "gateway":
             instances.append(Instance("shop", "feed", "1", HERE, {"tcp": feed}))
@@ -94,10 +100,6 @@ class Proxy:
     def connect(self, name: str) -> socket.socket:
         return socket.create_connection((HERE, self.ports[name]), timeout=30)
 
-    def count(self, pattern: str) -> int:
-        lines = self.envoy.admin_get(f"stats?filter={pattern}").splitlines()
-        return sum(int(line.split()[-1]) for line in lines)
-
 
 @pytest.fixture(scope="module", params=["plaintext", "mutual-tls", "gateway"])
 def proxy(
@@ -113,10 +115,13 @@ def receive(connection: socket.socket) -> bytes:
     return b""
 
 
+@pytest.mark.parametrize("name", ["tcp-feed", "mysql"])
 @pytest.mark.parametrize("is_allowed", [False, True])
-def test_a_client_reads_only_after_the_provider_allows_it(proxy: Proxy, is_allowed: bool) -> None:
+def test_a_client_reads_only_after_the_provider_allows_it(
+    proxy: Proxy, is_allowed: bool, name: str
+) -> None:
     proxy.provider.allows_connections = is_allowed
-    with proxy.connect("tcp-feed") as client:
+    with proxy.connect(name) as client:
         # A proxy that did not wait for the check would forward the first connection meanwhile.
         for _ in range(3):
             with proxy.connect("tcp-exempt") as other:
@@ -125,12 +130,7 @@ def test_a_client_reads_only_after_the_provider_allows_it(proxy: Proxy, is_allow
         assert receive(client) == (DATA if is_allowed else b"")
 
 
-@pytest.mark.parametrize("name", ["mysql", "tcp-server-first"])
-def test_a_server_first_port_sends_its_greeting_before_the_check(proxy: Proxy, name: str) -> None:
-    proxy.provider.allows_connections = False
-    denied = proxy.count("^ext_authz.*denied$")
-    with proxy.connect(name) as client:
-        assert receive(client) == DATA
-        client.sendall(b"hello\n")
-        assert receive(client) == b""
-    until(lambda: proxy.count("^ext_authz.*denied$") > denied, "the provider denies")
+def test_an_address_rule_applies_before_the_client_sends_data(proxy: Proxy) -> None:
+    for name, expected in (("tcp-denied", b""), ("tcp-listed", DATA)):
+        with proxy.connect(name) as client:
+            assert receive(client) == expected

@@ -99,9 +99,12 @@ def test_denied_client_gets_no_greeting_and_never_reaches_server(tmp_path: Path)
             (source.format('principals: ["*/cart"]'), {"cart"}),
             (source.format("serviceAccounts: [order]"), {"order"}),
             (source.format("notPrincipals: [" + ORDER + "]"), {"cart", "anonymous"}),
-            ("action: DENY\n" + source.format(f"principals: [{CART}]"), {"order", "anonymous"}),
+            ("action: DENY\n" + source.format(f"principals: [{CART}]"), {"order"}),
             ("action: DENY\n" + source.format('notPrincipals: ["*"]'), {"order", "cart"}),
-            # A rule that only matches addresses does not determine the identity in advance.
+            (source.format('ipBlocks: ["192.0.2.0/24"]'), set()),
+            ("action: DENY\n" + source.format('ipBlocks: ["0.0.0.0/0"]'), set()),
+            (source.format('ipBlocks: ["127.0.0.0/8"], notIpBlocks: ["127.0.0.1"]'), set()),
+            (source.format(f'ipBlocks: ["127.0.0.1"], principals: [{CART}]'), {"cart"}),
             (source.format('ipBlocks: ["127.0.0.0/8"]'), ALL),
         ):
             documents = [document("ap", spec)] if spec else []

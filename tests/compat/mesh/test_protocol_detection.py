@@ -242,7 +242,16 @@ def test_connection_check_does_not_replace_request_checks(mesh: Mesh) -> None:
     custom = f"action: CUSTOM\nprovider: {{name: check}}\nrules: [{{{SELF}, {ADMIN}}}]"
     mesh.apply(document("iop", AUTHORIZER, namespace="istio-system"), document("ap", custom))
     # The provider fails open, so it would allow the connection.
-    assert [exchange(port, REDIS) for port in mesh.both()] == [b"", b"tcp:" + REDIS]
+    assert [exchange(port, REDIS) for port in mesh.both()] == [b"", b""]
+
+
+def test_a_plaintext_caller_does_not_skip_a_rule_on_identities(mesh: Mesh) -> None:
+    deny = document("ap", f"action: DENY\nrules: [{{{OTHER}}}]")
+    mesh.apply(deny)
+    assert [status(port, request()) for port in mesh.both()] == [200, 403]
+    assert [exchange(port, REDIS) for port in mesh.both()] == [b"tcp:" + REDIS, b""]
+    mesh.apply(deny, document("pa", "mtls: {mode: PERMISSIVE}"))
+    assert [status(port, request()) for port in mesh.both()] == [200, 200]
 
 
 def test_disguised_requests_do_not_bypass_token_validation(mesh: Mesh) -> None:

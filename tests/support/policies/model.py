@@ -14,6 +14,7 @@ The model follows docs/reference/mesh-resources.md instead of Istio in these pla
 - A path is rejected if a rule or a gateway's route would match it differently once an application
   has decoded it and removed its parameters, or if it has dot segments before or after a rewrite.
 - A pattern in `trustDomains` that matches `cluster.local` means the mesh's domain and its aliases.
+- Without a PeerAuthentication, a DENY or CUSTOM rule on identities also matches plaintext callers.
 - Where the oldest PeerAuthentication of a scope sets no mode, a newer one can set STRICT. Istio
   ignores the newer one.
 - `targetRefs` to a Service is enforced by the service's sidecars; Istio needs a waypoint.
@@ -181,6 +182,14 @@ _FIELDS = {
 """Fields of `from` and `to` as condition keys. Keys that start with `request.` need HTTP."""
 
 
+_IDENTITY_KEYS = (
+    "source.principal",
+    "source.namespace",
+    "source.serviceAccount",
+    "source.trustDomain",
+)
+
+
 class _Condition(NamedTuple):
     key: str
     values: Sequence[str]
@@ -253,6 +262,9 @@ class Mesh:
         ]
 
     def mtls_mode(self, at: Listener) -> str:
+        return self._explicit_mode(at) or "PERMISSIVE"
+
+    def _explicit_mode(self, at: Listener) -> str:
         """The oldest policy of the narrowest scope applies; UNSET inherits from the wider scope."""
         scopes: dict[str, list[str]] = {"workload": [], "namespace": [], "mesh": []}
         for each in self._attached("PeerAuthentication", at):
@@ -270,7 +282,7 @@ class Mesh:
                 return modes[0]
             if "STRICT" in modes:
                 return "STRICT"
-        return "PERMISSIVE"
+        return ""
 
     def decide(self, at: Listener, request: Request) -> Decision:
         """Evaluates the security policies of one proxy."""
@@ -433,11 +445,15 @@ class Mesh:
         def holds(condition: _Condition) -> bool:
             if condition.key.startswith("request.") and not at.is_http:
                 return True
+            if condition.key in _IDENTITY_KEYS and could_be_anyone:
+                return True
             test = self._test(condition.key, policy["metadata"]["namespace"], at, request, claims)
             is_listed = not condition.values or any(map(test, condition.values))
             return is_listed and not any(map(test, condition.not_values))
 
         is_allow = policy["spec"].get("action", "ALLOW") == "ALLOW"
+        is_anonymous = not (request.identity or at.is_gateway or self._explicit_mode(at))
+        could_be_anyone = is_anonymous and policy["spec"].get("action") in ("DENY", "CUSTOM")
         for rule in policy["spec"].get("rules", ()):
             alternatives = _alternatives(rule)
             needs_http = any(it.key.startswith("request.") for each in alternatives for it in each)

@@ -37,6 +37,7 @@ from kvstore.extensions.mesh.policy.path_normalization import (
     enforced_paths,
     path_scopes,
 )
+from kvstore.extensions.mesh.policy.plaintext_callers import workload_policies_of
 from kvstore.extensions.mesh.policy.precedence import (
     JwtRules,
     authorization_policies_of,
@@ -262,9 +263,11 @@ class InboundPolicies:
         self._inbound = inbound
         self._ports = (inbound.port, inbound.to.port)
         self._normalization = context.push.policies.settings.path_normalization
-        self._resources = authorization_policies_of(
-            context.push.policies, context.client.namespace, context.caller.labels
-        )
+        workload = context.push.policies, context.client.namespace, context.caller.labels
+        if context.client.gateway:
+            self._resources = authorization_policies_of(*workload)
+        else:
+            self._resources = workload_policies_of(*workload, inbound.to.port)
         context.depend_on(*self._resources)
 
     def rules(self, *, sees_requests: bool, is_strict: bool = False) -> list[RbacRules]:

@@ -19,9 +19,9 @@ from typing import NamedTuple
 
 from kvstore.extensions.mesh.envoy.backends import Backend, backend_of
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
+from kvstore.extensions.mesh.policy.plaintext_callers import workload_policies_of
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import (
-    authorization_policies_of,
     request_authentications_of,
 )
 from kvstore.extensions.mesh.protocols import (
@@ -122,7 +122,7 @@ def originates_tls(context: TranslationContext, backend: Backend, subset: str) -
 
 
 def fallback_policies(
-    policies: Policies, namespace: str, labels: Labels
+    policies: Policies, namespace: str, labels: Labels, port: int
 ) -> list[MeshResource[AuthorizationPolicy]]:
     """Returns a workload's authorization policies as they apply to its TCP fallback.
 
@@ -130,7 +130,7 @@ def fallback_policies(
     X-Forwarded-For, but for a connection it would be the address of a load balancer in front.
     """
     result = []
-    for each in authorization_policies_of(policies, namespace, labels):
+    for each in workload_policies_of(policies, namespace, labels, port):
         rules = map(_without_remote_address, each.spec.rules)
         is_allow = each.spec.action is Action.ALLOW
         applicable = tuple(rule for rule in rules if not is_allow or rule in each.spec.rules)

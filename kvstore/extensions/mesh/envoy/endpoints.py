@@ -43,6 +43,7 @@ from kvstore.extensions.mesh.envoy.push_context import (
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import mutual_tls_of
 from kvstore.extensions.mesh.policy.workloads import labels_of
+from kvstore.extensions.mesh.proxyless.transport import reachable
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.common_types import (
     Labels,
@@ -86,6 +87,8 @@ def assignment_of(
     """Returns a serialized `ClusterLoadAssignment` of the endpoints that have these labels, with
     this caller's locality settings."""
     context.has_endpoints = True
+    if context.client.dialect is Dialect.GRPC:
+        found = reachable(context, found, cluster_name.subset)
     policy = context.policy(found.host, cluster_name.subset, found.port.number)
     groups = _Groups(context.client, policy.locality_settings)
     if found.instances:

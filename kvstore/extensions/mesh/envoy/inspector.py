@@ -117,6 +117,6 @@ def fallback_rules(context: TranslationContext, inbound: Inbound) -> Sequence[Rb
     workload = context.push.policies, context.client.namespace, context.caller.labels
     if inbound_obstacle(*workload, inbound.name, (inbound.port, inbound.to.port)):
         return None
-    rules = rules_of(fallback_policies(*workload), inbound, sees_requests=False)
+    rules = rules_of(fallback_policies(*workload, inbound.to.port), inbound, sees_requests=False)
     # An unrecognized request can still be judged as HTTP, which is better than closing them all.
     return None if denies_all(rules) else rules

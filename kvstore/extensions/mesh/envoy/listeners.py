@@ -30,6 +30,7 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import (
     UpstreamConnectMode,
 )
 
+from kvstore.extensions.mesh.envoy import principals
 from kvstore.extensions.mesh.envoy.access import InboundPolicies, RbacRules, connection_rules
 from kvstore.extensions.mesh.envoy.authorizers import ExternalCheck, network_authz_filters
 from kvstore.extensions.mesh.envoy.backends import backend_of
@@ -45,8 +46,9 @@ from kvstore.extensions.mesh.envoy.filters import (
     request_log,
 )
 from kvstore.extensions.mesh.envoy.handshake_authorization import (
-    allowed_identities,
+    admissions,
     allows_unauthenticated,
+    identity_matcher,
     may_match,
 )
 from kvstore.extensions.mesh.envoy.inspector import (
@@ -89,7 +91,6 @@ from kvstore.extensions.mesh.policy.precedence import (
     mode_of,
     peer_authentication_of,
 )
-from kvstore.extensions.mesh.protocols import sends_greeting
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.resources.routing import Target, weighted_targets
@@ -170,11 +171,46 @@ def forward(name: str, cluster: str, **options: Message) -> Filter:
 def after_providers(proxy: Filter, checks: Iterable[ExternalCheck]) -> Filter:
     """Returns a TCP proxy that does not connect until the CUSTOM providers have allowed it.
 
-    Envoy calls a provider when the client first sends data, and withholds that data until the
-    response. So this is not for ports on which the client waits for a greeting.
+    Envoy calls a provider only when the client first sends data, so a client that waits for a
+    greeting is not served.
     """
-    if not any(may_match(each.about) for each in checks):
-        return proxy
+    return _after_data(proxy) if any(may_match(each.about) for each in checks) else proxy
+
+
+def admitting_chains(
+    context: TranslationContext,
+    chain: FilterChain,
+    rules: Sequence[RbacRules],
+    *,
+    is_mesh_tls: bool = False,
+    has_certificate: bool = False,
+    is_direct: bool = True,
+) -> Iterator[FilterChain]:
+    """Yields a chain in a form that sends nothing to a client that the TCP rules deny, followed by
+    its variants for certain client addresses. `is_mesh_tls` adds the mesh's mutual TLS, and
+    `has_certificate` means that the chain's own TLS may identify the client."""
+    default, by_address = admissions(
+        rules, has_certificate=is_mesh_tls or has_certificate, is_direct=is_direct
+    )
+    for (possible, certain), networks in ((default, []), *by_address.items()):
+        built = FilterChain()
+        built.CopyFrom(chain)
+        if networks:
+            ranges = (principals.network(str(each)) for each in networks)
+            built.filter_chain_match.source_prefix_ranges.extend(ranges)
+        if is_mesh_tls:
+            allowed = identity_matcher(possible, *context.push.policies.domains)
+            built.transport_socket.CopyFrom(downstream_mutual_tls(context.client.identity, allowed))
+        is_decided = certain is True or (is_mesh_tls and possible == certain)
+        if not is_decided:
+            # The RBAC filters stay in either case, because agents read the rules from them.
+            proxy = built.filters[-1]
+            proxy.CopyFrom(_DENY_ALL[-1] if possible is False else _after_data(proxy))
+        yield built
+
+
+def _after_data(proxy: Filter) -> Filter:
+    """Returns a TCP proxy that connects once the earlier filters have let the first data pass."""
     config = TcpProxy.FromString(proxy.typed_config.value)
     config.upstream_connect_mode = UpstreamConnectMode.ON_DOWNSTREAM_DATA
     config.max_early_data_bytes.value = EARLY_BYTES
@@ -292,8 +328,7 @@ def inbound_listener(
         checks = policies.external_checks(sees_requests=False)
         needed += (Reference(ResourceType.CLUSTER, each.cluster) for each in checks)
         proxy = forward(name, f"{name}||", **connection_reports(client, name))
-        if not sends_greeting(inbound.name, inbound.port):
-            proxy = after_providers(proxy, checks)
+        proxy = after_providers(proxy, checks)
         filters = [*network_authz_filters(checks), *map(connection_rules, rules), proxy]
     detection = None
     if accepted is MutualTls.STRICT and not client.identity:
@@ -353,29 +388,27 @@ def _chains(
     filters: Sequence[Filter],
     rules: Sequence[RbacRules],
 ) -> Iterator[FilterChain]:
-    """Yields the mutual TLS and plaintext chains. `rules` are enforced during the handshake."""
+    """Yields the mutual TLS and plaintext chains. `rules` are enforced before any data flows."""
     identity = context.client.identity
     is_mutual = bool(identity) and accepted is not MutualTls.DISABLE
     if is_mutual:
         # The application's own TLS passes through.
         protocols = (MESH_PROTOCOL,) if protocol.is_encrypted else ()
-        yield FilterChain(
+        mutual = FilterChain(
             name="mutual-tls",
             filter_chain_match=FilterChainMatch(
                 transport_protocol="tls", application_protocols=protocols
             ),
             filters=filters,
-            transport_socket=downstream_mutual_tls(
-                identity, allowed_identities(rules, *context.push.policies.domains)
-            ),
         )
+        yield from admitting_chains(context, mutual, rules, is_mesh_tls=True)
     if accepted is not MutualTls.STRICT:
         plaintext = FilterChain(
             name="plain", filters=filters if allows_unauthenticated(rules) else _DENY_ALL
         )
         if is_mutual and not protocol.is_encrypted:
             plaintext.filter_chain_match.transport_protocol = "raw_buffer"
-        yield plaintext
+        yield from admitting_chains(context, plaintext, rules)
 
 
 def _detecting_chains(

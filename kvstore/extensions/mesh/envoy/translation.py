@@ -197,7 +197,9 @@ class Translation:
             reduced |= {"region": "", "zone": "", "identity": "", "authorities": ""}
         elif kind is ResourceType.ENDPOINTS:
             dialect = Dialect.GRPC if client.dialect is Dialect.GRPC else Dialect.ENVOY
-            reduced |= {"identity": "", "authorities": "", "dialect": dialect}
+            # Only a gRPC client's endpoints depend on whether it has an identity.
+            identity = "any" if dialect is Dialect.GRPC and client.identity else ""
+            reduced |= {"identity": identity, "authorities": "", "dialect": dialect}
         return replace(client, **reduced)
 
     def _is_configured(self, host: str) -> bool:

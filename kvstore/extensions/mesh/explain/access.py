@@ -17,6 +17,7 @@ from kvstore.extensions.mesh.explain.findings import ExplainFinding, by_instance
 from kvstore.extensions.mesh.explain.rules import Attributes, evaluate
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.names import DOMAIN, identity_of
+from kvstore.extensions.mesh.policy.plaintext_callers import workload_policies_of
 from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
     mode_of,
@@ -25,7 +26,7 @@ from kvstore.extensions.mesh.policy.precedence import (
 )
 from kvstore.extensions.mesh.policy.workloads import labels_of
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy, MutualTls
-from kvstore.extensions.mesh.resources.common_types import Labels, Truth
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE, Labels, Truth
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.resources.settings import NO_SETTINGS, MeshSettings
 from kvstore.extensions.mesh.resources.traffic import ClientTls, ClientTlsMode
@@ -109,6 +110,10 @@ class ConnectionAnalysis:
                 )
                 found.append((instance.id, True, text))
                 continue
+            if not connection.has_identity and instance.labels.get("app") != GATEWAY_SERVICE:
+                resources = workload_policies_of(
+                    self._policies, instance.namespace, instance.labels, instance.ports[1]
+                )
             passes, why = admission(
                 resources,
                 self._caller if connection.has_identity else None,

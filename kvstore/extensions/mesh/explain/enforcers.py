@@ -23,6 +23,7 @@ from kvstore.extensions.mesh.explain.rules import Attributes
 from kvstore.extensions.mesh.explain.verdicts import Enforcer, Outcome, Verdict, decide, grouped
 from kvstore.extensions.mesh.gateway_hostnames import OPEN_LABEL
 from kvstore.extensions.mesh.names import covers
+from kvstore.extensions.mesh.policy.plaintext_callers import workload_policies_of
 from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
     jwt_rules_of,
@@ -95,7 +96,10 @@ class RequestCheck:
             principal,
             sni="" if principal == "" else sni,
         )
-        return decide(self._enforcer(instance, connection), request)
+        policies = workload_policies_of(
+            self._policies, instance.namespace, labels_of(instance), port
+        )
+        return decide(self._enforcer(instance, connection)._replace(policies=policies), request)
 
     def _handshake_problem(self, instance: Instance, port: int, principal: str) -> str:
         mode = mutual_tls_of(self._policies, instance.namespace, labels_of(instance), port)

@@ -469,6 +469,6 @@ def _inbound_obstacle(policies: Policies, instance: Instance, name: str, port: i
     if obstacle := inbound_obstacle(*workload, name, (port,)):
         return obstacle
     connection = Attributes(frozenset((port,)), is_http=False)
-    if admission_of(fallback_policies(*workload), connection).passes is False:
+    if admission_of(fallback_policies(*workload, port), connection).passes is False:
         return "authorization policies allow no TCP connection"
     return ""

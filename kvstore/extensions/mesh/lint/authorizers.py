@@ -1,5 +1,4 @@
-"""Warnings about CUSTOM policies whose provider cannot be called, or is called only after a server
-greeting."""
+"""Warnings about CUSTOM policies whose provider cannot be called."""
 
 from __future__ import annotations
 
@@ -25,9 +24,9 @@ def check_authorizers(policies: Policies, directory: HostDirectory) -> Iterator[
             yield LintWarning(resource, "spec.provider.name", text)
         elif is_custom and (ports := _greeting_ports(resource, policies, directory)):
             text = (
-                f"the server speaks first on port {format_list(map(str, ports))}, so clients can "
-                f"read its greeting before {resource.spec.provider} is called; if the greeting is "
-                "confidential, also restrict the port by principals"
+                f"the server speaks first on port {format_list(map(str, ports))}, but "
+                f"{resource.spec.provider} is called only when a client sends data, so clients "
+                "hang; exclude the port with notPorts, and restrict it by principals or ipBlocks"
             )
             yield LintWarning(resource, "spec.action", text)
     settings = policies.settings_resource
@@ -69,7 +68,7 @@ def _unusable_provider(
 def _greeting_ports(
     resource: MeshResource[AuthorizationPolicy], policies: Policies, directory: HostDirectory
 ) -> list[int]:
-    """Returns the policy's TCP ports on which proxies connect before they call the provider."""
+    """Returns the policy's TCP ports on which clients wait for a greeting."""
     spec = resource.spec
     if spec.dry_run or not policies.settings.authorizer(spec.provider, is_http=False):
         return []

@@ -79,7 +79,7 @@ def _check_encryption(
     if "" in accounts and secure:
         text = (
             f"clients use plaintext for these endpoints, although {format_list(secure)} of "
-            f"{service.spec.host} use mutual TLS; gRPC clients without a proxy use plaintext for "
-            "all. Apply a STRICT PeerAuthentication to prevent that"
+            f"{service.spec.host} use mutual TLS; apply a STRICT PeerAuthentication to prevent "
+            "that"
         )
         yield LintWarning(resource, "endpoints", text)

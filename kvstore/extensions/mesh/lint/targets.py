@@ -144,8 +144,8 @@ _GRPC: Final[Mapping[Kind, Limitations]] = {
             "outlierDetection.outlierDetectionHttpErrorCodes": "every status but OK is an error",
             "retryBudget": "only retries.attempts limits retries",
             "tls.mode": {
-                "SIMPLE": "plaintext, unless the application supplies its own credentials",
-                "MUTUAL": "plaintext, unless the application supplies its own credentials",
+                "SIMPLE": "calls fail; use DISABLE for callers with their own TLS credentials",
+                "MUTUAL": "calls fail; use DISABLE for callers with their own TLS credentials",
             },
         }
     ),

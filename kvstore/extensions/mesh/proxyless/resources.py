@@ -6,7 +6,7 @@
 | `outlierDetection` | gRPC uses a failure percentage, not consecutive errors, so both are sent |
 | `consistentHash` | always ring hash, even if the rule specifies Maglev |
 | `simple` | Java and Go support `LEAST_REQUEST`; other languages use round robin |
-| `tls` | mutual TLS with mesh identities |
+| `tls` | mutual TLS with mesh identities; with `SIMPLE` or `MUTUAL`, calls fail |
 
 | VirtualService field | behavior in gRPC |
 |---|---|
@@ -16,9 +16,8 @@
 | `mirror`, `corsPolicy`, `rewrite`, `headers` | ignored |
 | `redirect`, `directResponse` | the call fails |
 
-gRPC uses one transport for all instances of a cluster, so calls are encrypted only if every
-instance has an identity. Callers can evaluate only the `app` label of a PeerAuthentication's
-selector.
+gRPC uses one transport for all instances of a cluster (`transport`). Callers can evaluate only the
+`app` label of a PeerAuthentication's selector.
 
 A client listener is a target such as `xds:///payment`, with inline routes. A server listener is
 named by the bootstrap's `server_listener_resource_name_template`, which is `inbound|%s` with the
@@ -82,21 +81,19 @@ from kvstore.extensions.mesh.envoy.messages import (
 )
 from kvstore.extensions.mesh.envoy.names import INBOUND, ClusterName
 from kvstore.extensions.mesh.envoy.node_metadata import Address, Inbound
-from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
+from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder, table
 from kvstore.extensions.mesh.envoy.tls import tls_socket
 from kvstore.extensions.mesh.envoy.traffic_policy import outlier_detection
 from kvstore.extensions.mesh.names import Host
-from kvstore.extensions.mesh.policy.precedence import authorization_policies_of
+from kvstore.extensions.mesh.policy.plaintext_callers import workload_policies_of
 from kvstore.extensions.mesh.proxyless.bootstrap import PROVIDER
 from kvstore.extensions.mesh.proxyless.dns_clusters import InstanceClusterName, find_by_name, spread
+from kvstore.extensions.mesh.proxyless.transport import Transport, transport_of
 from kvstore.extensions.mesh.resources.access import Action, MutualTls
-from kvstore.extensions.mesh.resources.common_types import TLS_MODE, Labels, Match, StringMatch
-from kvstore.extensions.mesh.resources.registry_entries import Resolution
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE, Match, StringMatch
 from kvstore.extensions.mesh.resources.traffic import (
     Balance,
-    ClientTls,
-    ClientTlsMode,
     LoadBalancer,
     OutlierDetection,
 )
@@ -117,12 +114,16 @@ def grpc_cluster(
     `looked_up` contains those that gRPC must resolve through DNS."""
     policy = context.policy(found.host, cluster_name.subset, found.port.number)
     pool = policy.connection_pool
-    max_requests = pool.http.http2_max_requests if pool else 0
+    max_requests = (pool.http.http2_max_requests if pool else 0) or UNLIMITED
+    transport = transport_of(context, found, cluster_name.subset)
+    if transport is Transport.UNAVAILABLE:
+        # This fails every call. A DNS cluster cannot be empty, and gRPC may ignore a deletion.
+        max_requests = 0
     cluster = Cluster(
         name=name,
         outlier_detection=_outliers(policy.outlier_detection) if policy.outlier_detection else None,
         circuit_breakers=CircuitBreakers(
-            thresholds=[CircuitBreakers.Thresholds(max_requests=number(max_requests or UNLIMITED))]
+            thresholds=[CircuitBreakers.Thresholds(max_requests=number(max_requests))]
         ),
     )
     if looked_up or InstanceClusterName.of(name).host:
@@ -132,7 +133,7 @@ def grpc_cluster(
         cluster.eds_cluster_config.eds_config.CopyFrom(ADS)
         cluster.eds_cluster_config.service_name = str(cluster_name)
     _balance(cluster, policy.load_balancer or LoadBalancer())
-    if _is_encrypted(context, found, policy.tls):
+    if transport in (Transport.MUTUAL_TLS, Transport.IDENTITIES_ONLY):
         accounts = found.identities(*context.push.policies.domains)
         cluster.transport_socket.CopyFrom(client_transport(accounts))
     return cluster
@@ -170,26 +171,6 @@ def _outliers(found: OutlierDetection) -> WireOutlierDetection:
     return message
 
 
-def _is_encrypted(context: TranslationContext, found: Backend, tls: ClientTls | None) -> bool:
-    if tls:
-        return tls.mode is ClientTlsMode.ISTIO_MUTUAL
-    if not context.client.identity or found.lookup is not Resolution.STATIC:
-        return False
-    if found.entry and found.entry.is_external:
-        return False
-    # The whole cluster has one transport, so only labels common to all instances can be used.
-    labels: Labels | None = {"app": found.host.service.service} if found.host.service else None
-    if found.entry and found.entry.workload_selector:
-        labels = found.entry.workload_selector
-    port = found.port.target or found.port.number
-    accepted = context.mutual_tls(found.namespace, labels, port)
-    if accepted is not MutualTls.PERMISSIVE:
-        return accepted is MutualTls.STRICT
-    identities = [*map(accepts_mutual_tls, found.instances)]
-    identities += [each.has_identity for each, _ in found.endpoints]
-    return bool(identities) and all(identities)
-
-
 _ENFORCED_ACTIONS: Final = (Action.DENY, Action.ALLOW)
 
 
@@ -209,7 +190,7 @@ def server_listener(name: str, context: TranslationContext) -> Listener:
     """Builds the listener for a server at the address in the name. Raises `ValidationError`."""
     at = Address.of(name.removeprefix(f"{INBOUND}|"))
     client, policies, labels = context.client, context.push.policies, context.caller.labels
-    resources = authorization_policies_of(policies, client.namespace, labels)
+    resources = workload_policies_of(policies, client.namespace, labels, at.port)
     context.depend_on(*resources)
     rules = rules_of(resources, Inbound(at.port, at, at), sees_tokens=False)
     enforced = [

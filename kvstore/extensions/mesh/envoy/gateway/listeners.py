@@ -53,7 +53,12 @@ from kvstore.extensions.mesh.envoy.gateway.security import (
 )
 from kvstore.extensions.mesh.envoy.gateway.tls import downstream_tls
 from kvstore.extensions.mesh.envoy.handshake_authorization import allowed_identities
-from kvstore.extensions.mesh.envoy.listeners import TLS_INSPECTOR, TcpChainBuilder, after_providers
+from kvstore.extensions.mesh.envoy.listeners import (
+    TLS_INSPECTOR,
+    TcpChainBuilder,
+    admitting_chains,
+    after_providers,
+)
 from kvstore.extensions.mesh.envoy.messages import packed, socket_address
 from kvstore.extensions.mesh.envoy.names import ClusterName
 from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
@@ -63,7 +68,6 @@ from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.tls import downstream_mutual_tls
 from kvstore.extensions.mesh.names import covers
 from kvstore.extensions.mesh.policy.precedence import hosts_of
-from kvstore.extensions.mesh.protocols import sends_greeting
 from kvstore.extensions.mesh.resources.gateway import ServerTls, ServerTlsMode
 from kvstore.extensions.mesh.resources.routing import Target, weighted_targets
 
@@ -84,6 +88,10 @@ def gateway_listener(
     default_chain = chains.default()
     if default_chain is None and not named:
         return None, []
+    inspects_tls = bool(named)
+    if default_chain is not None:
+        default_chain, *by_address = chains.admitting(default_chain)
+        named += by_address
     first, *others = map(socket_address, gateway_port.at)
     if gateway_port.socket_file:
         first = WireAddress(pipe={"path": gateway_port.socket_file})
@@ -102,7 +110,7 @@ def gateway_listener(
                 name="envoy.filters.listener.proxy_protocol", typed_config=packed(ProxyProtocol())
             )
         )
-    if named:
+    if inspects_tls:
         listener.listener_filters.append(TLS_INSPECTOR)
     if not context.client.reads_reports:
         mark(listener, request_rules_of(context, gateway_port, gateway_port.name))
@@ -137,9 +145,11 @@ class _Chains:
             if each.decrypts:
                 if socket := self._decrypting(each):
                     for names, filters in self._filters_by_host(each):
-                        yield from self._chain(names, filters, socket)
+                        for chain in self._chain(names, filters, socket):
+                            yield from self.admitting(chain, each.server.tls)
             elif each.server.protocol.is_encrypted:
-                yield from self._passthrough(each)
+                for chain in self._passthrough(each):
+                    yield from self.admitting(chain)
         own, settings = self._port.own, self._context.client.gateway
         if own and own.is_secure and settings:
             fixed = f"*.{settings.suffix}"
@@ -159,6 +169,21 @@ class _Chains:
                 for _, filters in self._filters_by_host(each):
                     return FilterChain(filters=filters)
         return None
+
+    def admitting(self, chain: FilterChain, tls: ServerTls | None = None) -> list[FilterChain]:
+        """Returns `admitting_chains` for a TCP chain. An HTTP chain is unchanged."""
+        if not chain.filters[-1].name.endswith("tcp_proxy"):
+            return [chain]
+        settings = self._context.client.gateway
+        chains = admitting_chains(
+            self._context,
+            chain,
+            self._policies.rules(sees_requests=False),
+            is_mesh_tls=tls is not None and tls.mode is ServerTlsMode.ISTIO_MUTUAL,
+            has_certificate=tls is not None and tls.mode is not ServerTlsMode.SIMPLE,
+            is_direct=not (settings and settings.takes_proxy_protocol),
+        )
+        return list(chains)
 
     def _chain(
         self, names: Iterable[str], filters: Iterable[Filter], socket: TransportSocket | None
@@ -208,8 +233,7 @@ class _Chains:
             return
         for resource, routes in services_of(self._context, bound):
             if routes.tcp:
-                greets = sends_greeting(bound.server.port_name, bound.server.port)
-                filters = self._connections(routes.tcp[0].route, is_server_first=greets)
+                filters = self._connections(routes.tcp[0].route)
                 self._certificates.add_to_proxy(resource, filters[-1])
                 yield hosts_of(bound.server, resource), filters
 
@@ -225,10 +249,10 @@ class _Chains:
                     for host in hosts
                     if covers(host, name) or covers(name, host)
                 ]
-                filters = self._connections(route.route, is_server_first=False)
+                filters = self._connections(route.route)
                 yield from self._chain(overlapping, filters, None)
 
-    def _connections(self, targets: tuple[Target, ...], *, is_server_first: bool) -> list[Filter]:
+    def _connections(self, targets: tuple[Target, ...]) -> list[Filter]:
         """Builds the filters that authorize TCP connections and forward them to these targets."""
         checks = self._policies.external_checks(sees_requests=False)
         self._tcp_chains.clusters.update(dict.fromkeys(each.cluster for each in checks))
@@ -237,7 +261,7 @@ class _Chains:
             *network_authz_filters(checks),
             *map(connection_rules, self._policies.rules(sees_requests=False)),
             *before,
-            proxy if is_server_first else after_providers(proxy, checks),
+            after_providers(proxy, checks),
         ]
 
     def _manager(self, table: str) -> Filter:
