@@ -551,6 +551,39 @@ def check_statuses(site: Site, resources: Sequence[str], expected: dict[Any, int
         assert (verdict.status == 403) == (status == 403), (host, path)
 
 
+def test_only_readings_with_more_protection_are_denied(site: Site) -> None:
+    def uri(how: str, text: str) -> Any:
+        return {"uri": {how: text}}
+
+    redirect = {"match": [uri("exact", "/docs")], "redirect": {"uri": "/docs/"}}
+    spec = {"hosts": ["shop.test"], "gateways": ["shop"], "http": [redirect]}
+    resources = (
+        resource("VirtualService", "docs", spec),
+        route("files", uri("prefix", "/files"), open="false"),
+        route("other-files", uri("exact", "/Files")),
+        route("users", uri("exact", "/users"), open="false"),
+        route("user", uri("prefix", "/users/")),
+        route("login", uri("exact", "/login"), limit="100/second"),
+        route("upload", uri("exact", "/upload"), max_body="1"),
+        route("paid", {"queryParams": {"tier": {"exact": "paid"}}}, open="false"),
+        route("all", EVERYTHING),
+        route("canary", uri("exact", "/new"), "open.test", to="a"),
+        route("rest", EVERYTHING, "open.test"),
+    )
+    denied = ("/FILES", "/users/", "/Login", "/upload/", "/?tier=a&tier=paid", "/?tier%5B%5D=paid")
+    passed = ("/Files", "/users/1", "/docs/", "/Items/", "/?tier=a&tier=b", "/?a=paid&a=%20")
+    expected = {("shop.test", it): 403 if it in denied else 200 for it in (*denied, *passed)}
+    check_statuses(site, resources, expected | {("open.test", "/New/"): 200})
+
+
+def test_a_rule_for_get_covers_head(site: Site) -> None:
+    site.apply(route("all", EVERYTHING), deny(methods=["GET"]))
+    with closing(site.connect()) as connection:
+        connection.request("HEAD", "/v1/admin", headers={"host": "shop.test"})
+        assert connection.getresponse().status == 403
+    assert site.status(path="/v1/admin", body=b"x") == 200
+
+
 VERSIONED = (r"^/api/v[0-9]+(.*)", r"/\1")
 SPLITTING = (
     (VERSIONED, "/api/v1admin"),

@@ -3,6 +3,23 @@
 from __future__ import annotations
 
 import re
+from typing import Final
+
+LITERAL_CHARS_MAX: Final = 60
+"""Limit on the characters of a pattern that are analyzed together, so that Envoy accepts the
+resulting expression. What follows them counts as a wildcard."""
+
+_LITERAL: Final = re.compile(
+    rf"\^?((?:[^\\.\[\](){{}}*+?^$|]|\\[^\w?]){{0,{LITERAL_CHARS_MAX}}})(?![?*{{])"
+)
+
+
+def split_literal(regex: str) -> tuple[str, str]:
+    """Splits a regular expression into the text that all matches start with, and the rest."""
+    found = _LITERAL.match(regex)
+    if not found or "|" in re.sub(r"\([^()]*\)", "", re.sub(r"\\.|\[[^]]*\]", "", regex)):
+        return "", regex
+    return re.sub(r"\\(.)", r"\1", found[1]), regex[found.end() :].removesuffix("$")
 
 
 def regex_tokens(regex: str) -> list[str]:

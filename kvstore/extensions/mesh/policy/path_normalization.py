@@ -22,6 +22,7 @@ from enum import StrEnum
 from typing import Final, TypeAlias
 from urllib.parse import quote, unquote
 
+from kvstore.extensions.mesh.policy.expressions import LITERAL_CHARS_MAX, split_literal
 from kvstore.extensions.mesh.policy.readings import strict_rule
 from kvstore.extensions.mesh.resources.access import (
     Action,
@@ -31,9 +32,6 @@ from kvstore.extensions.mesh.resources.access import (
 )
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
 
-LITERAL_CHARS_MAX: Final = 60
-"""Limit on the characters of a pattern that are analyzed together, so that Envoy accepts the
-resulting expression. What follows them counts as a wildcard."""
 EXPRESSION_CHARS_MAX: Final = 4_000
 """Size up to which the expressions of several patterns are joined."""
 
@@ -55,9 +53,6 @@ _SEPARATORS: Final = {
     "?": _PARAMETERS,
 }
 """The other spellings of a slash, of the start of a segment, and of the end of a path."""
-_LITERAL: Final = re.compile(
-    rf"\^?((?:[^\\.\[\](){{}}*+?^$|]|\\[^\w?]){{0,{LITERAL_CHARS_MAX}}})(?![?*{{])"
-)
 _FIXED_DEPTH: Final = re.compile(r"(?:[\w/-]|\\\.|\0|(?:\[\w[\w-]*\]|\\[dw])[+*]?)*")
 """Matches a regular expression in which only a slash matches a slash. NUL stands for `[^/]+`."""
 _PUNCTUATION: Final = frozenset(" !\"#$&'()*+,:;<=>@`|")
@@ -103,14 +98,6 @@ def joined(first: str, others: Iterable[str]) -> list[str]:
         else:
             found[-1] += f"|{each}"
     return found
-
-
-def split_literal(regex: str) -> tuple[str, str]:
-    """Splits a regular expression into the text that all matches start with, and the rest."""
-    found = _LITERAL.match(regex)
-    if not found or "|" in re.sub(r"\([^()]*\)", "", re.sub(r"\\.|\[[^]]*\]", "", regex)):
-        return "", regex
-    return re.sub(r"\\(.)", r"\1", found[1]), regex[found.end() :].removesuffix("$")
 
 
 def _ambiguous_for(start: str, rest: str) -> str:

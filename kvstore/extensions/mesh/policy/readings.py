@@ -22,7 +22,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote_plus
 
-from kvstore.extensions.mesh.policy.expressions import is_within, regex_tokens
+from kvstore.extensions.mesh.policy.expressions import is_within, regex_tokens, split_literal
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationRule
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch, is_match
 from kvstore.extensions.mesh.schema.formats import REGEX_CHARS_MAX, REGEX_STEPS_MAX
@@ -102,8 +102,8 @@ def is_decidable(target: StringMatch) -> bool:
 
 def _with_query(pattern: StringMatch) -> str:
     """Returns an expression for any query after the path of a condition on `:path`."""
-    start = "" if pattern.how is Match.REGEX else pattern.text.partition("?")[0].rstrip("/")
-    return f"(?i:{re.escape(start[:REGEX_CHARS_MAX])})[^?]*{_QUERY}"
+    start = split_literal(pattern.regex)[0].partition("?")[0].rstrip("/")
+    return f"(?i:{re.escape(start)})[^?]*{_QUERY}"
 
 
 def _any_path(pattern: StringMatch, after: str) -> str:

@@ -49,7 +49,9 @@ _REGEX_SIZE: Final = 32_768
 """Maximum RE2 program size. Envoy's default rejects common regular expressions."""
 RUNTIME: Final = {
     "re2.max_program_size.error_level": _REGEX_SIZE,
-    # Otherwise, one value of a repeated header would be enough for an ALLOW rule.
+    # Match a repeated header as a whole. Otherwise, one of its values would be enough for an open
+    # route or an ALLOW rule, while the application reads another.
+    "envoy.reloadable_features.match_headers_individually": False,
     "envoy.reloadable_features.rbac_match_headers_individually": False,
 }
 """Envoy's runtime settings."""

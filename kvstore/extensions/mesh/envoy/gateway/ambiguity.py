@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, in_order, letters
 from kvstore.extensions.mesh.policy import readings
-from kvstore.extensions.mesh.policy.path_normalization import split_literal
+from kvstore.extensions.mesh.policy.expressions import split_literal
 from kvstore.extensions.mesh.resources.common_types import ONE_MILLION, Match, StringMatch, is_match
 from kvstore.extensions.mesh.resources.routing import HttpMatch
 

@@ -15,13 +15,12 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
-from kvstore.extensions.mesh.policy.expressions import is_within, regex_tokens
+from kvstore.extensions.mesh.policy.expressions import is_within, regex_tokens, split_literal
 from kvstore.extensions.mesh.policy.path_normalization import (
     DOTS,
     PathScopes,
     ambiguous_paths,
     joined,
-    split_literal,
 )
 from kvstore.extensions.mesh.policy.precedence import Routes, bound_to, hosts_of
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch, is_match
