@@ -130,14 +130,20 @@ def test_issuer_without_keys_is_rejected(client: Client) -> None:
 
 @pytest.mark.parametrize("order", [("keyed", "open"), ("open", "keyed")])
 def test_undecidable_routes_are_rejected(client: Client, order: tuple[str, str]) -> None:
-    matches = {"keyed": {"queryParams": {"tier": {"regex": "pa.d"}}}, "open": {"uri": {"prefix": "/"}}}
+    matches = {
+        "keyed": {"queryParams": {"tier": {"regex": "pa.d"}}},
+        "open": {"uri": {"prefix": "/"}},
+    }
 
     def apply(name: str) -> list[str]:
         route = {"match": [matches[name]], "route": [{"destination": {"host": "payment"}}]}
         value = {
             "apiVersion": "networking.istio.io/v1",
             "kind": "VirtualService",
-            "metadata": {"name": name, "annotations": {"kvstore/open": str(name == "open").lower()}},
+            "metadata": {
+                "name": name,
+                "annotations": {"kvstore/open": str(name == "open").lower()},
+            },
             "spec": {"hosts": ["a.test"], "gateways": ["edge"], "http": [route]},
         }
         problems = client.call(mesh.apply({"a.json": json.dumps(value)})).problems
