@@ -17,6 +17,9 @@ BODY_BYTES_MAX: Final = 1024**2
 
 STATS_INTERVAL_S: Final = 2.0
 """Interval of traffic reports while a client is watching, and of Envoy's histogram flushes."""
+STREAM_REPORT_INTERVAL_S: Final = 10.0
+"""Interval at which open connections and streams are reported, so that denied ones can be
+closed."""
 REPORT_HOST_CHARS_MAX: Final = 512
 REPORT_PATH_CHARS_MAX: Final = 4_096
 """Lengths to which the host and path are truncated in reports of open streams, to bound the lines

@@ -206,6 +206,9 @@ class StreamWriter(Protocol):
     def finish(self, error: EtcdError | None) -> None:
         """Closes the stream after all output from `take` has been sent. None means status OK."""
 
+    def redirect(self) -> None:
+        """Asks the client to open a new connection, preferably to another member."""
+
 
 class Session(Protocol):
     """The service side of a bidirectional stream. The transport calls it only on the event loop."""

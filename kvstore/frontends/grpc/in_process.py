@@ -108,6 +108,9 @@ class _InProcessWriter:
     def offer(self, message: bytes) -> bool:
         return False
 
+    def redirect(self) -> None:
+        """Does nothing, because the client has no connection."""
+
     def finish(self, error: EtcdError | None) -> None:
         if not self.closed:
             if error is not None:

@@ -26,6 +26,13 @@ pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
 DOCUMENTS = """
 apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: encrypted}
+spec:
+  host: encrypted
+  trafficPolicy: {tls: {mode: SIMPLE}}
+---
+apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: split}
 spec:
@@ -90,7 +97,7 @@ spec:
 """
 BACKEND_VERSIONS = {"a": "v1", "b": "v1", "c": "v2"}
 SERVICES = ("plain", "split", "repeated", "hurried", "broken", "sticky", "ejecting", "tired")
-SERVICES += ("twice", "named")
+SERVICES += ("twice", "named", "encrypted")
 
 
 class ProxylessSetup:
@@ -151,6 +158,10 @@ def test_a_service_is_called_by_its_name(env: ProxylessSetup) -> None:
     await_all(env, "plain")
     await_all(env, "plain.shop:8080")
     assert env.discovery.nacks == []
+
+
+def test_calls_that_require_tls_are_not_sent_in_plaintext(env: ProxylessSetup) -> None:
+    assert set(env.caller.call("encrypted", 6)) == {"UNAVAILABLE"}
 
 
 def test_an_address_may_be_registered_twice(env: ProxylessSetup) -> None:

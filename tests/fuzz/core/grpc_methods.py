@@ -84,6 +84,9 @@ class _StreamWriter:
     def wake(self) -> None:
         pass
 
+    def redirect(self) -> None:
+        """Does nothing, because the stream has no connection."""
+
     def offer(self, message: bytes) -> bool:
         return False
 

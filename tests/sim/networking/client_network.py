@@ -344,6 +344,9 @@ class Stream:
             self._pumping = True
             self.process.loop.call_soon(self._pump)
 
+    def redirect(self) -> None:
+        """Does nothing, because the stream has no connection."""
+
     def offer(self, message: bytes) -> bool:
         """Sends a message immediately unless the client is stalled. Returns whether it was sent."""
         if not self.stalled:

@@ -20,12 +20,12 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import TcpProxy
 from kvstore.extensions.mesh.envoy.filters import request_log
 from kvstore.extensions.mesh.envoy.messages import Message, duration, packed, struct
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
-from kvstore.extensions.mesh.limits import REPORT_HOST_CHARS_MAX, REPORT_PATH_CHARS_MAX
+from kvstore.extensions.mesh.limits import (
+    REPORT_HOST_CHARS_MAX,
+    REPORT_PATH_CHARS_MAX,
+    STREAM_REPORT_INTERVAL_S,
+)
 from kvstore.extensions.mesh.policy.reauthorization import LOCATION_FIELD
-
-STREAM_REPORT_INTERVAL_S: Final = 10.0
-"""Interval at which open connections and streams are reported, so that denied ones can be
-closed."""
 
 _INTERVAL: Final = duration(int(STREAM_REPORT_INTERVAL_S * 1_000))
 _PERIODIC: Final = (AccessLogType.DownstreamPeriodic, AccessLogType.TcpPeriodic)

@@ -6,14 +6,15 @@ Envoy therefore reports open streams to its agent periodically, and the agent us
 check whether they are still allowed. The rules are read from Envoy itself, so they are the ones
 that apply to new streams.
 
-A rule may depend on attributes that are not reported, such as other headers or token claims. A
-stream is closed only if it is certainly denied.
+A rule may depend on attributes that are not reported, such as other headers or token claims.
+`rule_changes` handles the streams that such a rule leaves undecided.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -77,6 +78,8 @@ class ActiveRules(NamedTuple):
     """The rules by route configuration name."""
     connections: Mapping[str, Mapping[str, Sequence[Rules]]]
     """The rules by listener name and filter chain name."""
+    updated: Mapping[str, float] = {}
+    """The Unix time at which each route configuration last changed."""
 
     @classmethod
     def of(cls, tables: Mapping[str, Any], listeners: Mapping[str, Any]) -> ActiveRules:
@@ -90,7 +93,12 @@ class ActiveRules(NamedTuple):
             for each in listeners.get("configs", ())
             if "active_state" in each
         ]
-        return cls(requests, {each["name"]: dict(_of_listener(each)) for each in active})
+        updated = {
+            each["route_config"]["name"]: datetime.fromisoformat(each["last_updated"]).timestamp()
+            for each in tables.get("configs", ())
+            if "last_updated" in each
+        }
+        return cls(requests, {each["name"]: dict(_of_listener(each)) for each in active}, updated)
 
     def denies(self, stream: OpenStream) -> bool:
         """Returns whether an open stream would now certainly be denied."""
@@ -134,6 +142,28 @@ def is_denied(stream: OpenStream, rules: Iterable[Rules]) -> bool:
         if (action, is_match) in (("DENY", True), ("ALLOW", False)):
             return True
     return False
+
+
+def may_be_newly_denied(stream: OpenStream, before: Sequence[Rules], now: Sequence[Rules]) -> bool:
+    """Returns whether rules may deny a stream that the earlier rules allowed."""
+    if before == now:
+        return False
+    denied = _policies(before, "DENY") or []
+    added = (each for each in _policies(now, "DENY") or () if each not in denied)
+    if any(_policy(each, stream) is not False for each in added):
+        return True
+    allowing, allowed = _policies(now, "ALLOW"), _policies(before, "ALLOW")
+    if allowing is None or any_true(_policy(each, stream) for each in allowing):
+        return False
+    if allowed is None:
+        return True
+    return any(_policy(each, stream) is not False for each in allowed if each not in allowing)
+
+
+def _policies(rules: Iterable[Rules], action: str) -> list[Mapping[str, Any]] | None:
+    """Returns the policies with an action, or None if there is no such set of rules."""
+    found = [each for each in rules if each.get("action", "ALLOW") == action]
+    return [it for each in found for it in each.get("policies", {}).values()] if found else None
 
 
 def _policy(policy: Mapping[str, Any], stream: OpenStream) -> Truth:

@@ -5,6 +5,7 @@ The format is defined by gRPC and is the same for all languages.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -51,6 +52,7 @@ def bootstrap(
     region: str = "",
     zone: str = "",
     server: str = "",
+    lists_addresses: bool = False,
     tls: CertificatePaths = _NO_FILES,
     identity: CertificatePaths | None = None,
 ) -> dict[str, Any]:
@@ -58,15 +60,16 @@ def bootstrap(
     would reject.
 
     `node` and `node_metadata` are the node ID and metadata (see `mesh.envoy.node_metadata`).
-    `server` is an address that reaches any member. `tls` secures connections to members, and
-    `identity` is the application's mesh identity.
+    `server` is an address that reaches any member. Without it, `lists_addresses` makes one from
+    the members' addresses. `tls` secures connections to members, and `identity` is
+    the application's mesh identity.
     """
     metadata = {"kvstore": dict(node_metadata or {})}
     client_of_node(node, metadata, region=region, zone=zone)
     # Spread applications across the members.
     first = crc32(node.encode()) % len(members)
     servers = [*members[first:], *members[:first]]
-    if server:
+    if server := server or (_address_list(servers) if lists_addresses else ""):
         servers.insert(0, XdsServer(server, members[0].secure))
     found: dict[str, Any] = {
         "xds_servers": [_server(each, tls) for each in servers],
@@ -82,6 +85,18 @@ def bootstrap(
         watcher = {"plugin_name": "file_watcher", "config": identity.config()}
         found["certificate_providers"] = {PROVIDER: watcher}
     return found
+
+
+def _address_list(members: Sequence[XdsServer]) -> str:
+    """Returns a target with which gRPC fails over between members, or an empty string if there is
+    none. It cannot contain host names, and no certificate is valid for it."""
+    if len(members) < 2 or any(each.secure for each in members):
+        return ""
+    addresses = [re.sub("^localhost:", "127.0.0.1:", each.address) for each in members]
+    for scheme, pattern in (("ipv4", r"[\d.]+:\d+"), ("ipv6", r"\[.+\]:\d+")):
+        if all(re.fullmatch(pattern, each) for each in addresses):
+            return f"{scheme}:{','.join(addresses)}"
+    return ""
 
 
 def _server(member: XdsServer, tls: CertificatePaths) -> dict[str, Any]:

@@ -3,8 +3,8 @@
 The implementation is imported on first use. If `xds-protos` is missing, calls fail with
 installation instructions.
 
-A member without a leader closes the streams of Envoys, which then try the next member. If none has
-a leader, they keep their configuration and receive only what they lack.
+A member without a leader closes its streams, and the clients then try the next member. If none has
+a leader, they keep their configuration, and Envoys receive only what they lack.
 """
 
 from __future__ import annotations
@@ -57,10 +57,16 @@ class DiscoveryService(Collector):
             ("DeltaAggregatedResources", False),
         ):
             session = partial(_Session, self, sotw=sotw)
-            # A gRPC client would only reopen its stream on the same connection.
             self._api.interceptors.session(
-                self._api.table, _SERVICE + name, session, needs_leader=not sotw
+                self._api.table, _SERVICE + name, session, needs_leader=True
             )
+
+    def release(self, writer: StreamWriter, *, sotw: bool) -> None:
+        """Unregisters a stream that has closed."""
+        self.writers.pop(writer, None)
+        node = self._registry.node
+        if sotw and (not node.leader_id or node.cluster.is_isolated):
+            writer.redirect()  # a gRPC client would reopen its stream on the same connection
 
     def close(self) -> None:
         """Disconnects all clients, so that they fail over to another member."""
@@ -136,6 +142,7 @@ class _Session:
     def __init__(self, service: DiscoveryService, writer: StreamWriter, *, sotw: bool) -> None:
         self._writer = writer
         self._service = service
+        self._sotw = sotw
         service.writers[writer] = None
         self._stream: XdsStream | None = None
         self._connecting = asyncio.get_running_loop().create_task(self._connect(sotw))
@@ -167,6 +174,6 @@ class _Session:
 
     def closed(self) -> None:
         self._connecting.cancel()
-        self._service.writers.pop(self._writer, None)
+        self._service.release(self._writer, sotw=self._sotw)
         if self._stream is not None:
             self._stream.close()

@@ -34,6 +34,10 @@ _SHUTDOWN_POLL_S: Final = 0.02
 """Interval at which a server that is shutting down checks for open calls."""
 
 
+def _host(peer: str) -> str:
+    return peer.rpartition(":")[0]
+
+
 class ServerState:
     """State shared by all connections of a server: settings, and the flush after each event loop
     iteration."""
@@ -56,6 +60,8 @@ class ServerState:
         self.http1 = http1
         self.usage = BufferUsage()
         self.sockets: set[ClientSocket] = set()
+        self.delayed_hosts: set[str] = set()
+        """The hosts of the clients that were just redirected."""
         self._dirty: list[ClientSocket] = []
         self._sweep_timer: asyncio.TimerHandle | None = None
 
@@ -68,6 +74,13 @@ class ServerState:
         self.sockets.add(client)
         if self._sweep_timer is None:
             self._sweep_timer = self.loop.call_later(limits.SLOW_SWEEP_S, self._sweep)
+
+    def delay(self, peer: str) -> None:
+        """Briefly delays new connections from a peer's host, so that other members respond first."""
+        host = _host(peer)
+        if host not in self.delayed_hosts:
+            self.delayed_hosts.add(host)
+            self.loop.call_later(limits.REDIRECT_S, self.delayed_hosts.discard, host)
 
     def _sweep(self) -> None:
         """Expires slow requests, and reschedules itself while any client is connected."""
@@ -133,6 +146,7 @@ class ClientSocket(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._ack_timer: asyncio.TimerHandle | None = None
         self._closing = False
+        self._was_postponed = False
 
     # asyncio.Protocol callbacks.
 
@@ -148,6 +162,8 @@ class ClientSocket(asyncio.Protocol):
             return
         connection = self._connection
         if connection is None:
+            if self._server.delayed_hosts and self._postpone(data):
+                return
             connection = self._sniff(data)
             if connection is None:
                 return
@@ -225,6 +241,24 @@ class ClientSocket(asyncio.Protocol):
 
     # Connection setup.
 
+    def _postpone(self, data: bytes) -> bool:
+        """Holds back the HTTP/2 handshake of a client that may just have been redirected."""
+        transport = self._transport
+        if transport is None or self._was_postponed or not data.startswith(frames.PREFACE):
+            return False
+        if _host(peer_name(transport)) not in self._server.delayed_hosts:
+            return False
+        self._was_postponed = True
+        self._first_bytes += data
+        transport.pause_reading()
+        self._server.loop.call_later(limits.REDIRECT_DELAY_S, self._resume_handshake)
+        return True
+
+    def _resume_handshake(self) -> None:
+        if self._transport is not None and not self._closing:
+            self._transport.resume_reading()
+            self.data_received(b"")
+
     def _sniff(self, data: bytes) -> Connection | None:
         """Detects the client's protocol. Returns the connection once it is known to be HTTP/2."""
         transport = self._transport
@@ -252,6 +286,7 @@ class ClientSocket(asyncio.Protocol):
             min_ping_s=server.min_ping_s,
             usage=server.usage,
         )
+        self._connection.on_redirect = server.delay
         self._connection.extra_info = transport.get_extra_info
         self._connection.certificate_user = transport.get_extra_info("certificate_user")
         return self._connection

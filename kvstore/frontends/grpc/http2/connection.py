@@ -103,6 +103,8 @@ class Connection(Output):
         `out`."""
         self.draining = False
         """Whether GOAWAY was sent for a graceful shutdown. New streams are rejected."""
+        self.on_redirect: Callable[[str], None] | None = None
+        """Called with `peer` when the client is asked to connect to another member."""
         self.deferred_frames: list[frames.Frame] = []
         """Frames deferred to the next event loop iteration. `feed` resumes them even when given no
         data."""
@@ -222,14 +224,18 @@ class Connection(Output):
         self._handlers = {}  # bound methods, which form reference cycles
         self.lost()
 
-    def drain(self) -> None:
+    def drain(self, reason: str = "server is shutting down") -> None:
         """Starts a graceful shutdown: rejects new streams and lets open ones continue."""
         if not self.draining and not self.finished:
             self.draining = True
-            self.out.append(
-                frames.goaway(self._last_id, ErrorCode.NO_ERROR, "server is shutting down")
-            )
+            self.out.append(frames.goaway(self._last_id, ErrorCode.NO_ERROR, reason))
             self._notify()
+
+    def redirect(self) -> None:
+        """Drains the connection, so that the client selects a member again."""
+        if self.on_redirect is not None:
+            self.on_redirect(self.peer)
+        self.drain("connect to another member")
 
     def stop(self) -> None:
         """Fails the calls that are still open."""

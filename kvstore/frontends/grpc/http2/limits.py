@@ -95,6 +95,11 @@ result matters only for larger transfers: their window grows from 43 KB per roun
 IDLE_PING_S = 7200.0
 """Minimum ping interval for a connection without calls in flight."""
 
+REDIRECT_S = 3.0
+"""How long new connections from the host of a redirected client are delayed."""
+REDIRECT_DELAY_S = 0.6
+"""That delay. A gRPC client always tries its first address first, and also tries the next one if
+the handshake takes more than 250 ms."""
 PREFACE_S = 10.0
 """Timeout for receiving the connection preface and the first frame."""
 

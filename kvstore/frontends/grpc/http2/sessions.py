@@ -116,6 +116,9 @@ class BidiCall(SendingStream):
             self._finished, self._error = True, error
             self.wake()
 
+    def redirect(self) -> None:
+        self._connection.redirect()
+
     # Interface for the connection.
 
     def data(self, payload: bytes, size: int, end: bool) -> None:

@@ -63,6 +63,15 @@ def test_clients_list_all_members_in_rotated_order() -> None:
     assert all(len(set(order)) == 3 for order in orders)
 
 
+def test_an_address_list_comes_first_where_grpc_can_use_one() -> None:
+    def first(members: list[XdsServer]) -> str:
+        return str(bootstrap(members, "a", lists_addresses=True)["xds_servers"][0]["server_uri"])
+
+    assert sorted(first(MEMBERS).removeprefix("ipv4:").split(",")) == [it.address for it in MEMBERS]
+    assert "," not in first([*MEMBERS, XdsServer("host:2379")])
+    assert "," not in first([each._replace(secure=True) for each in MEMBERS])
+
+
 def test_invalid_node_id_is_rejected() -> None:
     with pytest.raises(ValidationError, match="Order!"):
         bootstrap(MEMBERS, "shop/Order!/1")

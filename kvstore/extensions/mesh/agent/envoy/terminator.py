@@ -13,6 +13,7 @@ import errno
 import logging
 import os
 import socket
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -22,6 +23,7 @@ from typing import Final, NamedTuple
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, parse_proc_address
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.policy.reauthorization import OpenStream
+from kvstore.extensions.mesh.policy.rule_changes import RuleHistory
 
 _LOG = logging.getLogger(__name__)
 
@@ -44,6 +46,7 @@ class ConnectionTerminator:
         self._renew = renew
         self._reported: dict[OpenStream, int] = {}
         """Pending reports, with the PID of the Envoy that sent each."""
+        self._history = RuleHistory()
         self._has_reports: Final = asyncio.Event()
 
     def add(self, report: OpenStream, pid: int) -> None:
@@ -64,7 +67,8 @@ class ConnectionTerminator:
             except AdminError as error:
                 _LOG.debug("%s", error)
                 continue
-            denied = [each for each in reported if rules.denies(each)]
+            doubtful = set(self._history.doubtful(rules, reported, time.time()))
+            denied = [each for each in reported if each in doubtful or rules.denies(each)]
             for pid in {reported[each] for each in denied}:
                 await self._terminate(pid, [each for each in denied if reported[each] == pid])
 

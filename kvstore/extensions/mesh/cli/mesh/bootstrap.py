@@ -39,6 +39,13 @@ from kvstore.extensions.mesh.cli.mesh.group import mesh
     metavar="HOST:PORT",
     help="Single address for all members, such as a load balancer or DNS name.",
 )
+@click.option(
+    "--language",
+    type=click.Choice(("c++", "go", "java", "node", "php", "python", "ruby")),
+    default="python",
+    show_default=True,
+    help="Language of the application. Go and Java cannot fail over without --server.",
+)
 @click.option("--zone", default="", help="Availability zone of the application, such as eu-1a.")
 @click.option("--region", default="", help="Region of the application, such as eu-1.")
 @click.option(
@@ -63,6 +70,7 @@ def bootstrap(
     instance: str,
     certificates: Path | None,
     server: str,
+    language: str,
     zone: str,
     region: str,
     of_version: str,
@@ -72,9 +80,8 @@ def bootstrap(
     """Print an xDS bootstrap file for proxyless gRPC applications.
 
     Point GRPC_XDS_BOOTSTRAP at the file, and the application can dial targets such as
-    xds:///payment. The file lists all members. If the member in use becomes unavailable, gRPC stays
-    with it and only queries the others for resources that it has not cached. With --server, it
-    fails over immediately.
+    xds:///payment. If the member in use fails or loses its leader, the application moves to
+    another. That needs --server if the members use TLS or advertise host names.
     """
     from kvstore.extensions.mesh.proxyless.bootstrap import CertificatePaths, bootstrap
 
@@ -98,6 +105,7 @@ def bootstrap(
             region=region,
             zone=zone,
             server=server,
+            lists_addresses=language not in ("go", "java"),
             tls=CertificatePaths(*(_absolute(tls[name]) for name in ("ca", "cert", "key"))),
             identity=CertificatePaths(*_identity_files(certificates)) if certificates else None,
         )

@@ -21,6 +21,7 @@ from kvstore.extensions.mesh.policy.reauthorization import (
     OpenStream,
     parse_stream_report,
 )
+from kvstore.extensions.mesh.policy.rule_changes import RuleHistory
 from kvstore.extensions.mesh.resources.model import AnyResource
 from tests.support.mesh.samples import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
@@ -148,3 +149,29 @@ def test_reports_are_distinguished_from_other_log_lines() -> None:
     assert parse_stream_report(report) == OpenStream("inbound|8080", "a:1", "b:2")
     for line in ("warning|it is {late}", '{"time": 3}', "{", "[]", '{"lasting": "x"}'):
         assert parse_stream_report(line) is None
+
+
+BY_HEADER = "{when: [{key: 'request.headers[x-role]', values: [guest]}]}"
+BY_TOKEN = source("requestPrincipals: [shop/alice]")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_closed"),
+    [
+        ((), (rule(BY_HEADER),), True),
+        ((), (rule(BY_TOKEN, "ALLOW"),), True),
+        ((rule(f"{BY_HEADER}, {BY_TOKEN}", "ALLOW"),), (rule(BY_TOKEN, "ALLOW"),), True),
+        ((rule(BY_TOKEN, "ALLOW"),), (rule(f"{BY_HEADER}, {BY_TOKEN}", "ALLOW"),), False),
+        ((rule(BY_HEADER),), (rule(f"{operation('methods: [PUT]')}, {BY_HEADER}"),), False),
+        ((rule(BY_HEADER),), (), False),
+    ],
+)
+def test_an_undecided_stream_is_closed_when_its_rules_become_stricter(
+    before: tuple[AnyResource, ...], after: tuple[AnyResource, ...], is_closed: bool
+) -> None:
+    history, old, new = RuleHistory(), request("/old"), request("/new")
+    first = active_rules(*before)._replace(updated={old.location: 0})
+    assert history.doubtful(first, [old], now=100) == []
+    second = active_rules(*after)._replace(updated={old.location: 105})
+    assert history.doubtful(second, [old], now=110) == ([old] if is_closed else [])
+    assert history.doubtful(second, [new], now=120) == []
