@@ -91,7 +91,16 @@ Gateway's `MUTUAL` within a second, including on open connections. Allowed calle
 | an open HTTP connection | the next request gets 403, or 401 for an invalid token |
 | a WebSocket, stream, slow request or TCP connection | it is closed within 15 seconds |
 
-* A stream stays open if the rule depends on its token or on headers other than `Host`.
+* A new rule on tokens or on headers other than `Host` closes every stream that it could deny, and
+  allowed clients reconnect.
+* A denied client receives no data from a TCP port. If the decision needs a `CUSTOM` provider,
+  `destination.ip`, `connection.sni` or a certificate from outside the mesh, the proxy waits for the
+  client to send data, so it cannot serve protocols in which the server speaks first.
+* At a workload without a PeerAuthentication, a `DENY` or `CUSTOM` rule on identities also matches
+  plaintext callers. The mode `PERMISSIVE` exempts them.
+* Headers that receive a token's claims or a provider's response are removed from every request
+  before it is routed, whatever their letter case and punctuation. The exceptions are
+  `Authorization`, `Cookie`, and those in `fromHeaders` and `includeRequestHeadersInCheck`.
 * After a change from or to `DISABLE`, sidecars accept both transports for four seconds, and callers
   switch after two. `STRICT` then closes the streams and TCP connections that were opened in
   plaintext. No request to a sidecar fails, unless a member starts serving proxies during the change

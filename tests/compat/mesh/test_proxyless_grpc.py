@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from tests.support.mesh.grpc_apps import ProxylessClient, Shop
 from tests.support.mesh.samples import IN_MESH, services
 from tests.support.ports import free_ports
 from tests.support.time_limits import until
+from tests.unit.extensions.mesh.builders import document
 
 pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
@@ -259,3 +261,31 @@ def test_server_authenticates_and_authorizes_clients(tmp_path: Path) -> None:
         for each in workloads.values():
             each.stop()
         discovery.stop()
+
+
+def test_an_endpoint_without_an_identity_does_not_turn_encryption_off(tmp_path: Path) -> None:
+    authority = CertificateAuthority(tmp_path)
+    (port,) = free_ports(1)
+    with ExitStack() as stack:
+        plaintext = Shop("plaintext")
+        stack.callback(plaintext.stop)
+        instances = services(
+            Instance("shop", "guarded", "1", "127.0.0.1", {"main": port}, metadata=IN_MESH),
+            Instance("shop", "guarded", "2", "127.0.0.1", {"main": plaintext.port}),
+        )
+        discovery = XdsServer(Translation(Policies(()), instances))
+        stack.callback(discovery.stop)
+
+        def start(name: str) -> ProxylessClient:
+            issued = authority.issue(hosts=[f"spiffe://cluster.local/ns/shop/sa/{name}"])
+            found = ProxylessClient(discovery.port, f"shop/{name}/1", issued, authority.file)
+            stack.callback(found.stop)
+            return found
+
+        server, client = start("guarded"), start("order")
+        server.serve(port)
+        until(lambda: client.call("guarded") == ["guarded"], "the server listens")
+        assert set(client.call("guarded", 10)) == {"guarded"}
+        permissive = document("pa", "mtls: {mode: PERMISSIVE}")
+        discovery.publish(Translation(Policies([permissive]), instances))
+        until(lambda: "plaintext" in client.call("guarded", 4), "plaintext is allowed")

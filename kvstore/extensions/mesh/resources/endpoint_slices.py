@@ -224,7 +224,8 @@ ENDPOINT_SLICE: Final = Message(
     "its service. Clients with an identity use mutual TLS if a `STRICT` PeerAuthentication "
     f"applies or the slice has the label `{TLS_MODE[0]}: {TLS_MODE[1]}`; they expect the identity "
     "of the service, or of the `app` that it selects. Otherwise they use plaintext, and `mesh "
-    "lint` warns if the service's instances use mutual TLS.",
+    "lint` warns if the service's instances use mutual TLS. Proxyless gRPC clients then omit these "
+    "endpoints, unless a PeerAuthentication sets `PERMISSIVE` or `DISABLE`.",
     _slice,
     (
         *fields_of(EndpointSlice),

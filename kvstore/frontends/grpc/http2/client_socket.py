@@ -76,7 +76,7 @@ class ServerState:
             self._sweep_timer = self.loop.call_later(limits.SLOW_SWEEP_S, self._sweep)
 
     def delay(self, peer: str) -> None:
-        """Briefly delays new connections from a peer's host, so that other members respond first."""
+        """Delays new connections from a peer's host, so that other members respond first."""
         host = _host(peer)
         if host not in self.delayed_hosts:
             self.delayed_hosts.add(host)
