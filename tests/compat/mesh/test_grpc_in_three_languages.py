@@ -15,11 +15,15 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from kvstore.client import Client, UnavailableError, mesh
 from tests.process.security.test_tls import https
 from tests.support.certificates import CertificateAuthority
+from tests.support.faults.cluster import FaultCluster
+from tests.support.faults.nemesis import partition
+from tests.support.faults.proxy import Cut
 from tests.support.mesh.grpc_apps import Shop
 from tests.support.servers import Cluster, make_cluster
 from tests.support.third_party import SOURCES, build, cached_build, cached_go_build
 from tests.support.time_limits import until
 from tests.support.tools import require
+from tests.support.traffic import metric
 
 pytestmark = [
     pytest.mark.integration,
@@ -136,7 +140,8 @@ class ProxylessSetup:
         path = directory / "xds.json"
         path.write_text(bootstrap(cluster.endpoints, *more))
         servers = [each["server_uri"] for each in json.loads(path.read_text())["xds_servers"]]
-        self.member = next(each for each in cluster.servers if each.endpoint in servers[0])
+        first = servers[0].partition(",")[0]
+        self.member = next(each for each in cluster.servers if each.endpoint in first)
         self.client = Client([each.endpoint for each in cluster.servers], timeout=30)
         for service in (self.service, self.late):
             for id, shop in shops.items():
@@ -185,7 +190,7 @@ LANGUAGES = (
 def test_client_applies_registry_changes(
     language: Callable[[], list[str]], cluster: Cluster, shops: dict[str, Shop], tmp_path: Path
 ) -> None:
-    env = ProxylessSetup(cluster, shops, language(), tmp_path)
+    env = ProxylessSetup(cluster, shops, language(), tmp_path, f"--language={language.__name__}")
     served_by = env.served_by
     try:
         # gRPC uses only the first instance until it has connected to the second.
@@ -227,7 +232,7 @@ def test_instances_have_addresses_or_host_names(
 ) -> None:
     """After a switch back to IP addresses, the Node.js client subscribes to endpoints from
     scratch."""
-    env = ProxylessSetup(cluster, shops, language(), tmp_path)
+    env = ProxylessSetup(cluster, shops, language(), tmp_path, f"--language={language.__name__}")
     named = f"{env.service}-named"
     try:
         for address in ("127.0.0.1", "localhost", "127.0.0.1"):
@@ -249,18 +254,27 @@ def test_instances_have_addresses_or_host_names(
         env.stop()
 
 
-def test_one_address_for_all_members(
-    cluster: Cluster, shops: dict[str, Shop], tmp_path: Path
+def test_a_client_leaves_a_member_that_is_partitioned_or_down(
+    shops: dict[str, Shop], tmp_path: Path
 ) -> None:
-    every = ",".join(each.endpoint for each in cluster.servers)
-    env = ProxylessSetup(cluster, shops, python(), tmp_path, f"--server=ipv4:{every}")
-    try:
-        until(env.served_by("a", "b"), "both instances respond")
-        env.member.kill()
-        env.shift_traffic(0)
-        until(env.served_by("a"), "another member sends the update")
-    finally:
-        env.stop()
+    with FaultCluster(tmp_path, size=3, seed=1) as field:
+        env = ProxylessSetup(field.cluster, shops, python(), tmp_path)
+        others = [each for each in field.servers if each is not env.member]
+        env.client.close()
+        env.client = Client([each.endpoint for each in others], timeout=30)
+        try:
+            until(env.served_by("a", "b"), "both instances respond")
+            with field.proxy.injecting_faults():
+                partition(field, [env.member], others, Cut.RESET)
+                env.shift_traffic(0)
+                until(env.served_by("a"), "a member with a leader sends the update")
+            until(env.member.healthy, "the member has rejoined")
+            (second,) = (each for each in others if metric(each, "kvstore_xds_clients"))
+            second.kill()
+            env.shift_traffic(100)
+            until(env.served_by("b"), "a running member sends the update")
+        finally:
+            env.stop()
 
 
 @pytest.fixture(scope="module")

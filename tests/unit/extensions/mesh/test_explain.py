@@ -268,7 +268,7 @@ def test_instances_with_different_results_are_listed_separately() -> None:
     policy = document("ap", f"rules: [{{{FROM_ORDER}}}]")
     found = explain(PushContext(Policies([policy]), mixed), "old", "shop", "order", {"shop/old/9"})
     why = "it matches no rule of AuthorizationPolicy shop/a"
-    assert [(each.topic, each.passes, each.text) for each in found.findings[2:]] == [
+    assert [(each.topic, each.passes, each.text) for each in found.findings[3:]] == [
         ("encryption", True, "old-1: plaintext: the instance has no identity"),
         ("encryption", True, "old-2: mutual TLS"),
         (

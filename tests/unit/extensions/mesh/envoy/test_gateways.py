@@ -334,7 +334,7 @@ def test_filter_order() -> None:
     names = "normalize_path key_in_url grpc_web grpc_stats cors authorizers authorizers.1 "
     names += "authorizers.2 authorizers.3 tokens local_ratelimit lua ext_authz access.audit "
     names += "access.deny access.allow body_limit fault repeating router"
-    assert " ".join(filters(found)) == names
+    assert " ".join(filters(found)) == f"policy_headers {names}"
     # Without tokens the route is final, so rate limits protect the authorizers too.
     assert "local_ratelimit authorizers" in " ".join(filters(listener()["default_filter_chain"]))
     assert filters(found)["lua"]["typed_config"]["clear_route_cache"] is False

@@ -442,7 +442,7 @@ def test_circuit_breakers_are_unlimited_by_default() -> None:
         assert found.circuit_breakers.thresholds[0].max_requests.value == 7
 
 
-def test_grpc_encrypts_when_all_instances_can() -> None:
+def test_grpc_encrypts_when_any_instance_can() -> None:
     def is_encrypted(client: XdsClient, *documents: AnyResource, of: Any = SHOP) -> bool:
         found = built_message(ResourceType.CLUSTER, WHOLE, *documents, client=client, of=of)
         return bool(found.HasField("transport_socket"))
@@ -450,7 +450,9 @@ def test_grpc_encrypts_when_all_instances_can() -> None:
     mixed = services(instance("payment", 1, "a/b"), instance("payment", 2, "a/b", metadata={}))
     assert is_encrypted(proxyless_client())
     assert not is_encrypted(proxyless_client(identity=""))
-    assert not is_encrypted(proxyless_client(), of=mixed)
+    assert is_encrypted(proxyless_client(), of=mixed)
+    permissive = document("pa", "mtls: {mode: PERMISSIVE}")
+    assert not is_encrypted(proxyless_client(), permissive, of=mixed)
     assert is_encrypted(proxyless_client(), document("pa", "mtls: {mode: STRICT}"), of=mixed)
 
 

@@ -172,8 +172,7 @@ def test_rules_match_trust_domain_aliases(principal: str, fits: bool, domain: st
     client = sidecar("payment", inbound=INBOUND)
     table = built_message(ResourceType.ROUTES, "inbound|8080", denied, mesh, client=client)
     rules = RBACPerRoute.FromString(table.typed_per_filter_config["access.deny"].value).rbac.rules
-    (policy,) = rules.policies.values()
-    (any_principal,) = policy.principals
+    (any_principal,) = rules.policies["ns[shop]-policy[a]-rule[0]"].principals
     names = [
         each.authenticated.principal_name for each in any_principal.or_ids.ids or [any_principal]
     ]
@@ -207,7 +206,7 @@ def test_authorizer_filters_are_disabled_without_custom_policies() -> None:
     config = listener.filter_chains[0].filters[0].typed_config.value
     filters = http.HttpConnectionManager.FromString(config).http_filters
     slots = ["authorizers", "authorizers.1", "authorizers.2", "authorizers.3"]
-    assert [each.name for each in filters if each.disabled] == slots
+    assert [each.name for each in filters if each.disabled] == ["policy_headers", *slots]
     table = built_message(ResourceType.ROUTES, "inbound|8080", client=client)
     assert not table.typed_per_filter_config
 
