@@ -265,11 +265,11 @@ def test_a_client_leaves_a_member_that_is_partitioned_or_down(
         try:
             until(env.served_by("a", "b"), "both instances respond")
             with field.proxy.injecting_faults():
-                partition(field, [env.member], others, Cut.RESET)
+                partition(field, [env.member], others, Cut.REFUSE)
                 env.shift_traffic(0)
                 until(env.served_by("a"), "a member with a leader sends the update")
             until(env.member.healthy, "the member has rejoined")
-            (second,) = (each for each in others if metric(each, "kvstore_xds_clients"))
+            (second,) = (each for each in others if metric(each.http, "kvstore_xds_clients"))
             second.kill()
             env.shift_traffic(100)
             until(env.served_by("b"), "a running member sends the update")

@@ -105,7 +105,7 @@ class Testbed:
             )
         nodes = {"edge/gateway": gateway_metadata(f"127.0.0.1:{layout.gateway_http}", open=True)}
         for at in (layout.listeners["payment"], layout.listeners["ledger"]):
-            http = "main" if at.service == DETECTING else "http"
+            http = "postgres" if at.service == DETECTING else "http"
             ports = {http: layout.http, "tcp": layout.tcp}
             own = dict(zip(ports, free_ports(2), strict=True))
             metadata = {APP_PORTS_KEY: f"{http}={layout.http} tcp={layout.tcp}", **IN_MESH}

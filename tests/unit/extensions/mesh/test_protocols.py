@@ -27,6 +27,10 @@ from tests.unit.extensions.mesh.builders import document
 HTTP_ROUTE = document("vs", "hosts: [store]\nhttp: [{route: [{destination: {host: store}}]}]")
 TOKENS = document("ra", "jwtRules: [{issuer: a, jwks: '{\"keys\": []}'}]")
 DETECTED = "HTTP if detected, otherwise TCP"
+UNDECLARED = (
+    "the port declares no protocol, and TCP would let clients forge the headers that the sidecar "
+    "sets"
+)
 
 
 def explained(ports: dict[str, int], *resources: AnyResource) -> Explanation:
@@ -44,11 +48,7 @@ def findings(explanation: Explanation, topic: str) -> list[tuple[bool, str]]:
         ({"http": 3306}, "HTTP: the port is named http"),
         ({"tcp-db": 80}, "TCP: the port is named tcp-db"),
         ({"redis": 7000}, "TCP: the port is named redis"),
-        (
-            {"main": 8080},
-            "HTTP only, unless the port is named tcp: the port declares no protocol, and TCP "
-            "would let clients forge the headers that the sidecar sets",
-        ),
+        ({"main": 8080}, f"HTTP only, unless the port is named tcp: {UNDECLARED}"),
         ({"main": 6379}, f"{DETECTED}: port 6379 suggests Redis"),
         ({"postgres": 3306}, f"{DETECTED}: the port name postgres suggests PostgreSQL"),
         ({"main": 3306}, f"{DETECTED}, even if the client sends nothing: port 3306 suggests MySQL"),
