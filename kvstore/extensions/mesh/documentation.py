@@ -91,7 +91,16 @@ Gateway's `MUTUAL` within a second, including on open connections. Allowed calle
 | an open HTTP connection | the next request gets 403, or 401 for an invalid token |
 | a WebSocket, stream, slow request or TCP connection | it is closed within 15 seconds |
 
-* A stream stays open if the rule depends on its token or on headers other than `Host`.
+* A new rule on tokens or on headers other than `Host` closes every stream that it could deny, and
+  allowed clients reconnect.
+* A denied client receives no data from a TCP port. If the decision needs a `CUSTOM` provider,
+  `destination.ip`, `connection.sni` or a certificate from outside the mesh, the proxy waits for the
+  client to send data, so it cannot serve protocols in which the server speaks first.
+* At a workload without a PeerAuthentication, a `DENY` or `CUSTOM` rule on identities also matches
+  plaintext callers. The mode `PERMISSIVE` exempts them.
+* Headers that receive a token's claims or a provider's response are removed from every request
+  before it is routed, whatever their letter case and punctuation. The exceptions are
+  `Authorization`, `Cookie`, and those in `fromHeaders` and `includeRequestHeadersInCheck`.
 * After a change from or to `DISABLE`, sidecars accept both transports for four seconds, and callers
   switch after two. `STRICT` then closes the streams and TCP connections that were opened in
   plaintext. No request to a sidecar fails, unless a member starts serving proxies during the change
@@ -143,7 +152,6 @@ paths pass, and so does everything on a host that has no such rule or route. Wit
 | regex `/v[0-9]+/.*` | `/v1/a%2Fb;v=1` | `/v1%2Fa`, `/v1;x/a` |
 
 Other wildcards make every `//`, `%2F`, `%5C` and `;` after a pattern's literal start ambiguous.
-As in HTTP, `/Files` and `/files/` are other paths than `/files`.
 
 A gateway also denies a path to which a rewrite would give a dot segment: if `/static` becomes
 `/public/`, it denies `/static../a`. If a prefix or regex rewrite splits a segment where a rule or
@@ -155,6 +163,36 @@ As in Istio, a gateway's rules protect public URLs, and rewrites may publish one
 under several URLs with different rules. If `/v1/` and `/v2/` both become `/`, a rule for
 `/v1/admin` leaves `/v2/admin` open. To protect the backend's `/admin` under every URL, apply the
 rule to its sidecar, which sees the rewritten path.
+
+## Ambiguous requests
+
+Backends do not compare requests literally, so a request gets the strictest treatment of all these
+readings. It is forwarded as it was sent.
+
+| part | a backend may read | as |
+|---|---|---|
+| path | `/Admin`, `/admin/` | `/admin`, and the other way around |
+| host | `ADMIN.example.com`, `admin.example.com.:81` | `admin.example.com` |
+| header | `x-tier: free` followed by `x-tier: paid` | either value |
+| parameter | `tier=free&tier=paid`, `TIER=p%61id`, `tier[]=paid` | `tier=paid` |
+| method | `HEAD` | `GET` |
+
+**Rules.** A DENY or CUSTOM rule, and the `not…` fields of an ALLOW rule, match if any reading does.
+A DENY rule for `/admin/*` therefore covers `/Admin`, and one for a host covers every port unless it
+names one. An ALLOW rule, and the `not…` fields of the others, match paths, methods and ports only
+as written, and do not match a repeated header by its value. A comma without a space after it
+counts as a repetition, except in lists such as `Accept` and `X-Forwarded-For`.
+
+**Routes.** A gateway responds with 403 `ambiguous_path` instead of forwarding a request if another
+reading selects a more protected route of the host. That is a route with an API key, a rate limit or
+a smaller body limit that the request would avoid, or one that always responds with an error. A
+redirect is no protection. If `/Files` is another resource than a protected `/files`, give it a
+route with an `exact` path before the other open routes, or list it in the DENY rule's `notPaths`.
+
+`mesh apply` rejects two kinds of conditions where they separate such routes, because their readings
+cannot be listed: one on `:path` with a `regex` or a query, and a `regex` for a parameter that can
+match more than letters, digits and `-._~`. If such a route is stored anyway, the less protected
+route denies requests to that path with a query, or with an escape in that parameter.
 
 ## JWT signing keys
 
