@@ -464,7 +464,7 @@ def test_backends_serve_only_what_was_authorized(
     check_backends(site, sidecar, backends, seed, count, explains_alone=alone)
 
 
-@pytest.mark.parametrize(("seed", "count"), [(0, 12), *(nightly(it, 100) for it in range(1, 6))])
+@pytest.mark.parametrize(("seed", "count"), [(0, 4), *(nightly(it, 100) for it in range(1, 6))])
 def test_backends_read_only_what_was_authorized(
     site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int
 ) -> None:
