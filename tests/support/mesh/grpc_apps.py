@@ -87,10 +87,11 @@ class ProxylessClient:
             bootstrap,
         )
 
+        in_mesh = {"identity": "yes", "metadata": {"security.istio.io/tlsMode": "istio"}}
         file = bootstrap(
             [XdsServer(f"127.0.0.1:{port}")],
             node,
-            node_metadata={"identity": "yes"} if identity else {},
+            node_metadata=in_mesh if identity else {},
             identity=CertificatePaths(str(authority), str(identity.cert), str(identity.key))
             if identity
             else None,
