@@ -74,6 +74,15 @@ kind: PeerAuthentication
 metadata: {name: strict-mtls}
 spec: {selector: {matchLabels: {app: payment}}, mtls: {mode: STRICT}}
 """
+DENY_BY_HEADER = """
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: no-upgrades}
+spec:
+  selector: {matchLabels: {app: payment}}
+  action: DENY
+  rules: [{when: [{key: "request.headers[upgrade]", values: [websocket]}]}]
+"""
 UPGRADE = (
     b"GET /talk HTTP/1.1\r\nhost: payment\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n"
 )
@@ -171,5 +180,8 @@ def test_only_connections_of_denied_clients_are_closed(cluster: Cluster, tmp_pat
         # In a container the agent may be unable to reset single connections, so it closes all.
         if "cannot reset them individually" not in agents[0].log():
             cart.assert_streams_open()
+        with Client(cluster.endpoints) as client:
+            client.call(mesh.apply({"header.yaml": DENY_BY_HEADER}))
+        assert is_closed(cart.web)
     finally:
         stop_all(agents)

@@ -34,7 +34,7 @@ REQUESTS = 60
 """The number of requests per configuration."""
 SEEDS = (1, 2, 4, 10, 100, 319)
 """Seeds that together cover `EXPECTED`. Select new ones after changing the generator."""
-QUICK_SEEDS = (1, 3, 4, 10, 319)
+QUICK_SEEDS = (1, 3, 4, 10, 18, 319)
 """Like `SEEDS`, with half of the requests."""
 BATCHES = 2
 SEEDS_IN_A_BATCH = 100

@@ -20,6 +20,17 @@ gateway:
                 resource_api_version: V3
               route_config_name: edge|8080
             http_filters:
+              - name: policy_headers
+                typed_config:
+                  default_source_code:
+                    inline_string: "\nfunction envoy_on_request(handle)\n  local headers, context,\
+                      \ forged = handle:headers(), handle:filterContext(), {}\n  local patterns, kept\
+                      \ = context:get(\"patterns\"), context:get(\"kept\")\n  for name in pairs(headers)\
+                      \ do\n    if name:sub(1, 1) ~= \":\" and not kept[name] then\n      for _, pattern\
+                      \ in ipairs(patterns) do\n        if name:find(pattern) then forged[#forged\
+                      \ + 1] = name end\n      end\n    end\n  end\n  for _, name in ipairs(forged)\
+                      \ do headers:remove(name) end\nend\n"
+                disabled: true
               - name: normalize_path
                 typed_config:
                   extension_config:
@@ -417,7 +428,7 @@ gateway:
                     - remove_on_match:
                         key_matcher:
                           safe_regex:
-                            regex: x[-_]api[-_](client|plan)|x_forwarded[-_].*|x-forwarded_.*|x-forwarded-.*_.*
+                            regex: x[^-a-z0-9](forwarded|envoy)[^a-z0-9].*|x-(forwarded|envoy)(-.*)?[^-a-z0-9].*|x[^-a-z0-9]api[^a-z0-9](client|plan)|x-api[^-a-z0-9](client|plan)|x[^a-z0-9]api[^a-z0-9](client|plan)|x-envoy-.*
             access_log_options:
               access_log_flush_interval: 10s
   routes edge|8080:

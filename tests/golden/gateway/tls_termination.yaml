@@ -154,6 +154,17 @@ gateway:
                   resource_api_version: V3
                 route_config_name: edge|8443|shop/edge|https
               http_filters:
+                - name: policy_headers
+                  typed_config:
+                    default_source_code:
+                      inline_string: "\nfunction envoy_on_request(handle)\n  local headers, context,\
+                        \ forged = handle:headers(), handle:filterContext(), {}\n  local patterns,\
+                        \ kept = context:get(\"patterns\"), context:get(\"kept\")\n  for name in pairs(headers)\
+                        \ do\n    if name:sub(1, 1) ~= \":\" and not kept[name] then\n      for _,\
+                        \ pattern in ipairs(patterns) do\n        if name:find(pattern) then forged[#forged\
+                        \ + 1] = name end\n      end\n    end\n  end\n  for _, name in ipairs(forged)\
+                        \ do headers:remove(name) end\nend\n"
+                  disabled: true
                 - name: normalize_path
                   typed_config:
                     extension_config:
@@ -551,7 +562,7 @@ gateway:
                       - remove_on_match:
                           key_matcher:
                             safe_regex:
-                              regex: x[-_]api[-_](client|plan)|x_forwarded[-_].*|x-forwarded_.*|x-forwarded-.*_.*
+                              regex: x[^-a-z0-9](forwarded|envoy)[^a-z0-9].*|x-(forwarded|envoy)(-.*)?[^-a-z0-9].*|x[^-a-z0-9]api[^a-z0-9](client|plan)|x-api[^-a-z0-9](client|plan)|x[^a-z0-9]api[^a-z0-9](client|plan)|x-envoy-.*
               access_log_options:
                 access_log_flush_interval: 10s
         transport_socket:
@@ -1135,6 +1146,79 @@ gateway:
       socket_address:
         address: 0.0.0.0
         port_value: 20000
+    filter_chains:
+      - filter_chain_match:
+          source_prefix_ranges:
+            - address_prefix: 0.0.0.0
+              prefix_len: 1
+            - address_prefix: 128.0.0.0
+              prefix_len: 1
+            - address_prefix: '8000::'
+              prefix_len: 1
+            - address_prefix: '::'
+              prefix_len: 1
+        filters:
+          - name: envoy.filters.network.rbac
+            typed_config:
+              rules:
+                action: DENY
+                policies:
+                  ns[shop]-policy[office]-rule[0]:
+                    permissions:
+                      - any: true
+                    principals:
+                      - not_id:
+                          direct_remote_ip:
+                            address_prefix: 10.0.0.0
+                            prefix_len: 8
+              stat_prefix: deny_
+          - name: envoy.filters.network.tcp_proxy
+            typed_config:
+              stat_prefix: nobody
+              cluster: nobody
+              upstream_connect_mode: ON_DOWNSTREAM_TLS_HANDSHAKE
+              max_early_data_bytes: 65536
+      - filter_chain_match:
+          source_prefix_ranges:
+            - address_prefix: 10.0.0.0
+              prefix_len: 8
+        filters:
+          - name: envoy.filters.network.rbac
+            typed_config:
+              rules:
+                action: DENY
+                policies:
+                  ns[shop]-policy[office]-rule[0]:
+                    permissions:
+                      - any: true
+                    principals:
+                      - not_id:
+                          direct_remote_ip:
+                            address_prefix: 10.0.0.0
+                            prefix_len: 8
+              stat_prefix: deny_
+          - name: envoy.filters.network.tcp_proxy
+            typed_config:
+              stat_prefix: edge|20000
+              cluster: outbound|5432||database.shop
+              access_log:
+                - name: lasting
+                  filter:
+                    log_type_filter:
+                      types:
+                        - DownstreamPeriodic
+                        - TcpPeriodic
+                  typed_config:
+                    log_format:
+                      json_format:
+                        caller: '%DOWNSTREAM_PEER_URI_SAN%'
+                        certificate: '%DOWNSTREAM_PEER_FINGERPRINT_256%'
+                        client: '%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%'
+                        far: '%DOWNSTREAM_DIRECT_REMOTE_ADDRESS%'
+                        lasting: edge|20000
+                        near: '%DOWNSTREAM_DIRECT_LOCAL_ADDRESS%'
+              access_log_options:
+                access_log_flush_interval: 10s
     traffic_direction: INBOUND
     default_filter_chain:
       filters:
@@ -1174,6 +1258,8 @@ gateway:
                       near: '%DOWNSTREAM_DIRECT_LOCAL_ADDRESS%'
             access_log_options:
               access_log_flush_interval: 10s
+            upstream_connect_mode: ON_DOWNSTREAM_DATA
+            max_early_data_bytes: 65536
   cluster outbound|5432||database.shop:
     name: outbound|5432||database.shop
     type: EDS
