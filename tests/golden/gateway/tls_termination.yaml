@@ -1174,8 +1174,8 @@ gateway:
               stat_prefix: deny_
           - name: envoy.filters.network.tcp_proxy
             typed_config:
-              stat_prefix: nobody
-              cluster: nobody
+              stat_prefix: denied
+              cluster: '|denied'
               upstream_connect_mode: ON_DOWNSTREAM_TLS_HANDSHAKE
               max_early_data_bytes: 65536
       - filter_chain_match:

@@ -205,7 +205,7 @@ def admitting_chains(
         if not is_decided:
             # The RBAC filters stay in either case, because agents read the rules from them.
             proxy = built.filters[-1]
-            proxy.CopyFrom(_DENY_ALL[-1] if possible is False else _after_data(proxy))
+            proxy.CopyFrom(_CLOSE if possible is False else _after_data(proxy))
         yield built
 
 
@@ -226,12 +226,14 @@ def _filter(proxy: TcpProxy) -> Filter:
 TLS_INSPECTOR: Final = ListenerFilter(
     name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
 )
+_CLOSE: Final = forward("denied", "|denied")
+"""Closes a connection, because no cluster can have this name."""
 _DENY_ALL: Final = (
     Filter(
         name="envoy.filters.network.rbac",
         typed_config=packed(stream_rules.RBAC(stat_prefix="nobody_", rules=RBAC())),
     ),
-    forward("nobody", "nobody"),
+    _CLOSE,
 )
 """Closes every connection."""
 
