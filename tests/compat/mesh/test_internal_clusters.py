@@ -251,7 +251,7 @@ def test_a_service_may_have_the_name_of_an_internal_cluster(site: Site) -> None:
         assert response.payload["headers"]["host"] == name
     # Listeners reject connections by sending them to these clusters, which must stay missing.
     clusters = json.loads(envoy.admin_get("clusters?format=json"))["cluster_statuses"]
-    assert not {"|denied", "nowhere"} & {each["name"] for each in clusters}
+    assert not {"nobody", "nowhere"} & {each["name"] for each in clusters}
 
 
 def test_the_agent_protects_its_clusters_from_the_routes_of_an_older_member(site: Site) -> None:

@@ -1175,7 +1175,7 @@ gateway:
           - name: envoy.filters.network.tcp_proxy
             typed_config:
               stat_prefix: denied
-              cluster: '|denied'
+              cluster: nowhere
               upstream_connect_mode: ON_DOWNSTREAM_TLS_HANDSHAKE
               max_early_data_bytes: 65536
       - filter_chain_match:

@@ -226,7 +226,7 @@ def _filter(proxy: TcpProxy) -> Filter:
 TLS_INSPECTOR: Final = ListenerFilter(
     name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
 )
-_CLOSE: Final = forward("denied", "|denied")
+_CLOSE: Final = forward("denied", "nowhere")
 """Closes a connection, because no cluster can have this name."""
 _DENY_ALL: Final = (
     Filter(
