@@ -180,8 +180,8 @@ readings. It is forwarded as it was sent.
 **Rules.** A DENY or CUSTOM rule, and the `not…` fields of an ALLOW rule, match if any reading does.
 A DENY rule for `/admin/*` therefore covers `/Admin`, and one for a host covers every port unless it
 names one. An ALLOW rule, and the `not…` fields of the others, match paths, methods and ports only
-as written, and do not match a repeated header by its value. A comma without a space after it
-counts as a repetition, except in lists such as `Accept` and `X-Forwarded-For`.
+as written, and do not match a repeated header by its value. A comma counts as a repetition,
+except in `User-Agent` and in lists such as `Accept` and `X-Forwarded-For`.
 
 **Routes.** A gateway responds with 403 `ambiguous_path` instead of forwarding a request if another
 reading selects a more protected route of the host. That is a route with an API key, a rate limit or

@@ -178,6 +178,7 @@ def _variants(rng: Random, sent: Sent) -> list[Sent]:
         sent._replace(parameters=[it.replace("tier", "TIER") for it in parameters]),
         sent._replace(headers=[("X-Tier", "free"), *headers]),
         sent._replace(headers=[*headers, ("x-tier", "free")]),
+        sent._replace(headers=[(name, f"{value}, free") for name, value in headers]),
         sent._replace(headers=[*headers, *((name, _FORGED) for name in IDENTITY_HEADERS * 2)]),
     ]
 

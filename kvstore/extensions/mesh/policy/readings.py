@@ -36,10 +36,13 @@ HOST_HEADERS: Final = (":authority", "host")
 ANY_BYTES: Final = r"\C*"
 """Unlike `.*`, this also matches bytes that are not valid UTF-8."""
 
-_LISTS: Final = re.compile(r"accept(-.*)?|cache-control|connection|(x-)?forwarded(-for)?|te|via")
-"""The headers that are lists by definition, so that a backend reads all their values."""
-_ONE_VALUE: Final = "(?:[^,]|, )*"
-"""Envoy puts no space after the comma with which it joins values."""
+_READ_WHOLE: Final = re.compile(
+    r"accept(-.*)?|cache-control|connection|(x-)?forwarded(-for)?|te|via|user-agent"
+)
+"""The headers that are lists by definition, and one that Envoy forwards in a single line."""
+_ONE_VALUE: Final = "[^,]*"
+"""A comma cannot be told from the one with which Envoy joins values, even if a space follows it:
+over HTTP/2, a value may start with a space."""
 _QUERY: Final = rf"\?{ANY_BYTES}"
 _BEFORE_PARAMETER: Final = rf"[^?]*\?(?:{ANY_BYTES}&)?"
 _AFTER_PARAMETER: Final = f"(?:&{ANY_BYTES})?"
@@ -79,7 +82,7 @@ def certain(name: str, pattern: StringMatch) -> StringMatch:
     if name == ":path":
         return pattern if is_decidable(pattern) else StringMatch(Match.REGEX, "[^?]*")
     is_host = name in HOST_HEADERS
-    has_one_reading = not is_host and (name.startswith(":") or _LISTS.fullmatch(name))
+    has_one_reading = not is_host and (name.startswith(":") or _READ_WHOLE.fullmatch(name))
     if has_one_reading or pattern.how in (Match.EXACT, Match.PRESENT):
         return pattern
     before = after = whole = _ONE_VALUE
