@@ -6,6 +6,7 @@ import contextlib
 import json
 import socket
 import socketserver
+import ssl
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +20,7 @@ from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.reauthorization import ActiveRules, OpenStream
 from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.instances import Instance
+from tests.support.certificates import CertificateAuthority
 from tests.support.mesh.envoys import Envoy, XdsServer, identity
 from tests.support.mesh.samples import IN_MESH, services
 from tests.support.ports import free_ports
@@ -86,8 +88,9 @@ class Mesh:
         )
         self._discovery = XdsServer(Translation(Policies(()), self._services))
         stack.callback(self._discovery.stop)
+        self.authority = CertificateAuthority(directory / "identity")
         node = {
-            "identity": str(identity(directory, "store")),
+            "identity": str(identity(directory, "store", self.authority)),
             "reads_reports": True,
             "inbound": {
                 str(port): {
@@ -304,3 +307,16 @@ def test_a_sidecar_removes_the_headers_that_the_mesh_sets(mesh: Mesh) -> None:
         received = exchange(port, request(headers=headers))
         assert b"kept" in received
         assert b"forged" not in received
+
+
+@pytest.mark.parametrize("caller", ["gateway", "gateway-2", "order"])
+def test_only_a_gateway_names_the_owner_of_an_api_key(mesh: Mesh, caller: str) -> None:
+    mesh.apply()
+    issued = mesh.authority.issue(hosts=[f"spiffe://cluster.local/ns/shop/sa/{caller}"])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(issued.cert, issued.key)
+    connection = context.wrap_socket(connect(mesh.inbound["other"]))
+    received = finish(connection, request(headers="x-api-client: alice\r\n"))
+    assert f"sa/{caller}".encode() in received
+    assert (b"alice" in received) is (caller == "gateway")

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -93,12 +92,7 @@ class ActiveRules(NamedTuple):
             for each in listeners.get("configs", ())
             if "active_state" in each
         ]
-        updated = {
-            each["route_config"]["name"]: datetime.fromisoformat(each["last_updated"]).timestamp()
-            for each in tables.get("configs", ())
-            if "last_updated" in each
-        }
-        return cls(requests, {each["name"]: dict(_of_listener(each)) for each in active}, updated)
+        return cls(requests, {each["name"]: dict(_of_listener(each)) for each in active})
 
     def denies(self, stream: OpenStream) -> bool:
         """Returns whether an open stream would now certainly be denied."""

@@ -6,8 +6,9 @@ import asyncio
 import json
 import re
 import socket
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing
+from datetime import datetime
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -135,8 +136,8 @@ class Admin:
                 await self._read(dict, "/config_dump", **each) for each in (_TABLES, _LISTENERS)
             ]
             try:
-                self._rules = ActiveRules.of(tables, listeners)
-            except (LookupError, TypeError, AttributeError) as error:
+                self._rules = ActiveRules.of(tables, listeners)._replace(updated=_updated(tables))
+            except (LookupError, TypeError, AttributeError, ValueError) as error:
                 raise _unexpected_response("/config_dump", error) from None
             self._versions = versions
         return self._rules
@@ -171,6 +172,15 @@ class Admin:
         except (OSError, HTTPException) as error:
             problem = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise AdminError(f"envoy is not responding: {problem}") from None
+
+
+def _updated(tables: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the Unix time at which each route configuration of a dump last changed."""
+    return {
+        each["route_config"]["name"]: datetime.fromisoformat(each["last_updated"]).timestamp()
+        for each in tables.get("configs", ())
+        if "last_updated" in each
+    }
 
 
 def _unexpected_response(path: str, error: Exception) -> AdminError:
