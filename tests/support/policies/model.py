@@ -319,6 +319,7 @@ class Mesh:
 
         if not self._connects(at, request):
             return result(Outcome.CLOSED)
+        request = self._without_forged_headers(at, request)
         path = _normalize(request.path, strictly=False) if at.is_gateway else request.path
         is_strict = bool(self._path_patterns(at, request)) or self._routes_differ(at, request)
         request = replace(request, path=_normalize(path, strictly=is_strict))
@@ -429,12 +430,19 @@ class Mesh:
 
     # ---- tokens --------------------------------------------------------------------------------
 
-    def _authenticate(self, at: Listener, request: Request) -> tuple[Request, Resource] | Outcome:
-        """Returns the request as later filters see it and its claims, or why it is rejected."""
+    def _jwt_rules(self, at: Listener) -> list[Resource]:
         policies = self._attached("RequestAuthentication", at)
-        rules = [rule for each in policies for rule in each["spec"].get("jwtRules", ())]
+        return [rule for each in policies for rule in each["spec"].get("jwtRules", ())]
+
+    def _without_forged_headers(self, at: Listener, request: Request) -> Request:
+        rules = self._jwt_rules(at)
         outputs = {it["header"] for rule in rules for it in rule.get("outputClaimToHeaders", ())}
         headers = {name: value for name, value in request.headers.items() if name not in outputs}
+        return replace(request, headers=headers)
+
+    def _authenticate(self, at: Listener, request: Request) -> tuple[Request, Resource] | Outcome:
+        """Returns the request as later filters see it and its claims, or why it is rejected."""
+        rules, headers = self._jwt_rules(at), dict(request.headers)
         token = request.token
         candidates = [rule for rule in rules if token and token.location in _locations(rule)]
         is_preflight = request.method == "OPTIONS" and {
