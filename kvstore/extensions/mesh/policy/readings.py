@@ -41,7 +41,7 @@ _READ_WHOLE: Final = re.compile(
 )
 """The headers that are lists by definition, and one that Envoy forwards in a single line."""
 _ONE_VALUE: Final = "[^,]*"
-"""A comma cannot be told from the one with which Envoy joins values, even if a space follows it:
+"""Any comma may be the one with which Envoy joins values, even if a space follows it:
 over HTTP/2, a value may start with a space."""
 _QUERY: Final = rf"\?{ANY_BYTES}"
 _BEFORE_PARAMETER: Final = rf"[^?]*\?(?:{ANY_BYTES}&)?"
