@@ -37,9 +37,10 @@ from tests.support.mesh.checking_gateway import (
 )
 from tests.support.mesh.envoys import Envoy, XdsServer
 from tests.support.mesh.gateways import Gateway
-from tests.support.mesh.real_backends import Backend, flask, nginx, servlet_containers
+from tests.support.mesh.real_backends import Backend, express, flask, nginx, servlet_containers
 from tests.support.mesh.samples import services
 from tests.support.mesh.streams import EchoCalls
+from tests.support.policies.readings import check_readings
 from tests.support.policies.spellings import protected_hosts, resources_of, spelling
 from tests.support.ports import free_ports
 from tests.support.sizes import nightly
@@ -395,7 +396,11 @@ def test_all_proxies_apply_the_mesh_setting(
 @pytest.fixture(scope="module")
 def backends(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Backend]]:
     with ExitStack() as stack:
-        yield {"Flask": flask(stack), "nginx": nginx(tmp_path_factory.mktemp("nginx"), stack)}
+        yield {
+            "Express": express(tmp_path_factory.mktemp("express"), stack),
+            "Flask": flask(stack),
+            "nginx": nginx(tmp_path_factory.mktemp("nginx"), stack),
+        }
 
 
 def check_backends(
@@ -453,9 +458,17 @@ def check_backends(
 def test_backends_serve_only_what_was_authorized(
     site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int, alone: bool
 ) -> None:
+    assert backends["Express"].served("/V1/Admin/") == "/v1/admin"
     assert backends["Flask"].served("/a%2Fb%3Ac") == "/a/b:c"
     assert backends["nginx"].served("/a/..%2Fb//c") == "/b/c"
     check_backends(site, sidecar, backends, seed, count, explains_alone=alone)
+
+
+@pytest.mark.parametrize(("seed", "count"), [(0, 4), *(nightly(it, 100) for it in range(1, 6))])
+def test_backends_read_only_what_was_authorized(
+    site: Site, sidecar: Sidecar, backends: dict[str, Backend], seed: int, count: int
+) -> None:
+    check_readings(site, sidecar, backends, seed, count)
 
 
 @pytest.fixture(scope="module")
@@ -476,6 +489,7 @@ def test_servlet_containers_serve_only_what_was_authorized(
 ) -> None:
     assert {each.served("/a;x/b;y") for each in containers.values()} == {"/a/b"}
     check_backends(site, sidecar, backends | containers, seed, 15)
+    check_readings(site, sidecar, backends | containers, seed, 30)
 
 
 def test_harmless_spellings_are_forwarded_unchanged(site: Site) -> None:
@@ -535,6 +549,39 @@ def check_statuses(site: Site, resources: Sequence[str], expected: dict[Any, int
         request = Request(host=host, path=path)
         (verdict,) = explain(push, "gateway:80", "shop", request=request).verdicts
         assert (verdict.status == 403) == (status == 403), (host, path)
+
+
+def test_only_readings_with_more_protection_are_denied(site: Site) -> None:
+    def uri(how: str, text: str) -> Any:
+        return {"uri": {how: text}}
+
+    redirect = {"match": [uri("exact", "/docs")], "redirect": {"uri": "/docs/"}}
+    spec = {"hosts": ["shop.test"], "gateways": ["shop"], "http": [redirect]}
+    resources = (
+        resource("VirtualService", "docs", spec),
+        route("files", uri("prefix", "/files"), open="false"),
+        route("other-files", uri("exact", "/Files")),
+        route("users", uri("exact", "/users"), open="false"),
+        route("user", uri("prefix", "/users/")),
+        route("login", uri("exact", "/login"), limit="100/second"),
+        route("upload", uri("exact", "/upload"), max_body="1"),
+        route("paid", {"queryParams": {"tier": {"exact": "paid"}}}, open="false"),
+        route("all", EVERYTHING),
+        route("canary", uri("exact", "/new"), "open.test", to="a"),
+        route("rest", EVERYTHING, "open.test"),
+    )
+    denied = ("/FILES", "/users/", "/Login", "/upload/", "/?tier=a&tier=paid", "/?tier%5B%5D=paid")
+    passed = ("/Files", "/users/1", "/docs/", "/Items/", "/?tier=a&tier=b", "/?a=paid&a=%20")
+    expected = {("shop.test", it): 403 if it in denied else 200 for it in (*denied, *passed)}
+    check_statuses(site, resources, expected | {("open.test", "/New/"): 200})
+
+
+def test_a_rule_for_get_covers_head(site: Site) -> None:
+    site.apply(route("all", EVERYTHING), deny(methods=["GET"]))
+    with closing(site.connect()) as connection:
+        connection.request("HEAD", "/v1/admin", headers={"host": "shop.test"})
+        assert connection.getresponse().status == 403
+    assert site.status(path="/v1/admin", body=b"x") == 200
 
 
 VERSIONED = (r"^/api/v[0-9]+(.*)", r"/\1")

@@ -73,6 +73,8 @@ class EchoBackend(LoopbackServer):
         """The number of upcoming requests whose connection is closed without a response."""
         self.requests: list[str] = []
         """The paths of all requests, in order."""
+        self.last_head = b""
+        """The request line and the headers of the last request, as they were received."""
         self.start()
 
     def reset(self) -> None:
@@ -96,7 +98,9 @@ class _Handler(StreamRequestHandler):
             method, path, version = first.decode("latin-1").removesuffix("\r\n").split(" ")
             if version not in ("HTTP/1.0", "HTTP/1.1"):
                 return
-            headers = self._read_headers()
+            lines = list(takewhile(bytes.strip, self.rfile))
+            backend.last_head = b"".join((first, *lines, b"\r\n"))
+            headers = self._parse_headers(lines)
             if not self._read_body(headers):
                 return
             backend.requests.append(path)
@@ -113,9 +117,9 @@ class _Handler(StreamRequestHandler):
             if version == "HTTP/1.0" or headers.get("connection") == "close":
                 return
 
-    def _read_headers(self) -> dict[str, str]:
+    def _parse_headers(self, lines: list[bytes]) -> dict[str, str]:
         values: dict[str, list[str]] = {}
-        for line in takewhile(bytes.strip, self.rfile):
+        for line in lines:
             name, _, value = line.decode("latin-1").partition(":")
             values.setdefault(name.lower(), []).append(value.strip(" \t\r\n"))
         return {name: ",".join(each) for name, each in values.items()}

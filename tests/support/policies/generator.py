@@ -170,6 +170,7 @@ class Generator:
     def __init__(self, seed: int, layout: Layout) -> None:
         self._rng = rng = Random(seed)
         self._paths_rng = Random(f"paths {seed}")
+        self._readings_rng = Random(f"readings {seed}")
         self._layout = layout
         ports = (layout.http, layout.tcp, layout.gateway_http, layout.gateway_tcp)
         ports += (layout.gateway_api,)
@@ -397,7 +398,19 @@ class Generator:
             request = replace(request, path=self._paths_rng.choice(_SPELLINGS))
         if name == DETECTING and self._chance(0.3):
             request = replace(request, is_disguised=True)
-        return name, request
+        return name, self._respelled(request)
+
+    def _respelled(self, request: Request) -> Request:
+        """Sometimes changes a request in a way that some backends ignore."""
+        rng, path = self._readings_rng, request.path
+        paths = (path.title(), f"{path.rstrip('/')}/") if path in _PATHS else (path,)
+        repeated = {"x-user": rng.choice(("alice,bob", "eve,alice"))}
+        variants = (
+            replace(request, path=rng.choice(paths)),
+            replace(request, host=f"{request.host.partition(':')[0]}:1"),
+            replace(request, headers={**request.headers, **repeated}),
+        )
+        return rng.choice(variants) if rng.random() < 0.3 else request
 
     def _headers(self, method: str) -> dict[str, str]:
         rng = self._rng

@@ -105,7 +105,7 @@ class Testbed:
             )
         nodes = {"edge/gateway": gateway_metadata(f"127.0.0.1:{layout.gateway_http}", open=True)}
         for at in (layout.listeners["payment"], layout.listeners["ledger"]):
-            http = "main" if at.service == DETECTING else "http"
+            http = "postgres" if at.service == DETECTING else "http"
             ports = {http: layout.http, "tcp": layout.tcp}
             own = dict(zip(ports, free_ports(2), strict=True))
             metadata = {APP_PORTS_KEY: f"{http}={layout.http} tcp={layout.tcp}", **IN_MESH}
@@ -234,7 +234,9 @@ def _exchange(connection: socket.socket, request: Request) -> tuple[str, bool]:
     lines = [f"{request.method} {target} HTTP/1.1", f"host: {request.host}"]
     if request.is_disguised:
         lines.insert(0, "")
-    lines += (f"{name}: {value}" for name, value in headers.items())
+    for name, value in headers.items():
+        # The model joins the values of a repeated `x-user` with commas.
+        lines += (f"{name}: {it}" for it in (value.split(",") if name == "x-user" else [value]))
     connection.sendall("\r\n".join((*lines, "", "")).encode())
     with HTTPResponse(connection) as response:
         response.begin()

@@ -37,11 +37,15 @@ from kvstore.extensions.mesh.policy.path_normalization import (
     enforced_paths,
     path_scopes,
 )
+from kvstore.extensions.mesh.policy.plaintext_callers import workload_policies_of
 from kvstore.extensions.mesh.policy.precedence import (
+    JwtRules,
     authorization_policies_of,
     jwt_rules_of,
     request_authentications_of,
 )
+from kvstore.extensions.mesh.policy.readings import strict_rule
+from kvstore.extensions.mesh.policy.reserved_headers import ReservedHeaders, reserved_headers
 from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
@@ -85,6 +89,7 @@ def rules_of(
     *,
     sees_requests: bool = True,
     sees_tokens: bool = True,
+    is_proxyless: bool = False,
     denied: Mapping[str, Policy] = {},
 ) -> list[RbacRules]:
     """Builds the rules for a workload port, in evaluation order. `denied` contains additional DENY
@@ -98,8 +103,9 @@ def rules_of(
         for at, rule in enumerate(each.spec.rules):
             seen = _evaluable(rule, sees_requests, sees_requests and sees_tokens)
             if seen == rule or each.spec.action is not Action.ALLOW:
+                strict = strict_rule(seen, each.spec.action, is_portable=is_proxyless)
                 name = f"ns[{each.name.namespace}]-policy[{each.name.name}]-rule[{at}]"
-                rbac.policies[name].CopyFrom(_policy(seen, inbound, each.name.namespace))
+                rbac.policies[name].CopyFrom(_policy(strict, inbound, each.name.namespace))
     return [each for each in by_action.values() if each.enforced or each.dry_run]
 
 
@@ -158,7 +164,7 @@ def _one_of(found: Sequence[Permission]) -> Permission:
 
 def _header(name: str, found: StringMatch, *, ignore_case: bool = False) -> Permission:
     matcher = header_match(name, found)
-    if ignore_case and found.how is not Match.PRESENT:
+    if ignore_case and found.how not in (Match.PRESENT, Match.REGEX):
         matcher.string_match.ignore_case = True
     return Permission(header=matcher)
 
@@ -260,9 +266,11 @@ class InboundPolicies:
         self._inbound = inbound
         self._ports = (inbound.port, inbound.to.port)
         self._normalization = context.push.policies.settings.path_normalization
-        self._resources = authorization_policies_of(
-            context.push.policies, context.client.namespace, context.caller.labels
-        )
+        workload = context.push.policies, context.client.namespace, context.caller.labels
+        if context.client.gateway:
+            self._resources = authorization_policies_of(*workload)
+        else:
+            self._resources = workload_policies_of(*workload, inbound.to.port)
         context.depend_on(*self._resources)
 
     def rules(self, *, sees_requests: bool, is_strict: bool = False) -> list[RbacRules]:
@@ -328,13 +336,22 @@ class InboundPolicies:
             context.push.policies, context.client.namespace, context.caller.labels
         )
         context.depend_on(*resources)
-        rules = jwt_rules_of(
-            context.push.policies, context.client.namespace, context.caller.labels, self._ports
-        )
+        rules = self._jwt_rules()
         found = authentication(
             rules.common, rules.by_host, agent_fetches=context.client.fetches_keys
         )
         return found or (None, [])
+
+    def reserved_headers(self) -> ReservedHeaders:
+        """Returns the request headers that these policies set."""
+        checks = self.external_checks(sees_requests=True)
+        return reserved_headers(self._jwt_rules(), (each.authorizer for each in checks))
+
+    def _jwt_rules(self) -> JwtRules:
+        context = self._context
+        return jwt_rules_of(
+            context.push.policies, context.client.namespace, context.caller.labels, self._ports
+        )
 
 
 def connection_rules(rules: RbacRules) -> Filter:

@@ -30,6 +30,7 @@ from envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2 import (
     UpstreamConnectMode,
 )
 
+from kvstore.extensions.mesh.envoy import principals
 from kvstore.extensions.mesh.envoy.access import InboundPolicies, RbacRules, connection_rules
 from kvstore.extensions.mesh.envoy.authorizers import ExternalCheck, network_authz_filters
 from kvstore.extensions.mesh.envoy.backends import backend_of
@@ -45,8 +46,9 @@ from kvstore.extensions.mesh.envoy.filters import (
     request_log,
 )
 from kvstore.extensions.mesh.envoy.handshake_authorization import (
-    allowed_identities,
+    admissions,
     allows_unauthenticated,
+    identity_matcher,
     may_match,
 )
 from kvstore.extensions.mesh.envoy.inspector import (
@@ -74,6 +76,12 @@ from kvstore.extensions.mesh.envoy.request_rules import (
     rule_filters,
     token_filter,
 )
+from kvstore.extensions.mesh.envoy.reserved_headers import (
+    AT_SIDECARS,
+    gateway_headers_filter,
+    policy_headers_filter,
+    reserve_headers,
+)
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.routes import application_table
 from kvstore.extensions.mesh.envoy.tls import MESH_PROTOCOL, downstream_mutual_tls
@@ -83,7 +91,6 @@ from kvstore.extensions.mesh.policy.precedence import (
     mode_of,
     peer_authentication_of,
 )
-from kvstore.extensions.mesh.protocols import sends_greeting
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.resources.routing import Target, weighted_targets
@@ -164,11 +171,46 @@ def forward(name: str, cluster: str, **options: Message) -> Filter:
 def after_providers(proxy: Filter, checks: Iterable[ExternalCheck]) -> Filter:
     """Returns a TCP proxy that does not connect until the CUSTOM providers have allowed it.
 
-    Envoy calls a provider when the client first sends data, and withholds that data until the
-    response. So this is not for ports on which the client waits for a greeting.
+    Envoy calls a provider only when the client first sends data, so a client that waits for a
+    greeting is not served.
     """
-    if not any(may_match(each.about) for each in checks):
-        return proxy
+    return _after_data(proxy) if any(may_match(each.about) for each in checks) else proxy
+
+
+def admitting_chains(
+    context: TranslationContext,
+    chain: FilterChain,
+    rules: Sequence[RbacRules],
+    *,
+    is_mesh_tls: bool = False,
+    has_certificate: bool = False,
+    is_direct: bool = True,
+) -> Iterator[FilterChain]:
+    """Yields a chain in a form that sends nothing to a client that the TCP rules deny, followed by
+    its variants for certain client addresses. `is_mesh_tls` adds the mesh's mutual TLS, and
+    `has_certificate` means that the chain's own TLS may identify the client."""
+    default, by_address = admissions(
+        rules, has_certificate=is_mesh_tls or has_certificate, is_direct=is_direct
+    )
+    for (possible, certain), networks in ((default, []), *by_address.items()):
+        built = FilterChain()
+        built.CopyFrom(chain)
+        if networks:
+            ranges = (principals.network(str(each)) for each in networks)
+            built.filter_chain_match.source_prefix_ranges.extend(ranges)
+        if is_mesh_tls:
+            allowed = identity_matcher(possible, *context.push.policies.domains)
+            built.transport_socket.CopyFrom(downstream_mutual_tls(context.client.identity, allowed))
+        is_decided = certain is True or (is_mesh_tls and possible == certain)
+        if not is_decided:
+            # The RBAC filters stay in either case, because agents read the rules from them.
+            proxy = built.filters[-1]
+            proxy.CopyFrom(_CLOSE if possible is False else _after_data(proxy))
+        yield built
+
+
+def _after_data(proxy: Filter) -> Filter:
+    """Returns a TCP proxy that connects once the earlier filters have let the first data pass."""
     config = TcpProxy.FromString(proxy.typed_config.value)
     config.upstream_connect_mode = UpstreamConnectMode.ON_DOWNSTREAM_DATA
     config.max_early_data_bytes.value = EARLY_BYTES
@@ -184,12 +226,14 @@ def _filter(proxy: TcpProxy) -> Filter:
 TLS_INSPECTOR: Final = ListenerFilter(
     name="envoy.filters.listener.tls_inspector", typed_config=packed(TlsInspector())
 )
+_CLOSE: Final = forward("denied", "nowhere")
+"""Closes a connection, because no cluster can have this name."""
 _DENY_ALL: Final = (
     Filter(
         name="envoy.filters.network.rbac",
         typed_config=packed(stream_rules.RBAC(stat_prefix="nobody_", rules=RBAC())),
     ),
-    forward("nobody", "nobody"),
+    _CLOSE,
 )
 """Closes every connection."""
 
@@ -277,14 +321,16 @@ def inbound_listener(
     if protocol.is_http:
         needed.append(Reference(ResourceType.ROUTES, name))
         first = [grpc_web()] if protocol is Protocol.GRPC_WEB else []
+        # Without mutual TLS, a gateway looks like any other caller.
+        if client.identity and accepted is not MutualTls.DISABLE:
+            first.append(gateway_headers_filter())
         filters = [_inbound_manager(context, name, policies, first)]
     else:
         rules = policies.rules(sees_requests=False)
         checks = policies.external_checks(sees_requests=False)
         needed += (Reference(ResourceType.CLUSTER, each.cluster) for each in checks)
         proxy = forward(name, f"{name}||", **connection_reports(client, name))
-        if not sends_greeting(inbound.name, inbound.port):
-            proxy = after_providers(proxy, checks)
+        proxy = after_providers(proxy, checks)
         filters = [*network_authz_filters(checks), *map(connection_rules, rules), proxy]
     detection = None
     if accepted is MutualTls.STRICT and not client.identity:
@@ -321,6 +367,7 @@ def inbound_table(
     add_rules(built, policies.rules(sees_requests=True, is_strict=is_strict))
     checks = policies.external_checks(sees_requests=True)
     add_external_checks(built, checks)
+    reserve_headers(built, policies.reserved_headers())
     return built, [f"{name}||", *key_servers, *(each.cluster for each in checks)]
 
 
@@ -343,29 +390,27 @@ def _chains(
     filters: Sequence[Filter],
     rules: Sequence[RbacRules],
 ) -> Iterator[FilterChain]:
-    """Yields the mutual TLS and plaintext chains. `rules` are enforced during the handshake."""
+    """Yields the mutual TLS and plaintext chains. `rules` are enforced before any data flows."""
     identity = context.client.identity
     is_mutual = bool(identity) and accepted is not MutualTls.DISABLE
     if is_mutual:
         # The application's own TLS passes through.
         protocols = (MESH_PROTOCOL,) if protocol.is_encrypted else ()
-        yield FilterChain(
+        mutual = FilterChain(
             name="mutual-tls",
             filter_chain_match=FilterChainMatch(
                 transport_protocol="tls", application_protocols=protocols
             ),
             filters=filters,
-            transport_socket=downstream_mutual_tls(
-                identity, allowed_identities(rules, *context.push.policies.domains)
-            ),
         )
+        yield from admitting_chains(context, mutual, rules, is_mesh_tls=True)
     if accepted is not MutualTls.STRICT:
         plaintext = FilterChain(
             name="plain", filters=filters if allows_unauthenticated(rules) else _DENY_ALL
         )
         if is_mutual and not protocol.is_encrypted:
             plaintext.filter_chain_match.transport_protocol = "raw_buffer"
-        yield plaintext
+        yield from admitting_chains(context, plaintext, rules)
 
 
 def _detecting_chains(
@@ -407,11 +452,13 @@ def _inbound_manager(
         context.client,
         name,
         [
+            policy_headers_filter(),
             *first,
             *authorizer_filters(len(policies.external_checks(sees_requests=True))),
             token_filter(),
             *rule_filters(),
         ],
+        early_header_mutation_extensions=[AT_SIDECARS],
         forward_client_cert_details=http.HttpConnectionManager.SANITIZE_SET,
         set_current_client_cert_details=details,
         **request_reports(context.client, name),

@@ -22,6 +22,8 @@ from enum import StrEnum
 from typing import Final, TypeAlias
 from urllib.parse import quote, unquote
 
+from kvstore.extensions.mesh.policy.expressions import LITERAL_CHARS_MAX, split_literal
+from kvstore.extensions.mesh.policy.readings import strict_rule
 from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
@@ -30,9 +32,6 @@ from kvstore.extensions.mesh.resources.access import (
 )
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
 
-LITERAL_CHARS_MAX: Final = 60
-"""Limit on the characters of a pattern that are analyzed together, so that Envoy accepts the
-resulting expression. What follows them counts as a wildcard."""
 EXPRESSION_CHARS_MAX: Final = 4_000
 """Size up to which the expressions of several patterns are joined."""
 
@@ -54,9 +53,6 @@ _SEPARATORS: Final = {
     "?": _PARAMETERS,
 }
 """The other spellings of a slash, of the start of a segment, and of the end of a path."""
-_LITERAL: Final = re.compile(
-    rf"\^?((?:[^\\.\[\](){{}}*+?^$|]|\\[^\w?]){{0,{LITERAL_CHARS_MAX}}})(?![?*{{])"
-)
 _FIXED_DEPTH: Final = re.compile(r"(?:[\w/-]|\\\.|\0|(?:\[\w[\w-]*\]|\\[dw])[+*]?)*")
 """Matches a regular expression in which only a slash matches a slash. NUL stands for `[^/]+`."""
 _PUNCTUATION: Final = frozenset(" !\"#$&'()*+,:;<=>@`|")
@@ -85,7 +81,11 @@ def ambiguous_paths(patterns: Iterable[StringMatch]) -> list[str]:
     Other paths can have any spelling: `/files/*` matches `/files/a%2Fb;c` either way, and `/a%2Fb`
     neither way.
     """
-    found = {_ambiguous_for(*split_literal(it.regex)) for it in patterns}
+    parts = {split_literal(it.regex) for it in patterns}
+    # Some applications ignore a trailing slash, and so read `/files;x` as `/files/`.
+    parts |= {(start[:-1], "") for start, _ in parts if start[1:].endswith("/")}
+    parts |= {(f"{start}/", "") for start, rest in parts if not rest and start[-1:] != "/"}
+    found = {_ambiguous_for(*each) for each in parts}
     return [f"(?i){each}" for each in joined(f".*({_EVASIVE}).*", found)]
 
 
@@ -98,14 +98,6 @@ def joined(first: str, others: Iterable[str]) -> list[str]:
         else:
             found[-1] += f"|{each}"
     return found
-
-
-def split_literal(regex: str) -> tuple[str, str]:
-    """Splits a regular expression into the text that all matches start with, and the rest."""
-    found = _LITERAL.match(regex)
-    if not found or "|" in re.sub(r"\([^()]*\)", "", re.sub(r"\\.|\[[^]]*\]", "", regex)):
-        return "", regex
-    return re.sub(r"\\(.)", r"\1", found[1]), regex[found.end() :].removesuffix("$")
 
 
 def _ambiguous_for(start: str, rest: str) -> str:
@@ -177,7 +169,7 @@ def path_scopes(policies: Iterable[AuthorizationPolicy], ports: Container[int]) 
     of a request that matches no key cannot affect any policy.
     """
     found: PathScopes = defaultdict(list)
-    for rule in (rule for policy in policies for rule in policy.rules):
+    for action, rule in ((it.action, rule) for it in policies for rule in it.rules):
         conditions = tuple(
             it._replace(names=(":authority",))
             for it in rule.conditions
@@ -187,7 +179,10 @@ def path_scopes(policies: Iterable[AuthorizationPolicy], ports: Container[int]) 
             is_here = not each.ports or any(port in ports for port in each.ports)
             if is_here and (each.paths or each.not_paths):
                 hosts = Operation(hosts=each.hosts, not_hosts=each.not_hosts)
-                found[AuthorizationRule((), (hosts,), conditions)] += each.paths + each.not_paths
+                scope = AuthorizationRule((), (hosts,), conditions)
+                if action is not Action.ALLOW:  # the readings of a host only narrow an ALLOW rule
+                    scope = strict_rule(scope, action)
+                found[scope] += each.paths + each.not_paths
     return found
 
 

@@ -6,8 +6,8 @@ Envoy therefore reports open streams to its agent periodically, and the agent us
 check whether they are still allowed. The rules are read from Envoy itself, so they are the ones
 that apply to new streams.
 
-A rule may depend on attributes that are not reported, such as other headers or token claims. A
-stream is closed only if it is certainly denied.
+A rule may depend on attributes that are not reported, such as other headers or token claims.
+`rule_changes` handles the streams that such a rule leaves undecided.
 """
 
 from __future__ import annotations
@@ -77,6 +77,8 @@ class ActiveRules(NamedTuple):
     """The rules by route configuration name."""
     connections: Mapping[str, Mapping[str, Sequence[Rules]]]
     """The rules by listener name and filter chain name."""
+    updated: Mapping[str, float] = {}
+    """The Unix time at which each route configuration last changed."""
 
     @classmethod
     def of(cls, tables: Mapping[str, Any], listeners: Mapping[str, Any]) -> ActiveRules:
@@ -134,6 +136,28 @@ def is_denied(stream: OpenStream, rules: Iterable[Rules]) -> bool:
         if (action, is_match) in (("DENY", True), ("ALLOW", False)):
             return True
     return False
+
+
+def may_be_newly_denied(stream: OpenStream, before: Sequence[Rules], now: Sequence[Rules]) -> bool:
+    """Returns whether rules may deny a stream that the earlier rules allowed."""
+    if before == now:
+        return False
+    denied = _policies(before, "DENY") or []
+    added = (each for each in _policies(now, "DENY") or () if each not in denied)
+    if any(_policy(each, stream) is not False for each in added):
+        return True
+    allowing, allowed = _policies(now, "ALLOW"), _policies(before, "ALLOW")
+    if allowing is None or any_true(_policy(each, stream) for each in allowing):
+        return False
+    if allowed is None:
+        return True
+    return any(_policy(each, stream) is not False for each in allowed if each not in allowing)
+
+
+def _policies(rules: Iterable[Rules], action: str) -> list[Mapping[str, Any]] | None:
+    """Returns the policies with an action, or None if there is no such set of rules."""
+    found = [each for each in rules if each.get("action", "ALLOW") == action]
+    return [it for each in found for it in each.get("policies", {}).values()] if found else None
 
 
 def _policy(policy: Mapping[str, Any], stream: OpenStream) -> Truth:

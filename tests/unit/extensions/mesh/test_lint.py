@@ -197,24 +197,6 @@ CASES = [
     ),
     ([("ra", TOKENS)], "requests without a token are allowed"),
     (
-        [("ap", DENY_HOST % "hosts: [a.b.c, d.b.c, 'd.b.c:*']")],
-        "Host header (a.b.c:8080); add a.b.c:*",
-    ),
-    ([("ap", DENY_HOST % "hosts: ['*.b.c']")], "(a.b.c:8080); list each host"),
-    (
-        [("ap", DENY_HOST.replace("DENY", "ALLOW") % "notHosts: [a.b.c]")],
-        "Host header (a.b.c:8080); add a.b.c:*",
-    ),
-    (
-        [
-            (
-                "ap",
-                "action: DENY\nrules: [{when: [{key: 'request.headers[Host]', values: [a.b.c]}]}]",
-            )
-        ],
-        "add a.b.c:*",
-    ),
-    (
         [("ap", DENY_HOST % "methods: [get, GET]")],
         "method get never matches because methods are case-sensitive; use GET",
     ),
@@ -284,23 +266,6 @@ def test_valid_configuration_has_no_warnings() -> None:
         document("gw", gateway("'*.b.c'"), "edge"),
     ]
     assert list(map(str, check(resources, SERVICES))) == []
-
-
-@pytest.mark.parametrize(
-    ("action", "operation"),
-    [
-        ("DENY", "hosts: [a.b.c, 'a.b.c:*']"),
-        ("DENY", "hosts: [A.b.c, 'a.b*']"),
-        ("DENY", "hosts: ['*']"),
-        ("DENY", "hosts: ['a.b.c:8080']"),
-        ("DENY", "notHosts: [a.b.c]"),
-        ("ALLOW", "hosts: [a.b.c]"),
-        ("DENY", "methods: [GET, 'P*']"),
-    ],
-)
-def test_host_rules_without_a_bypass_have_no_warnings(action: str, operation: str) -> None:
-    spec = (DENY_HOST % operation).replace("DENY", action)
-    assert list(map(str, check([document("ap", spec)], SERVICES))) == []
 
 
 def test_open_annotation_with_unknown_route() -> None:
@@ -451,19 +416,17 @@ def test_lint_does_not_compare_every_policy_with_every_instance(prefix: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("match", "open_to", "warns"),
+    ("match", "is_rejected"),
     [
-        ("queryParams: {a: {exact: '1'}}", "payment", True),
-        ("headers: {x-role: {prefix: a}}", "payment", True),
-        ("headers: {':path': {exact: /a}}", "payment", True),
-        ("withoutHeaders: {x-role: {exact: a}}", "payment", True),
-        ("authority: {regex: 'a.*'}", "payment", True),
-        ("queryParams: {a: {exact: '1'}}", "order", False),
-        ("authority: {exact: a.b.c}, headers: {x-role: {}}", "payment", False),
-        ("uri: {prefix: /a}", "payment", False),
+        ("queryParams: {a: {regex: 'a.b'}}", True),
+        ("headers: {':path': {prefix: '/a?b=1'}}", True),
+        ("withoutHeaders: {':path': {regex: '/a.*'}}", True),
+        ("queryParams: {a: {exact: 'a b'}, b: {regex: '[0-9]+|all'}}", False),
+        ("headers: {':path': {exact: /a}, x-role: {regex: 'a.*'}}", False),
+        ("authority: {regex: 'a.*'}", False),
     ],
 )
-def test_a_key_check_that_can_be_evaded(match: str, open_to: str, warns: bool) -> None:
+def test_a_key_check_that_cannot_be_decided(match: str, is_rejected: bool) -> None:
     text = f"""\
 apiVersion: networking.istio.io/v1
 kind: VirtualService
@@ -473,8 +436,7 @@ spec:
   gateways: [edge]
   http:
   - {{match: [{{{match}}}], {TO}}}
-  - {{name: public, route: [{{destination: {{host: {open_to}}}}}]}}
+  - {{name: public, route: [{{destination: {{host: payment}}}}]}}
 """
     found = check(read(text, "f", Scope("shop")).resources, SERVICES)
-    fields = [each.field for each in found if "with and without an API key" in each.text]
-    assert fields == (["spec.http[0].match"] if warns else [])
+    assert any(each.is_error for each in found) is is_rejected

@@ -47,6 +47,14 @@ _REJECT_PROXIED: Final = {
 _MONITORS: Final = "type.googleapis.com/envoy.extensions.resource_monitors."
 _REGEX_SIZE: Final = 32_768
 """Maximum RE2 program size. Envoy's default rejects common regular expressions."""
+RUNTIME: Final = {
+    "re2.max_program_size.error_level": _REGEX_SIZE,
+    # Match a repeated header as a whole. Otherwise, one of its values would be enough for an open
+    # route or an ALLOW rule, while the application reads another.
+    "envoy.reloadable_features.match_headers_individually": False,
+    "envoy.reloadable_features.rbac_match_headers_individually": False,
+}
+"""Envoy's runtime settings."""
 
 
 def node(config: ServiceConfig, authorities: str, **extra_metadata: Any) -> dict[str, Any]:
@@ -89,11 +97,10 @@ def bootstrap(
         "miss_timeout": f"{WATCHDOG_S}s",
         "megamiss_timeout": f"{WATCHDOG_S}s",
     }
-    regex = {"re2.max_program_size.error_level": _REGEX_SIZE}
     return {
         "node": node_info,
         "admin": {"address": {"pipe": {"path": admin, "mode": 0o600}}},
-        "layered_runtime": {"layers": [{"name": "mesh", "static_layer": regex}]},
+        "layered_runtime": {"layers": [{"name": "mesh", "static_layer": dict(RUNTIME)}]},
         "dynamic_resources": {
             "ads_config": {
                 "api_type": "DELTA_GRPC",

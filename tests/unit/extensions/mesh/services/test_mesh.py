@@ -128,6 +128,35 @@ def test_issuer_without_keys_is_rejected(client: Client) -> None:
     assert len(client.call(mesh.delete(files={"a.yaml": text})).deleted) == 1
 
 
+@pytest.mark.parametrize("order", [("keyed", "open"), ("open", "keyed")])
+def test_undecidable_routes_are_rejected(client: Client, order: tuple[str, str]) -> None:
+    matches = {
+        "keyed": {"queryParams": {"tier": {"regex": "pa.d"}}},
+        "open": {"uri": {"prefix": "/"}},
+    }
+
+    def apply(name: str) -> list[str]:
+        route = {"match": [matches[name]], "route": [{"destination": {"host": "payment"}}]}
+        value = {
+            "apiVersion": "networking.istio.io/v1",
+            "kind": "VirtualService",
+            "metadata": {
+                "name": name,
+                "annotations": {"kvstore/open": str(name == "open").lower()},
+            },
+            "spec": {"hosts": ["a.test"], "gateways": ["edge"], "http": [route]},
+        }
+        problems = client.call(mesh.apply({"a.json": json.dumps(value)})).problems
+        return [each.text for each in problems if not each.is_warning]
+
+    first, second = order
+    assert apply(first) == []
+    (error,) = apply(second)
+    assert "the condition on parameter tier in VirtualService default/keyed" in error
+    assert client.get(f"/kvstore/mesh/virtualservice/default/{second}") is None
+    client.delete(f"/kvstore/mesh/virtualservice/default/{first}")
+
+
 def test_invalid_keys_under_the_mesh_prefix_are_tolerated(client: Client) -> None:
     prefix = b"/kvstore/mesh/virtualservice/shop/"
     for odd in (b"payments\xff", b"payments/1", b"Payments"):
