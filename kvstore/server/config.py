@@ -212,6 +212,10 @@ def _with_peer_policy(
         requires_certificates and unprotected,
         f"clients need certificates, but {describe_unprotected(unprotected)}",
     )
+    reject_if(
+        unprotected and (settings.root_password or settings.text("root-password-file")),
+        f"the root password enables authentication, but {describe_unprotected(unprotected)}",
+    )
     return replace(node, peer_policy=policy, requires_client_certificates=requires_certificates)
 
 
