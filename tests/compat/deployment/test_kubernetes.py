@@ -174,7 +174,7 @@ def test_api_server_migrates_from_etcd_database(tmp_path: Path) -> None:
             args += (f"--initial-advertise-peer-urls={server.peer_url}",)
             server.stop()
             shutil.rmtree(server.data_dir)
-            kvstore("snapshot", "restore", str(file), *args)
+            kvstore("snapshot", "restore", str(file), "--continue-history", *args)
             server.start()
             with api_server([server.endpoint], tmp_path) as port:
                 api = Api(port)

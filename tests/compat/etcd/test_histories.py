@@ -126,7 +126,7 @@ def test_restored_member_serves_compacts_and_restarts(
     history(etcd)
     cluster = make_cluster(tmp_path)
     (member,) = cluster.servers
-    kvstore("snapshot", "restore", save(etcd), *member_flags(member))
+    kvstore("snapshot", "restore", save(etcd), "--continue-history", *member_flags(member))
     etcdctl(f"--endpoints={etcd.endpoint}", "alarm", "disarm")
     etcd.stop()
     database = str(etcd.data_dir / "member/snap/db")
@@ -152,12 +152,11 @@ def test_directory_that_an_earlier_version_restored_opens(tmp_path: Path) -> Non
     variables = {"PYTHONPATH": str(commits.require("a012ac6f", tmp_path / "old"))}
     backup = str(write_bumped_twice(tmp_path / "db"))
     cluster = make_cluster(tmp_path, size=3)
-    crashed, unused, new = cluster.servers
-    for server in (crashed, unused):
+    crashed, unused, third = cluster.servers
+    for server in cluster.servers:
         command = [*server.argv[:-1], "snapshot", "restore", backup, *member_flags(server)]
         subprocess.run(command, env=variables, cwd=tmp_path, check=True, capture_output=True)
-    kvstore("snapshot", "restore", backup, *member_flags(new))
     assert replace(crashed, variables=variables).start(wait=False).wait(60) == 1
     with cluster:
-        write(new, compact=True)
-        until(lambda: state(crashed) == state(unused) == state(new), "the hashes match")
+        write(third, compact=True)
+        until(lambda: state(crashed) == state(unused) == state(third), "the hashes match")

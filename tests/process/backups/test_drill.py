@@ -128,8 +128,8 @@ def test_clients_carry_on_after_the_loss_of_all_disks(tmp_path, monkeypatch):
         assert cache.get("config/kept")
 
         until(lambda: late_lease.lost, "the lease that the backup lacks is lost", 60)
-        assert client.keep_alive_once(lease.id).ttl_s == 300
-        assert not lease.lost and client.get("leased").lease == lease.id
+        until(lambda: lease.lost, "the lease in the backup ends too", 60)
+        assert client.get("leased").lease == lease.id
 
         until(lambda: len(client.registry.get_instances("pay")) == 2, "both are registered", 60)
         stack.enter_context(client.registry.register("pay", id="new", port=82))

@@ -106,19 +106,19 @@ def test_members_and_backups_agree(tmp_path: Path) -> None:
         lagging.start()
         assert len(set(settled_hashes(members.cluster))) == 1
 
-    within_gap = (f"--to-revision={2**40}", "--bump-revision=7", "--mark-compacted")
-    for options, expected in (((), RAISED), (within_gap, RAISED + 7)):
-        (tmp_path / str(expected)).mkdir()
-        restored = make_cluster(tmp_path / str(expected))
+    for name, option in (("whole", "--continue-history"), ("gap", f"--to-revision={2**40}")):
+        (tmp_path / name).mkdir()
+        restored = make_cluster(tmp_path / name)
         (server,) = restored.servers
         run(
-            *("snapshot", "restore", backup, *options, f"--data-dir={server.data_dir}"),
+            *("snapshot", "restore", backup, option, f"--data-dir={server.data_dir}"),
             *(f"--name={server.name}", f"--initial-cluster={server.name}={server.peer_url}"),
             f"--initial-advertise-peer-urls={server.peer_url}",
         )
         with restored, Client(restored.endpoints) as client:
             assert client.get("k").value == b"1"
-            assert client.put("k", "2").header.revision == expected + 1
+            revision = client.put("k", "2").header.revision
+            assert revision == RAISED + 1 if name == "whole" else revision > RAISED + 1
 
 
 @pytest.mark.slow

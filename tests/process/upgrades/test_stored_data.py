@@ -199,7 +199,9 @@ def test_encrypted_backups_of_earlier_commits(commit, tmp_path):
         expected = without_members(read(server.endpoint))
         old = sys.executable, "-m", "kvstore.cli.main", f"--endpoints={server.endpoint}"
         subprocess.check_call(
-            [*old, "snapshot", "save", f"{backups}/", flag], cwd=tmp_path / "tree"
+            [*old, "snapshot", "save", f"{backups}/", flag],
+            cwd=tmp_path / "tree",
+            env={**os.environ, **server.variables},
         )
     assert {each.suffix for each in backups.iterdir()} == {".enc", ".json"}
     with restored(backups, tmp_path / "new", "--latest", flag) as new:
