@@ -275,6 +275,7 @@ class _AuditedWriter:
         self.certificate_user = writer.certificate_user
         self.wake = writer.wake
         self.offer = writer.offer
+        self.redirect = writer.redirect
 
     def report_denial(self, error: EtcdError, fields: Fields) -> None:
         self._auditor.record_denial(self, error, fields)
