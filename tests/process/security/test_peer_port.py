@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -85,3 +86,39 @@ def test_client_certificates_need_verified_peers(tmp_path: Path) -> None:
         "--peer-auto-tls",
     )
     assert_refuses_to_run(server)
+
+
+@pytest.mark.parametrize("source", ["file", "variable"])
+def test_a_root_password_needs_a_protected_port(tmp_path: Path, source: str) -> None:
+    (server,) = make_cluster(tmp_path).servers
+    server.extra = (open_port(server),)
+    if source == "file":
+        (tmp_path / "password").write_text("pw")
+        server.extra += (f"--root-password-file={tmp_path / 'password'}",)
+    else:
+        server.variables["ETCD_ROOT_PASSWORD"] = "pw"
+    assert_refuses_to_run(server)
+    assert not server.data_dir.exists()
+
+
+def test_a_restored_backup_with_authentication_needs_a_protected_port(tmp_path: Path) -> None:
+    backup = str(tmp_path / "backup.db")
+    with make_cluster(tmp_path, extra=FLAGS) as cluster:
+        (server,) = cluster.servers
+        endpoint = f"--endpoints={server.endpoint}"
+        kvstore(endpoint, "put", "k", "v")
+        kvstore(endpoint, "user", "add", "root:pw")
+        kvstore(endpoint, "auth", "enable")
+        kvstore(endpoint, "--user=root:pw", "snapshot", "save", backup)
+        assert server.stop() == 0
+        shutil.rmtree(server.data_dir)
+        kvstore(
+            *("snapshot", "restore", backup, f"--data-dir={server.data_dir}", "--name=n1"),
+            f"--initial-cluster=n1={server.peer_url}",
+            f"--initial-advertise-peer-urls={server.peer_url}",
+        )
+        server.extra += (open_port(server),)
+        assert_refuses_to_run(server)
+        server.extra += (ALLOW,)
+        server.start()
+        assert kvstore(endpoint, "--user=root:pw", "get", "k") == "k\nv\n"
