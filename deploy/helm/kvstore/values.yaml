@@ -58,6 +58,7 @@ service:
 # Each of these opens a port on the members and creates the Service NAME-dns, NAME-consul and so on. `service` takes the
 # settings above, and `port`. With `tls`, the port uses the certificate and the settings in tls.client.
 dns:
+  # With authentication, DNS serves only the services that the user in --dns-user (extraArgs) can read.
   enabled: false
   service: {port: 53, type: ClusterIP, labels: {}, annotations: {}}
 consul:

@@ -47,7 +47,7 @@ EVERYTHING: dict[str, Any] = {
     "nodeSelector": {"disk": "ssd"},
     "tolerations": [{"key": "dedicated", "operator": "Exists"}],
     "podAnnotations": {"note": "a: b\n{{ c }}"},
-    "extraArgs": ["--log-level=warn"],
+    "extraArgs": ["--log-level=warn", "--dns-user=dns"],
     "extraEnv": [{"name": "TZ", "value": "UTC"}],
     "extraVolumes": [{"name": "audit", "emptyDir": {}}],
     "extraVolumeMounts": [{"name": "audit", "mountPath": "/audit"}],
@@ -141,6 +141,8 @@ def test_lint(values: dict[str, Any]) -> None:
         ({"dns": {"enabled": True}, "extraArgs": ["--listen-dns=:53"]}, "dns.enabled sets"),
         ({"podLabels": {"app.kubernetes.io/name": "x"}}, "app.kubernetes.io/name"),
         ({"tls": EVERYTHING["tls"], "consul": {"enabled": True}}, "without a certificate"),
+        ({"tls": EVERYTHING["tls"], "dns": {"enabled": True}}, "without a certificate"),
+        ({"auth": {"enabled": True}, "dns": {"enabled": True}}, "put --dns-user=NAME"),
         ({"restore": {"from": "latest", "id": "a"}}, "need a destination"),
         ({"restore": {"source": {"s3": {"endpoint": "http://a"}}}}, "restore.source.s3 has no"),
     ],
@@ -308,10 +310,14 @@ def test_the_default_history_covers_two_backups(values: dict[str, Any], expected
 
 
 def test_apis_without_tls_stay_available_with_required_certificates() -> None:
-    values = {**EVERYTHING, "consul": {"enabled": True}, "extraArgs": ["--dns-user=dns"]}
+    values = {**EVERYTHING, "consul": {"enabled": True}}
     members = named(render(values))["StatefulSet", "kvstore"]
     assert flag_values(members, "allow-plaintext") == ["listen-consul,listen-dns"]
-    assert flag_values(members, "dns-user") == ["dns"]
+
+
+def test_dns_has_no_user_by_default() -> None:
+    members = named(render({"dns": {"enabled": True}}))["StatefulSet", "kvstore"]
+    assert flag_values(members, "listen-dns") and not flag_values(members, "dns-user")
 
 
 def test_alert_rules_are_the_shipped_ones() -> None:
@@ -725,6 +731,7 @@ def test_every_api_and_operation_with_authentication(port: int, tmp_path: Path) 
         "backup": {"existingClaim": "backups", "interval": "2s"},
         "consul": {"enabled": True, "tls": True},
         **{api: {"enabled": True} for api in ("dns", "eureka", "zookeeper")},
+        "extraArgs": ["--dns-user=dns"],
     }
 
     def target(api: str, protocol: str = "TCP") -> int:
@@ -750,6 +757,11 @@ def test_every_api_and_operation_with_authentication(port: int, tmp_path: Path) 
             members.wait_for("kvstore-0", path)
 
         query = dns.message.make_query("web.service.consul", "A")
+        assert "REFUSED" in str(dns.query.udp(query, "127.0.0.1", 30, target("dns", "UDP")))
+        members.cli("role", "add", "dns")
+        members.cli("role", "grant-permission", "dns", "read", "/kvstore/services/", "--prefix")
+        members.cli("user", "add", "dns", "--no-password")
+        members.cli("user", "grant-role", "dns", "dns")
         for send, protocol in ((dns.query.udp, "UDP"), (dns.query.tcp, "TCP")):
             assert "10.1.2.3" in str(send(query, "127.0.0.1", 30, target("dns", protocol)))
         context = ssl.create_default_context(cadata=release.secret("kvstore-client-tls")["ca.crt"])
@@ -800,9 +812,16 @@ def test_enabling_authentication_with_client_certificates(port: int, tmp_path: P
         "replicas": 1,
         "tls": {"client": {"secretName": "server", "requireCertificates": True}},
         "auth": {"enabled": True, "rootPasswordSecret": "root", "certificateSecret": "job"},
+        **{api: {"enabled": True} for api in ("dns", "consul")},
+        "extraArgs": ["--dns-user=dns"],
     }
     with Members(release) as members:
         members.apply_with_hook(values, "kvstore-0")
+        with socket.create_connection(
+            ("127.0.0.1", release.ports["kvstore-0", 8500]), 30
+        ) as consul:
+            consul.sendall(b"GET /v1/kv/k HTTP/1.0\r\n\r\n")
+            assert b" 403 " in consul.recv(100)
         members.apply_with_hook(values)
         members.login = (f"--cert={issued.cert}", f"--key={issued.key}")
         with pytest.raises(AssertionError, match="permission denied"):

@@ -61,6 +61,9 @@
 {{- if ne $tls.client.requireCertificates (not (empty $auth.certificateSecret)) }}
 {{- fail "auth.certificateSecret and tls.client.requireCertificates need each other: set both or neither" }}
 {{- end }}
+{{- if and .Values.dns.enabled (not (include "kvstore.extraSetting" (list . "dns-user"))) }}
+{{- fail "with authentication, DNS serves only the services that one user can read: put --dns-user=NAME into extraArgs, or --dns-user=root to publish all services" }}
+{{- end }}
 {{- else if or $auth.rootPasswordSecret $auth.certificateSecret }}
 {{- fail "auth.rootPasswordSecret and auth.certificateSecret have no effect: set auth.enabled=true" }}
 {{- end }}
@@ -69,8 +72,9 @@
 {{- range $api, $_ := include "kvstore.apis" . | fromYaml }}
 {{- $settings := get $.Values $api }}
 {{- $_ := set $services (print $api ".service") $settings.service }}
-{{- if and $tls.client.requireCertificates (ne $api "dns") (not $settings.tls) (not (include "kvstore.requiresAuth" $)) }}
-{{- fail (printf "%s.enabled would give full access to clients without a certificate: set %s.tls or auth.enabled=true" $api $api) }}
+{{- if and $tls.client.requireCertificates (not $settings.tls) (not (include "kvstore.requiresAuth" $)) }}
+{{- $alternative := eq $api "dns" | ternary "" (printf " or %s.tls" $api) }}
+{{- fail (printf "%s.enabled would give full access to clients without a certificate: set auth.enabled=true%s" $api $alternative) }}
 {{- end }}
 {{- range $.Values.extraArgs }}
 {{- if regexMatch (printf "^--listen-%s(=|$)" $api) . }}

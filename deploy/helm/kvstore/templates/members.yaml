@@ -148,10 +148,6 @@ spec:
 {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
 - --listen-{{ $api }}={{ if (get $.Values $api).tls }}https://{{ end }}0.0.0.0:{{ $port }}
 {{- end }}
-{{- if and .Values.dns.enabled (not (include "kvstore.extraSetting" (list . "dns-user"))) }}
-# DNS has no login, so enabling it publishes the services that this user may read.
-- --dns-user=root
-{{- end }}
 - --auto-compaction-retention={{ include "kvstore.compactionRetention" . }}
 {{- with include "kvstore.compactionPercent" . }}
 - --auto-compaction-quota-percent={{ . }}
@@ -161,7 +157,7 @@ spec:
 {{- if .Values.tls.client.requireCertificates }}
 - --client-cert-auth
 - --trusted-ca-file=/etc/kvstore/client/ca.crt
-{{- /* Except for DNS, checks.yaml accepts these listeners only with authentication. */}}
+{{- /* checks.yaml accepts these listeners only with authentication. */}}
 {{- $plaintext := list }}
 {{- range $api, $_ := include "kvstore.apis" . | fromYaml }}
 {{- if not (get $.Values $api).tls }}
