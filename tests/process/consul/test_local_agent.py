@@ -171,6 +171,8 @@ def test_the_catalog_follows_the_host_through_restores_reloads_and_restarts(site
     until(lambda: member.checks() == healthy, "all are registered again")
     local.put("kv/large", value := os.urandom(512 * 1024))
     assert local.send("GET", "kv/large?raw") == (200, value)
+    assert local.headers["X-Content-Type-Options"] == "nosniff"
+    assert local.headers["Content-Security-Policy"] == "sandbox"
 
     def tags():
         return member.get("catalog/services")

@@ -35,7 +35,8 @@ REQUEST_HEADERS: Final = (
 )
 _RESPONSE_HEADERS: Final = frozenset((
     "accept-encoding", "age", "allow", "cache-control", "content-disposition", "content-encoding",
-    "content-type", "location", "retry-after", "vary", "warning", "www-authenticate",
+    "content-security-policy", "content-type", "location", "retry-after", "vary", "warning",
+    "www-authenticate",
 ))  # fmt: skip
 """Response headers to relay, in addition to all that start with `X-`."""
 

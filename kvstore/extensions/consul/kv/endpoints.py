@@ -20,7 +20,9 @@ from kvstore.frontends.http.interface import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
 
 _NUMBER_MAX: Final = (1 << 64) - 1
-_SANDBOX: Final = {"Content-Security-Policy": "sandbox"}
+_SANDBOX: Final = {"Content-Security-Policy": "sandbox", "X-Content-Type-Options": "nosniff"}
+"""Keeps browsers from running a value. A foreign page could otherwise load one as a script, with a
+request that does not reveal its origin."""
 
 
 class KvEndpoints:

@@ -53,6 +53,7 @@ async def test_one_key(tmp_path: Path) -> None:
         raw = await frontends.get("/v1/kv/a?raw")
         assert (raw.body, raw.headers["Content-Type"]) == (b"one", "text/plain")
         assert raw.headers["Content-Security-Policy"] == "sandbox"
+        assert raw.headers["X-Content-Type-Options"] == "nosniff"
 
         assert await write(frontends, "a", b"")
         (empty,) = await read(frontends, "a")
