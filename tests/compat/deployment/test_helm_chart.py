@@ -20,6 +20,9 @@ import pytest
 import yaml
 from cryptography import x509
 
+from kvstore.base.network.peer_policy import PeerPolicy
+from kvstore.server.config import build_config
+from kvstore.server.settings import read_settings
 from tests.support.builds import ROOT
 from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
@@ -313,6 +316,19 @@ def test_apis_without_tls_stay_available_with_required_certificates() -> None:
     values = {**EVERYTHING, "consul": {"enabled": True}}
     members = named(render(values))["StatefulSet", "kvstore"]
     assert flag_values(members, "allow-plaintext") == ["listen-consul,listen-dns"]
+
+
+@pytest.mark.parametrize(
+    "values", [{}, {**EVERYTHING, "consul": {"enabled": True}, "backup": {}, "restore": {}}]
+)
+def test_the_server_accepts_the_wildcard_listeners(values: dict[str, Any]) -> None:
+    """The members in other tests listen on loopback, which needs no protection."""
+    resources = named(render(values))
+    (container,) = resources["StatefulSet", "kvstore"]["spec"]["template"]["spec"]["containers"]
+    flags = [each.replace("$(POD)", PODS[0]) for each in container["args"][1:]]
+    variables = resources["ConfigMap", "kvstore-cluster"]["data"] | {"KVSTORE_ROOT_PASSWORD": "pw"}
+    node = build_config(read_settings(flags, variables)).node
+    assert node.peer_policy == PeerPolicy(verifies_peers=True)
 
 
 def test_dns_has_no_user_by_default() -> None:
