@@ -227,6 +227,26 @@ def test_a_disguised_request_does_not_take_the_address_of_a_proxy(mesh: Mesh, po
         assert not exchange(port, data).startswith((b"tcp:", b"HTTP/1.1 200"))
 
 
+@pytest.mark.parametrize(
+    ("action", "field", "blocks", "expected"),
+    [
+        ("ALLOW", "remoteIpBlocks", "192.0.2.0/24", 403),
+        ("ALLOW", "notRemoteIpBlocks", "127.0.0.0/8", 403),
+        ("DENY", "remoteIpBlocks", "127.0.0.0/8", 403),
+        ("DENY", "notRemoteIpBlocks", "192.0.2.0/24", 403),
+        ("ALLOW", "remoteIpBlocks", "192.0.2.0/24, 127.0.0.0/8", 200),
+        ("DENY", "notRemoteIpBlocks", "192.0.2.0/24, 127.0.0.0/8", 200),
+    ],
+)
+def test_a_caller_gains_nothing_by_forging_its_address(
+    mesh: Mesh, action: str, field: str, blocks: str, expected: int
+) -> None:
+    rule = f"{{from: [{{source: {{{field}: [{blocks}]}}}}]}}"
+    mesh.apply(document("ap", f"action: {action}\nrules: [{rule}]"))
+    for port in mesh.both():
+        assert status(port, request(headers="X-Forwarded-For: 192.0.2.7\r\n")) == expected
+
+
 def test_an_idle_client_does_not_bypass_authorization(mesh: Mesh) -> None:
     mesh.apply(document("ap", f"action: DENY\nrules: [{{{ADMIN}}}]"))
 

@@ -479,6 +479,12 @@ class Mesh:
                 return True
             if condition.key in _IDENTITY_KEYS and could_be_anyone:
                 return True
+            if condition.key == "remote.ip" and not (at.is_gateway or is_from_gateway):
+                both = (compare(condition), compare(condition._replace(key="source.ip")))
+                return all(both) if is_allow else any(both)
+            return compare(condition)
+
+        def compare(condition: _Condition) -> bool:
             key = condition.key
             test = self._test(key, policy["metadata"]["namespace"], at, request, claims)
 
@@ -493,6 +499,7 @@ class Mesh:
             return (is_listed or not condition.values) and not is_excluded
 
         is_allow = policy["spec"].get("action", "ALLOW") == "ALLOW"
+        is_from_gateway = request.identity.endswith("/sa/gateway")
         is_anonymous = not (request.identity or at.is_gateway or self._explicit_mode(at))
         could_be_anyone = is_anonymous and policy["spec"].get("action") in ("DENY", "CUSTOM")
         for rule in policy["spec"].get("rules", ()):
@@ -575,7 +582,7 @@ class Mesh:
         return ["/".join((each, *rest)) for each in self._domains]
 
     def remote_ip(self, at: Listener, request: Request) -> str:
-        """A sidecar trusts the last entry of X-Forwarded-For, a gateway `numTrustedProxies`."""
+        """A sidecar reads the last entry of X-Forwarded-For, a gateway `numTrustedProxies`."""
         forwarded = request.headers.get("x-forwarded-for", "") if at.is_http else ""
         addresses = forwarded.replace(",", " ").split()
         hops = self._trusted_proxies if at.is_gateway else 1

@@ -8,6 +8,9 @@ the server is proxyless gRPC.
 
 Rules fail closed when HTTP or JWT attributes are unavailable: an ALLOW rule that needs them matches
 nothing, and a DENY rule applies without them.
+
+Any caller can send X-Forwarded-For. Unless the caller is a gateway, a sidecar therefore tests the
+remote address against both that header and the peer's address, and takes the stricter result.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ from kvstore.extensions.mesh.resources.access import (
     Operation,
     Source,
 )
-from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE, Match, StringMatch
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.resources.settings import Authorizer
 from kvstore.model.interface import ServiceName
@@ -64,6 +67,8 @@ _ACTIONS: Final = {Action.AUDIT: RBAC.LOG, Action.DENY: RBAC.DENY, Action.ALLOW:
 _REQUEST: Final = "request."
 _TOKEN: Final = "request.auth."
 """Prefixes of the condition keys that need HTTP or JWT attributes."""
+_GATEWAY: Final = principals.account_like(StringMatch(Match.SUFFIX, f"/{GATEWAY_SERVICE}"), "")
+"""Matches a gateway of any namespace."""
 
 
 @dataclass(slots=True)
@@ -90,10 +95,11 @@ def rules_of(
     sees_requests: bool = True,
     sees_tokens: bool = True,
     is_proxyless: bool = False,
+    checks_peer: bool = False,
     denied: Mapping[str, Policy] = {},
 ) -> list[RbacRules]:
     """Builds the rules for a workload port, in evaluation order. `denied` contains additional DENY
-    rules by name."""
+    rules by name. `checks_peer` means that the remote address may come from any caller."""
     by_action = {action: RbacRules(action) for action in _ACTIONS}
     for name, policy in denied.items():
         by_action[Action.DENY].of(is_dry_run=False).policies[name].CopyFrom(policy)
@@ -105,7 +111,8 @@ def rules_of(
             if seen == rule or each.spec.action is not Action.ALLOW:
                 strict = strict_rule(seen, each.spec.action, is_portable=is_proxyless)
                 name = f"ns[{each.name.namespace}]-policy[{each.name.name}]-rule[{at}]"
-                rbac.policies[name].CopyFrom(_policy(strict, inbound, each.name.namespace))
+                action = each.spec.action if checks_peer else None
+                rbac.policies[name].CopyFrom(_policy(strict, inbound, each.name.namespace, action))
     return [each for each in by_action.values() if each.enforced or each.dry_run]
 
 
@@ -117,7 +124,10 @@ def matches_on_paths(resources: Iterable[MeshResource[AuthorizationPolicy]]) -> 
 # ---- individual rules ---------------------------------------------------------------------------
 
 
-def _policy(rule: AuthorizationRule, inbound: Inbound, namespace: str) -> Policy:
+def _policy(
+    rule: AuthorizationRule, inbound: Inbound, namespace: str, action: Action | None = None
+) -> Policy:
+    """Translates a rule. With its `action`, the remote address is also checked for the peer."""
     of_permissions = [each for each in rule.conditions if each.key in _OF_REQUESTS]
     of_principals = [each for each in rule.conditions if each.key not in _OF_REQUESTS]
     return Policy(
@@ -126,7 +136,9 @@ def _policy(rule: AuthorizationRule, inbound: Inbound, namespace: str) -> Policy
             for each in rule.operations or (Operation(),)
         ],
         principals=[
-            principals.every([*source_principals(each), *_callers(of_principals, namespace)])
+            principals.every(
+                [*source_principals(each, action), *_callers(of_principals, namespace, action)]
+            )
             for each in rule.sources or (Source(),)
         ],
     )
@@ -209,13 +221,28 @@ def _permission(condition: Condition, value: StringMatch, inbound: Inbound) -> P
             return Permission(requested_server_name=text_match(value))
 
 
-def source_principals(found: Source) -> Iterator[Principal]:
+def source_principals(found: Source, action: Action | None = None) -> Iterator[Principal]:
     """Yields one principal for each set field of a source. All of them must match."""
-    return _callers(found.conditions, "")  # A source's service accounts include their namespace.
+    # A source's service accounts include their namespace.
+    return _callers(found.conditions, "", action)
 
 
-def _callers(found: Iterable[Condition], namespace: str) -> Iterator[Principal]:
+def _remote_address(condition: Condition, action: Action) -> Principal:
+    """Matches such that a forged X-Forwarded-For gains a caller nothing."""
+    reported = principals.every([*_callers([condition], "")])
+    peer = principals.every([*_callers([condition._replace(key="source.ip")], "")])
+    if action is Action.ALLOW:
+        return principals.every([reported, principals.one_of([_GATEWAY, peer])])
+    return principals.one_of([reported, principals.every([principals.none_of([_GATEWAY]), peer])])
+
+
+def _callers(
+    found: Iterable[Condition], namespace: str, action: Action | None = None
+) -> Iterator[Principal]:
     for each in found:
+        if action and each.key == "remote.ip":
+            yield _remote_address(each, action)
+            continue
         if included := [_caller(each, value, namespace) for value in each.values]:
             yield principals.one_of(included)
         if excluded := [_caller(each, value, namespace) for value in each.not_values]:
@@ -283,7 +310,21 @@ class InboundPolicies:
         if sees_requests:
             denied.update(unchecked(self.external_checks(sees_requests=True)))
         resources = [each for each in self._resources if not self._authorizer(each, sees_requests)]
-        return rules_of(resources, self._inbound, sees_requests=sees_requests, denied=denied)
+        return self._rules_of(resources, sees_requests, denied)
+
+    def _rules_of(
+        self,
+        resources: Iterable[MeshResource[AuthorizationPolicy]],
+        sees_requests: bool,
+        denied: Mapping[str, Policy] = {},
+    ) -> list[RbacRules]:
+        return rules_of(
+            resources,
+            self._inbound,
+            sees_requests=sees_requests,
+            checks_peer=sees_requests and not self._context.client.gateway,
+            denied=denied,
+        )
 
     def external_checks(self, *, sees_requests: bool) -> list[ExternalCheck]:
         """Returns the external authorization checks that run before the RBAC rules."""
@@ -297,7 +338,7 @@ class InboundPolicies:
         for name, (found, resources) in sorted(by_provider.items()):
             # Requests to an authorizer cannot be checked by that same authorizer.
             if found.service.service != own:
-                (rules,) = rules_of(resources, self._inbound, sees_requests=sees_requests)
+                (rules,) = self._rules_of(resources, sees_requests)
                 external_checks.append(ExternalCheck(name, found, rules.of(is_dry_run=False)))
         return external_checks
 

@@ -43,6 +43,8 @@ class Attributes:
     """`cluster.local/ns/shop/sa/order`; empty without a client certificate."""
     source_ip: str | None = None
     remote_ip: str | None = None
+    checks_peer: bool = False
+    """Whether the caller may have forged `remote_ip`, so that `source_ip` counts as well."""
     destination_ip: str | None = None
     sni: str | None = None
     path: str | None = None
@@ -61,8 +63,13 @@ def evaluate(
     On a TCP port, an ALLOW rule with any HTTP field never matches. Other actions ignore the field.
     """
 
+    stricter = all_true if policy.spec.action is Action.ALLOW else any_true
+
     def holds(conditions: Iterable[Condition]) -> Truth:
-        return all_true(_holds(each, seen, policy.name.namespace) for each in conditions)
+        return all_true(
+            stricter(_holds(it, seen, policy.name.namespace) for it in _readings(each, seen))
+            for each in conditions
+        )
 
     needs_http = (each.key.startswith(_HTTP_ONLY) for each in _all_conditions(rule))
     if policy.spec.action is Action.ALLOW and not seen.is_http and any(needs_http):
@@ -78,8 +85,18 @@ def evaluate(
 
 def missing_attributes(rule: AuthorizationRule, seen: Attributes) -> list[str]:
     """Returns the keys in a rule whose values are not known, such as `source.ip`."""
-    unknown = (each.key for each in _all_conditions(rule) if _holds(each, seen, "") is None)
+    unknown = (
+        each.key
+        for each in _all_conditions(rule)
+        if any(_holds(it, seen, "") is None for it in _readings(each, seen))
+    )
     return list(dict.fromkeys(unknown))
+
+
+def _readings(condition: Condition, seen: Attributes) -> list[Condition]:
+    if condition.key == "remote.ip" and seen.checks_peer:
+        return [condition, condition._replace(key="source.ip")]
+    return [condition]
 
 
 def _all_conditions(rule: AuthorizationRule) -> list[Condition]:

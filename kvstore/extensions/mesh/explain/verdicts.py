@@ -36,7 +36,7 @@ from kvstore.extensions.mesh.policy.precedence import JwtRules
 from kvstore.extensions.mesh.policy.readings import strict_rule
 from kvstore.extensions.mesh.policy.reserved_headers import reserved_headers
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy
-from kvstore.extensions.mesh.resources.common_types import Truth
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE, Truth
 from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 from kvstore.extensions.mesh.resources.settings import MeshSettings
 
@@ -194,6 +194,8 @@ def _attributes(at: Enforcer, request: Request) -> Attributes:
     if 0 < at.trusted_hops <= len(forwarded):
         with suppress(ValueError):
             seen = replace(seen, remote_ip=str(ip_address(forwarded[-at.trusted_hops].strip())))
+    is_from_gateway = (seen.principal or "").endswith(f"/sa/{GATEWAY_SERVICE}")
+    seen = replace(seen, checks_peer=not (at.is_gateway or is_from_gateway))
     mode, path = at.settings.path_normalization, request.path
     seen = replace(seen, path=path, headers={**request.headers, **_pseudo(request, path)})
     if mode is PathNormalization.DEFAULT and _decodes(at, seen):

@@ -372,7 +372,7 @@ class Source:
     remote_ip_blocks: Annotated[
         tuple[str, ...],
         _NETWORKS,
-        "original client from `X-Forwarded-For`; at a gateway, the peer address",
+        "original client, as a gateway or a trusted proxy reports it; otherwise the peer address",
     ] = ()
     not_remote_ip_blocks: Annotated[tuple[str, ...], _NETWORKS, "none may match"] = ()
 
