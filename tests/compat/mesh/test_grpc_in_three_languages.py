@@ -190,7 +190,7 @@ LANGUAGES = (
 def test_client_applies_registry_changes(
     language: Callable[[], list[str]], cluster: Cluster, shops: dict[str, Shop], tmp_path: Path
 ) -> None:
-    env = ProxylessSetup(cluster, shops, language(), tmp_path, f"--language={language.__name__}")
+    env = ProxylessSetup(cluster, shops, language(), tmp_path)
     served_by = env.served_by
     try:
         # gRPC uses only the first instance until it has connected to the second.
@@ -258,7 +258,7 @@ def test_a_client_leaves_a_member_that_is_partitioned_or_down(
     shops: dict[str, Shop], tmp_path: Path
 ) -> None:
     with FaultCluster(tmp_path, size=3, seed=1) as field:
-        env = ProxylessSetup(field.cluster, shops, python(), tmp_path)
+        env = ProxylessSetup(field.cluster, shops, python(), tmp_path, "--language=python")
         others = [each for each in field.servers if each is not env.member]
         env.client.close()
         env.client = Client([each.endpoint for each in others], timeout=30)

@@ -42,9 +42,7 @@ from kvstore.extensions.mesh.cli.mesh.group import mesh
 @click.option(
     "--language",
     type=click.Choice(("c++", "go", "java", "node", "php", "python", "ruby")),
-    default="python",
-    show_default=True,
-    help="Language of the application. Go and Java cannot fail over without --server.",
+    help="Language of the application. Adds an address list for failover, except for Go and Java.",
 )
 @click.option("--zone", default="", help="Availability zone of the application, such as eu-1a.")
 @click.option("--region", default="", help="Region of the application, such as eu-1.")
@@ -70,7 +68,7 @@ def bootstrap(
     instance: str,
     certificates: Path | None,
     server: str,
-    language: str,
+    language: str | None,
     zone: str,
     region: str,
     of_version: str,
@@ -80,8 +78,9 @@ def bootstrap(
     """Print an xDS bootstrap file for proxyless gRPC applications.
 
     Point GRPC_XDS_BOOTSTRAP at the file, and the application can dial targets such as
-    xds:///payment. If the member in use fails or loses its leader, the application moves to
-    another. That needs --server if the members use TLS or advertise host names.
+    xds:///payment. With --language or --server, the application moves to another member if its
+    own fails or loses its leader. That needs --server for Go and Java, and if the members use TLS
+    or advertise host names.
     """
     from kvstore.extensions.mesh.proxyless.bootstrap import CertificatePaths, bootstrap
 
@@ -105,7 +104,7 @@ def bootstrap(
             region=region,
             zone=zone,
             server=server,
-            lists_addresses=language not in ("go", "java"),
+            lists_addresses=language not in (None, "go", "java"),
             tls=CertificatePaths(*(_absolute(tls[name]) for name in ("ca", "cert", "key"))),
             identity=CertificatePaths(*_identity_files(certificates)) if certificates else None,
         )
