@@ -72,8 +72,10 @@ def _greeting_ports(
     spec = resource.spec
     if spec.dry_run or not policies.settings.authorizer(spec.provider, is_http=False):
         return []
-    ports: set[tuple[str, int]] = set()
-    for each in selected_workloads(resource, directory):
+    workloads = list(selected_workloads(resource, directory))
+    # Until the workload is registered, only the numbers in the rules are known.
+    ports = {("", it) for each in _operations(spec) for it in each.ports if not workloads}
+    for each in workloads:
         ports.update(it for it in each.ports.items() if protocol_of(it[0]) is Protocol.TCP)
         served = (it for it in policies.gateways if serves_listeners(each.labels, it))
         for gateway in served if each.labels.get("app") == "gateway" else ():

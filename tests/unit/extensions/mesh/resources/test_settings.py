@@ -277,3 +277,10 @@ def test_lint_reports_a_greeting_that_precedes_the_provider(
     mail = document("gw", "servers: [{port: {number: 25, name: in, protocol: TCP}, hosts: ['*']}]")
     found = check([policy, mail, document("iop", PROVIDERS)], [service(app, "v1", port=port)])
     assert any("the server speaks first" in each.text for each in found) is is_reported
+
+
+def test_lint_reports_a_greeting_before_the_workload_is_registered() -> None:
+    rule = "{to: [{operation: {ports: ['3306', '8080']}}]}"
+    policy = document("ap", f"action: CUSTOM\nprovider: {{name: grpc}}\nrules: [{rule}]")
+    found = check([policy, document("iop", PROVIDERS)], [])
+    assert any("the server speaks first on port 3306, but" in each.text for each in found)
