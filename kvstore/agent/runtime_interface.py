@@ -2,6 +2,7 @@
 
 from kvstore.agent.agent import Agent
 from kvstore.agent.child_process import ChildProcess
+from kvstore.agent.guardian import descendants
 from kvstore.agent.health import LOCAL_HOST
 from kvstore.agent.registration import PERMANENT_ERRORS, RegistrationRejectedError
 
@@ -11,4 +12,5 @@ __all__ = (
     "LOCAL_HOST",
     "PERMANENT_ERRORS",
     "RegistrationRejectedError",
+    "descendants",
 )

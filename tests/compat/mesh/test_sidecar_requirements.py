@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import socket
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
@@ -117,3 +119,54 @@ def test_a_later_listener_is_closed(cluster: Cluster, tmp_path: Path) -> None:
         (tmp_path / "listen").touch()
         assert agent.wait(30.0) == 125
         assert EXPOSED in agent.log()
+
+
+def test_only_the_applications_own_listeners_count(cluster: Cluster, tmp_path: Path) -> None:
+    listed = subprocess.run(("hostname", "-I"), capture_output=True, text=True, check=False)
+    own = next((each for each in listed.stdout.split() if "." in each), "")
+    if not own:
+        pytest.skip("hostname -I lists no IPv4 address other than loopback")
+    apply(cluster, "near", "AuthorizationPolicy", DENY)
+    (port,) = free_ports(1)
+    with (
+        socket.create_server((own, port)),
+        start(cluster, tmp_path / "unrelated", "near", f"--port={port}", *SERVE) as agent,
+    ):
+        await_log(agent, "is UP")
+    twice = ("sh", "-c", f'"$@" {own} & sleep 1; exec "$@"', "sh", *SERVE)
+    with start(cluster, tmp_path / "own", "near", f"--port={port}", *twice) as agent:
+        assert agent.wait(30.0) == 125
+        assert f"the application listens on {own}:{port}" in agent.log()
+
+
+def test_a_rejected_protocol_is_logged_with_the_remedy(cluster: Cluster, tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    with start(cluster, tmp_path, "unnamed", f"--port={port}", *SERVE) as agent:
+        await_log(agent, "is UP")
+        with Client(cluster.endpoints) as client:
+            (instance,) = client.registry.get_instances("unnamed")
+        with socket.create_connection((instance.address, instance.port), timeout=30) as caller:
+            caller.sendall(b"*1\r\n$4\r\nPING\r\n")
+            assert caller.recv(100).startswith(b"HTTP/1.1 400")
+        await_log(agent, f"name the port: --port tcp={port}")
+
+
+def test_apply_warns_that_a_provider_holds_back_a_greeting(cluster: Cluster) -> None:
+    provider = {"name": "check", "envoyExtAuthzGrpc": {"service": "check", "port": 9}}
+    settings = {
+        "apiVersion": "install.istio.io/v1alpha1",
+        "kind": "IstioOperator",
+        "metadata": {"name": "mesh", "namespace": "istio-system"},
+        "spec": {"meshConfig": {"extensionProviders": [provider]}},
+    }
+    policy = {
+        "apiVersion": "security.istio.io/v1",
+        "kind": "AuthorizationPolicy",
+        "metadata": {"name": "db"},
+        "spec": {"action": "CUSTOM", "provider": {"name": "check"}, "rules": [{}]},
+    }
+    files = {"settings.json": json.dumps(settings), "policy.json": json.dumps(policy)}
+    with Client(cluster.endpoints) as client:
+        client.registry.register("db", address="127.0.0.1", ports={"mysql": 3306})
+        result = client.call(mesh.apply(files, dry_run=True))
+    assert "the server speaks first on port 3306" in str(result)

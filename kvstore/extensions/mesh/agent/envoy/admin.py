@@ -94,6 +94,13 @@ class Admin:
         """Returns the active and total requests to a gateway. Raises AdminError."""
         return await self._requests(_EDGE)
 
+    async def ports_with_protocol_errors(self) -> set[int]:
+        """Returns the inbound ports that have received invalid HTTP. Raises AdminError."""
+        # The query is the same for all workloads, so that a shared Envoy can reuse one response.
+        pattern = r"^http\.inbound\|([0-9]+)\.downstream_cx_protocol_error$"
+        counted = (name for name, count in (await self._numbers(pattern)).items() if count)
+        return {int(match[1]) for name in counted if (match := re.match(pattern, name))}
+
     async def fail_health_check(self) -> None:
         """Fails Envoy's health check, so that responses make clients reconnect. Raises
         AdminError."""

@@ -8,19 +8,18 @@ whichever of the two came first: removing it from the registry would leave its p
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
 from kvstore.agent.interface import ServiceConfig
 from kvstore.agent.runtime_interface import RegistrationRejectedError
-from kvstore.extensions.mesh.agent.envoy.addresses import format_address, parse_proc_address
+from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.check import READY, EnvoyCheck, EnvoyState
 from kvstore.extensions.mesh.agent.envoy.port_claims import parse_claims, socket_names
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.extensions.mesh.agent.sidecar.environment import LOOPBACK
+from kvstore.extensions.mesh.agent.sidecar.sockets import exposed_by_application, listening_at
+from kvstore.extensions.mesh.protocols import declares_protocol
 from kvstore.model.checks.interface import CheckStatus, GrpcProbe, HttpProbe, TcpProbe
 
 _LOG = logging.getLogger(__name__)
@@ -41,6 +40,7 @@ class SidecarCheck(EnvoyCheck):
         self._config = config
         self._is_transparent = is_transparent
         self._has_warned = False
+        self._undeclared = {it for name, it in config.ports.items() if not declares_protocol(name)}
         self._is_server = any(
             isinstance(each.probe, HttpProbe | GrpcProbe | TcpProbe) for each in config.checks
         )
@@ -49,6 +49,7 @@ class SidecarCheck(EnvoyCheck):
     async def check_more(self) -> EnvoyState:
         """Checks that the policies hold. Raises RegistrationRejectedError if they cannot."""
         service = self._config.service
+        await self._report_other_protocols()
         is_strict = await self._proxy.admin.rejects_plaintext()
         if is_strict and self._proxy.no_identity:
             text = f"{_STRICT}, but there is no certificate: {self._proxy.no_identity}"
@@ -83,45 +84,23 @@ class SidecarCheck(EnvoyCheck):
 
     def _application_listens(self) -> tuple[bool, str]:
         """Returns whether the application is listening, and its non-loopback addresses."""
-        listeners = {
-            (address, port)
-            for port in self._config.ports.values()
-            for address in listening_at(port)
-        }
-        local = {each for each in listeners if ipaddress.ip_address(each[0]).is_loopback}
-        exposed = listeners - local
+        sockets = [each for port in self._config.ports.values() for each in listening_at(port)]
+        exposed = {(each.address, each.port) for each in exposed_by_application(sockets)}
         if exposed:  # a sidecar or gateway may use the same port number on another address
             exposed -= parse_claims(socket_names()).public
-        return bool(local or exposed), ", ".join(format_address(*each) for each in sorted(exposed))
+        listens = bool(exposed) or any(each.is_loopback for each in sockets)
+        return listens, ", ".join(format_address(*each) for each in sorted(exposed))
 
-
-_TABLES: Final = ("tcp", "tcp6")
-_LISTEN: Final = "0A"
-
-
-def listening_at(port: int, proc_entry: str = "self") -> list[str]:
-    """Returns the addresses on which a port is listening. `0.0.0.0` and `::` mean all.
-
-    `proc_entry` is the /proc entry that selects the network namespace, such as `thread-self`.
-    """
-    addresses: list[str] = []
-    for table in _TABLES:
-        try:
-            with Path(f"/proc/{proc_entry}/net/{table}").open() as lines:
-                addresses += (ip for ip, number in read_listening(lines) if number == port)
-        except FileNotFoundError:
-            continue  # not Linux, or IPv6 is disabled
-    return addresses
-
-
-def read_listening(lines: Iterator[str]) -> Iterator[tuple[str, int]]:
-    """Yields the address and port of each listening socket.
-
-    The kernel lists these first, so the potentially many connections are never read.
-    """
-    next(lines, None)
-    for line in lines:
-        _, local, _, state, *_ = line.split()
-        if state != _LISTEN:
+    async def _report_other_protocols(self) -> None:
+        """Logs once for each port that declares no protocol that it has rejected other traffic."""
+        if not self._undeclared:
             return
-        yield parse_proc_address(local)
+        for port in self._undeclared & await self._proxy.admin.ports_with_protocol_errors():
+            self._undeclared.remove(port)
+            _LOG.warning(
+                "the sidecar of %s rejected a connection to port %d that did not carry valid HTTP; "
+                "if the application uses another protocol, name the port: --port tcp=%d",
+                self._config.service,
+                port,
+                port,
+            )

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 from kvstore.agent.interface import AgentExit, MeshConfig, ServiceConfig, StartError
 from kvstore.base.async_interface import ConnectionListener
 from kvstore.extensions.mesh.agent.envoy.port_claims import SIDECAR_ADDRESSES
-from kvstore.extensions.mesh.agent.sidecar.check import listening_at
+from kvstore.extensions.mesh.agent.sidecar.sockets import listening_at
 from kvstore.extensions.mesh.agent.transparent import enter, resolver_files
 from kvstore.extensions.mesh.agent.transparent.limits import NAME_SERVER
 from kvstore.extensions.mesh.agent.transparent.network_commands import failed, run_tools

@@ -38,10 +38,10 @@ from kvstore.extensions.mesh.agent.sidecar.bootstrap import (
     SidecarContext,
     bootstrap,
 )
-from kvstore.extensions.mesh.agent.sidecar.check import listening_at
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress, variables
 from kvstore.extensions.mesh.agent.sidecar.outbound import free_address, offset_port, own_addresses
 from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
+from kvstore.extensions.mesh.agent.sidecar.sockets import listening_at
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, check_mesh, parse_upstreams
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.names import ServiceName
@@ -145,7 +145,7 @@ def test_port_of_a_wildcard_listener_cannot_be_reserved() -> None:
         addresses = ReservedAddresses()
         assert not addresses.reserve("127.9.9.2", (port,))
         addresses.close()
-        assert listening_at(port) == ["0.0.0.0"]
+        assert [each.address for each in listening_at(port)] == ["0.0.0.0"]
     assert not listening_at(port)
 
 
