@@ -39,14 +39,14 @@ def listening_at(port: int, proc_entry: str = "self") -> list[ListeningSocket]:
     for table in _TABLES:
         try:
             with Path(f"/proc/{proc_entry}/net/{table}").open() as lines:
-                found += (each for each in _read_listening(lines) if each.port == port)
+                found += (each for each in read_listening(lines) if each.port == port)
         except FileNotFoundError:
             continue  # not Linux, or IPv6 is disabled
     return found
 
 
-def _read_listening(lines: Iterator[str]) -> Iterator[ListeningSocket]:
-    """The kernel lists listening sockets first, so the many connections are never read."""
+def read_listening(lines: Iterator[str]) -> Iterator[ListeningSocket]:
+    """Parses a table up to its first connection. The kernel lists listening sockets first."""
     next(lines, None)
     for line in lines:
         _, local, _, state, _, _, _, uid, _, inode, *_ = line.split()
