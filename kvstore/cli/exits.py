@@ -40,7 +40,8 @@ _TERMINAL_HINTS: Final = {
         "including any colon"
     ),
     "etcdserver: permission denied": (
-        "list the user's permissions with `kvstore user get NAME --detail`"
+        "list the user's permissions with `kvstore user get NAME --detail`; a range that "
+        "includes ZooKeeper's tree also needs a permission in the role zookeeper-keys"
     ),
     "etcdserver: invalid auth token": "the token has expired or was revoked",
     "etcdserver: root user does not exist": "add it first: kvstore user add root",

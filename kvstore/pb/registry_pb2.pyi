@@ -686,6 +686,22 @@ class SetSettingsResponse(_message.Message):
     header: Header
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ...) -> None: ...
 
+class ConvertChecksRequest(_message.Message):
+    __slots__ = ("name", "value", "decrypt")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    DECRYPT_FIELD_NUMBER: _ClassVar[int]
+    name: InstanceName
+    value: bytes
+    decrypt: bool
+    def __init__(self, name: _Optional[_Union[InstanceName, _Mapping]] = ..., value: _Optional[bytes] = ..., decrypt: bool = ...) -> None: ...
+
+class ConvertChecksResponse(_message.Message):
+    __slots__ = ("value",)
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    value: bytes
+    def __init__(self, value: _Optional[bytes] = ...) -> None: ...
+
 class GetSettingsRequest(_message.Message):
     __slots__ = ("service",)
     SERVICE_FIELD_NUMBER: _ClassVar[int]

@@ -212,7 +212,7 @@ class RegistryService:
         await self._require_declared_namespace(requested.namespace)
         if requested.checks:
             await self._require_checkers(requested.checks)
-            key = self.node.users.state.check_key
+            key = await self.node.users.check_key()
             requested = encrypt_checks(decrypt_checks(requested, key), key)
         await self.catalog.wait_in_sync()
         if requested.lease in self.node.machine.leases:  # a client has granted that ID meanwhile

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from kvstore import client
+from kvstore.cli.check_secrets import from_cluster
 from kvstore.cli.context import Session, as_bytes, takes_one_argument
 from kvstore.cli.exits import INTERRUPTED, CliError, bad_args
 from kvstore.cli.key_writer import TOO_LARGE, batches, load, message_of, pending_writes, write
@@ -300,12 +301,12 @@ class _Mirror:
             self._renew()
 
     def _prepared(self, copies: Sequence[Copy], revision: int) -> Iterator[Copy]:
-        """Adds the destination's leases, and access to the source's other keys."""
+        """Adds the destination's leases and encryption, and access to the source's other keys."""
         source = PendingWrites(
             partial(load, self._source, revision=revision),
             (key for copy in copies for key in copy.source_rule.related(copy.source_key)),
         )
-        for copy in copies:
+        for copy in (from_cluster(each, self._source, self._destination) for each in copies):
             kv, rule = copy.original, copy.rule
             if not (kv and kv.lease and rule.heartbeat_s(kv) is None) or isinstance(rule, Excluded):
                 yield copy._replace(source=source.get)

@@ -67,6 +67,7 @@ def restore_prefix(session: Session, /, location: str, **options: Any) -> None:
     decrease.
     """
     with importing_grpc():
+        from kvstore.cli.check_secrets import from_backup
         from kvstore.cli.owned_keys import OwnedKeys
         from kvstore.cli.prefix_restore import Action, PrefixOptions, Selection, apply, compare
     from kvstore.server.backups import read_prefix
@@ -88,7 +89,7 @@ def restore_prefix(session: Session, /, location: str, **options: Any) -> None:
     if options["only_missing"] and options["delete_extra"]:
         raise bad_args("--only-missing and --delete-extra cannot be set together")
     selection = Selection.of(OwnedKeys.of(session.client, options), selector, path)
-    revision, saved = SOURCE.of(location, options, session.client).read(
+    revision, saved, check_key = SOURCE.of(location, options, session.client).read(
         target, lambda file: read_prefix(file, selection.saved_prefixes(), target)
     )
     if not any(map(selection.contains, saved)):
@@ -97,6 +98,11 @@ def restore_prefix(session: Session, /, location: str, **options: Any) -> None:
             f"the backup has no {selector.subject} {path!r} at revision {revision}; check the "
             f"name, or choose an earlier point with {SOURCE.target_options}{hint}"
         )
+    saved |= {
+        key: from_backup(kv, check_key, session.client)
+        for key, kv in saved.items()
+        if selection.contains(key)
+    }
     kinds = PrefixOptions(*(options[name] for name in PrefixOptions._fields))
     differences = compare(session.client, selection, saved, kinds)
     describe = _json if session.output_format == "json" else _text

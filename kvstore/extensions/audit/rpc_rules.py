@@ -213,7 +213,7 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         DeleteNamespace=_change("namespace"),
         ListServices=_read("namespace"),
         **dict.fromkeys(("GetInstances", "GetSettings", "Watch", "Ack"), _read(_SERVICE)),
-        **dict.fromkeys(("Explain", "History"), _read(_INSTANCE)),
+        **dict.fromkeys(("Explain", "History", "ConvertChecks"), _read(_INSTANCE)),
     ),
     **service_rules("grpc.health.v1.Health", "Check Watch"),
     **service_rules("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo"),

@@ -73,7 +73,7 @@ RULES: Final[dict[str, AccessRule]] = {
         "kvstore.registry.v1.Registry",
         checked="Register Heartbeat HeartbeatStream Deregister SetStatus Drain GetInstances"
         " ListServices Watch Ack Explain History EndGuard SetSettings GetSettings CreateNamespace"
-        " DeleteNamespace ListNamespaces",
+        " DeleteNamespace ListNamespaces ConvertChecks",
     ),
     **{
         path: rule

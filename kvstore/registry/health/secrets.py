@@ -2,7 +2,7 @@
 
 A check is part of its instance's value, which every API shows to the service's readers. Once the
 cluster has users, the secrets are therefore replaced by one encrypted header. The key is part of
-the auth state, which only a backup reveals.
+the auth state, which only a backup reveals. Users that can write an instance may have it decrypted.
 
 AES-SIV is deterministic, so registering the same check again changes nothing. The instance's key is
 authenticated too, so a reader cannot copy the header to its own instance and receive the secrets.
@@ -30,6 +30,11 @@ def has_secrets(check: Check) -> bool:
     return isinstance(probe, HttpProbe) and bool(
         probe.body or "?" in probe.url or _secret_headers(probe)
     )
+
+
+def is_encrypted(check: Check) -> bool:
+    """Returns whether a check has encrypted secrets."""
+    return isinstance(check.probe, HttpProbe) and SECRETS_HEADER in check.probe.headers
 
 
 def encrypt_checks(instance: Instance, key: bytes) -> Instance:

@@ -120,6 +120,8 @@ class Users:
         """Whether that round has started its read, and so cannot serve further requests."""
         self._changed = asyncio.Event()
         """Set and replaced by each change and login."""
+        self._protection_failed = False
+        """Whether `protect` has failed, after which requests do not wait for another attempt."""
 
     @property
     def state(self) -> AuthState:
@@ -172,9 +174,23 @@ class Users:
         secrets of checks. Raises EtcdError, for example until all members support that."""
         auth = self.state
         if not auth.check_key or (tree_prefix and tree_prefix not in auth.tree_prefixes):
-            await self._enable_feature(PRIVATE_DATA)
             request = msgpack.packb([tree_prefix, secrets.token_bytes(_CHECK_KEY_BYTES)])
-            await self.change(AuthChange.PROTECT, request, MEMBER)
+            try:
+                await self._enable_feature(PRIVATE_DATA)
+                await self.change(AuthChange.PROTECT, request, MEMBER)
+            except EtcdError:
+                self._protection_failed = True
+                raise
+
+    async def check_key(self) -> bytes:
+        """Returns the key for the secrets of checks, which it creates if necessary. Returns b"" if
+        the cluster has no users, or cannot enable the feature, as during an upgrade."""
+        if self.state.users and not self._protection_failed:
+            try:
+                await self.protect()
+            except EtcdError as error:
+                detach(error)  # `keep_protected` reports it
+        return self.state.check_key
 
     async def keep_protected(self, tree_prefix: bytes = b"") -> None:
         """Waits for the first user, which precedes authentication, and then retries `protect` until

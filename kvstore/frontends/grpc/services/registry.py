@@ -24,7 +24,7 @@ from kvstore.frontends.grpc.services.registry_permissions import (
     watch_range,
 )
 from kvstore.model.checks.addresses import BadAddressError, split_address
-from kvstore.model.instances import ValidationError
+from kvstore.model.instances import ValidationError, decode, encode_stored
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
     InstanceName,
@@ -39,6 +39,7 @@ from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.cached_lookups import CachedLookups
 from kvstore.registry.errors import invalid
+from kvstore.registry.health.secrets import decrypt_checks, encrypt_checks
 from kvstore.registry.history import History
 from kvstore.registry.lookups import LookupResult
 from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
@@ -132,6 +133,21 @@ class RegistryApi(GrpcService):
         # The encoded instance is cached and reused for watchers and later responses.
         body = pb.RegisterResponse(header=self.header(), created=done.created)
         return serialize(body) + messages.encoded_instances(2, (done.entry,))
+
+    @rpc("ConvertChecks")
+    async def convert_checks(
+        self, request: pb.ConvertChecksRequest, call: Call
+    ) -> pb.ConvertChecksResponse:
+        """Converts the secrets of checks for a writer, which could also redirect the checks."""
+        name, users = messages.instance_name(request.name), self._node.users
+        await self._node.linearize()
+        users.permit_writing(call.principal, instance_key(name))
+        stored = decode(request.value, name)
+        if request.decrypt:
+            converted = decrypt_checks(stored, users.state.check_key)
+        else:
+            converted = encrypt_checks(stored, await users.check_key())
+        return pb.ConvertChecksResponse(value=encode_stored(converted))
 
     async def _authorize_heartbeat(self, request: Any, principal: Principal | None) -> None:
         """Raises unless the user currently has write permission on every instance in a

@@ -76,6 +76,7 @@ REQUIRED_PERMISSIONS: Final[Mapping[str, RequiredPermission]] = {
     "Deregister": RequiredPermission(True, lambda it: _named_range(it.name)),
     "SetStatus": RequiredPermission(True, lambda it: _named_range(it.name)),
     "Drain": RequiredPermission(True, lambda it: _named_range(it.name)),
+    "ConvertChecks": RequiredPermission(True, lambda it: _named_range(it.name)),
     "EndGuard": RequiredPermission(
         True, lambda it: KeyRange(self_preservation_key(service_name(it.service)))
     ),

@@ -29,6 +29,7 @@ from typing import IO, Final, NamedTuple
 import msgpack
 
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile, is_bolt
 from kvstore.store.backup.etcd_log import check_not_behind_wal, log_segments
 from kvstore.store.backup.history import NotCoveredError, Target, keys_at, read_history
@@ -42,7 +43,7 @@ from kvstore.store.node.errors import StartupError
 from kvstore.store.node.host import OsHost
 from kvstore.store.node.membership.checks import cluster_id_of, member_id_of
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
-from kvstore.store.statemachine.auth.records import delete_auth
+from kvstore.store.statemachine.auth.records import check_key_in, delete_auth
 from kvstore.store.statemachine.features import INCARNATIONS
 from kvstore.store.statemachine.incarnation import JUMPED_REVISION_MIN
 from kvstore.store.statemachine.jobs import run
@@ -143,9 +144,18 @@ class _Imported(NamedTuple):
     omitted_revisions: int = 0
 
 
+class SavedKeys(NamedTuple):
+    """Some keys of a backup."""
+
+    revision: int
+    by_key: dict[bytes, KeyValue]
+    check_key: bytes
+    """The key that encrypts the secrets of health checks, or b""."""
+
+
 def read_prefix(
     backup: Path | IO[bytes], prefix: bytes | tuple[bytes, ...], target: Target | None = None
-) -> tuple[int, dict[bytes, KeyValue]]:
+) -> SavedKeys:
     """Returns a target's revision and the keys with a prefix at that time. Raises RestoreError."""
     with _scratch_for(backup) as scratch, _unpacked(backup, scratch) as path:
         if not is_bolt(OsDisk(), path):
@@ -154,7 +164,8 @@ def read_prefix(
         length, _ = verify_hash(OsDisk(), path)
         with BoltFile(path, length) as file:
             revision, _ = _resolve(file, path, target)
-            return revision, keys_at(file, path, prefix, revision)
+            check_key = check_key_in(dict(file.records(buckets.KVSTORE)))
+            return SavedKeys(revision, keys_at(file, path, prefix, revision), check_key)
 
 
 def _resolve(file: BoltFile, path: Path, target: Target | None) -> tuple[int, int]:

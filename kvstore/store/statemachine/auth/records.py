@@ -116,17 +116,31 @@ def put_auth_records(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
     Enabling authentication does not change the revision, so the current enabled flag is preserved.
     """
     current = load_auth(txn)
+    if _PROTECTION in records:  # it does not depend on the users
+        txn.put(META, _PROTECTION, records[_PROTECTION])
     if _FIRST not in records or msgpack.unpackb(records[_FIRST])[1] != current.revision:
         return
     since = msgpack.unpackb(records[_FIRST])[2]
-    delete_auth(txn)
+    _delete_records(txn)
     for key, record in records.items():
         if key.startswith(_FIRST):
             txn.put(META, key, record)
     txn.put(META, _FIRST, msgpack.packb([current.enabled, current.revision, since]))
 
 
+def check_key_in(records: Mapping[bytes, bytes]) -> bytes:
+    """Returns the key for the secrets of checks in records from `auth_records`, or b""."""
+    return bytes(msgpack.unpackb(records[_PROTECTION])[0]) if _PROTECTION in records else b""
+
+
 def delete_auth(txn: WriteTxn) -> None:
-    """Deletes all auth records, as if the cluster had never had users."""
+    """Deletes all users, roles, tokens and ACLs. Keeps the key that the stored checks need."""
+    check_key = load_auth(txn).check_key
+    _delete_records(txn)
+    if check_key:
+        save_auth(txn, EMPTY, EMPTY.changed(check_key=check_key))
+
+
+def _delete_records(txn: WriteTxn) -> None:
     for key in [key for key, _ in txn.scan(META, _FIRST, _END)]:
         txn.delete(META, key)

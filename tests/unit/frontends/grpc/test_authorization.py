@@ -102,6 +102,7 @@ EXAMPLES: Final[dict[str, Any]] = {
     "Ack": registry_pb2.AckRequest(subscriber_id="me", service=SERVICE),
     "Explain": registry_pb2.ExplainRequest(name=NAME),
     "History": registry_pb2.HistoryRequest(name=NAME),
+    "ConvertChecks": registry_pb2.ConvertChecksRequest(name=NAME),
     "EndGuard": registry_pb2.EndGuardRequest(service=SERVICE),
     "SetSettings": registry_pb2.SetSettingsRequest(service=SERVICE),
     "GetSettings": registry_pb2.GetSettingsRequest(service=SERVICE),
