@@ -207,6 +207,7 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         Deregister=_change(_INSTANCE, f"existed superseded {_REVISION}"),
         SetStatus=_change(f"{_INSTANCE} {_STATUS}", _REVISION),
         Drain=_change(f"{_INSTANCE} undo", _REVISION),
+        ConvertChecks=_change(f"{_INSTANCE} decrypt"),
         EndGuard=_change(f"{_SERVICE} confirm"),
         SetSettings=_change(f"{_SERVICE} settings"),
         CreateNamespace=_change("namespace"),
