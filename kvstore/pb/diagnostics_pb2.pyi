@@ -16,7 +16,7 @@ class ReportRequest(_message.Message):
     sample_ms: int
     scan_ms: int
     backup_ms: int
-    def __init__(self, metrics: bool = ..., sample_ms: _Optional[int] = ..., scan_ms: _Optional[int] = ..., backup_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, metrics: _Optional[bool] = ..., sample_ms: _Optional[int] = ..., scan_ms: _Optional[int] = ..., backup_ms: _Optional[int] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
     __slots__ = ("time_ms", "version", "platform", "auth_enabled", "flags", "metrics", "clients", "prefixes", "scan_complete", "has_backup", "backup_revision", "backup", "space")
@@ -53,7 +53,7 @@ class ReportResponse(_message.Message):
     backup_revision: int
     backup: BackupCheck
     space: Space
-    def __init__(self, time_ms: _Optional[int] = ..., version: _Optional[str] = ..., platform: _Optional[str] = ..., auth_enabled: bool = ..., flags: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixSize, _Mapping]]] = ..., scan_complete: bool = ..., has_backup: bool = ..., backup_revision: _Optional[int] = ..., backup: _Optional[_Union[BackupCheck, _Mapping]] = ..., space: _Optional[_Union[Space, _Mapping]] = ...) -> None: ...
+    def __init__(self, time_ms: _Optional[int] = ..., version: _Optional[str] = ..., platform: _Optional[str] = ..., auth_enabled: _Optional[bool] = ..., flags: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixSize, _Mapping]]] = ..., scan_complete: _Optional[bool] = ..., has_backup: _Optional[bool] = ..., backup_revision: _Optional[int] = ..., backup: _Optional[_Union[BackupCheck, _Mapping]] = ..., space: _Optional[_Union[Space, _Mapping]] = ...) -> None: ...
 
 class Space(_message.Message):
     __slots__ = ("live_bytes", "history_bytes", "history_complete", "service_history_bytes")
@@ -65,7 +65,7 @@ class Space(_message.Message):
     history_bytes: int
     history_complete: bool
     service_history_bytes: int
-    def __init__(self, live_bytes: _Optional[int] = ..., history_bytes: _Optional[int] = ..., history_complete: bool = ..., service_history_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, live_bytes: _Optional[int] = ..., history_bytes: _Optional[int] = ..., history_complete: _Optional[bool] = ..., service_history_bytes: _Optional[int] = ...) -> None: ...
 
 class BackupCheck(_message.Message):
     __slots__ = ("name", "revision", "error", "complete")
@@ -77,7 +77,7 @@ class BackupCheck(_message.Message):
     revision: int
     error: str
     complete: bool
-    def __init__(self, name: _Optional[str] = ..., revision: _Optional[int] = ..., error: _Optional[str] = ..., complete: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., revision: _Optional[int] = ..., error: _Optional[str] = ..., complete: _Optional[bool] = ...) -> None: ...
 
 class ClientActivity(_message.Message):
     __slots__ = ("host", "connections", "requests", "frames_sent")

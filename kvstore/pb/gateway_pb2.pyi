@@ -254,7 +254,7 @@ class ApplyRequest(_message.Message):
     plans: _containers.RepeatedCompositeFieldContainer[Plan]
     clients: _containers.RepeatedCompositeFieldContainer[WantedClient]
     dry_run: bool
-    def __init__(self, plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[WantedClient, _Mapping]]] = ..., dry_run: bool = ...) -> None: ...
+    def __init__(self, plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[WantedClient, _Mapping]]] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class AppliedPlan(_message.Message):
     __slots__ = ("plan", "outcome", "before")
@@ -300,7 +300,7 @@ class GetUsageRequest(_message.Message):
     client: str
     by_hour: bool
     days: int
-    def __init__(self, client: _Optional[str] = ..., by_hour: bool = ..., days: _Optional[int] = ...) -> None: ...
+    def __init__(self, client: _Optional[str] = ..., by_hour: _Optional[bool] = ..., days: _Optional[int] = ...) -> None: ...
 
 class Usage(_message.Message):
     __slots__ = ("client", "from_ms", "passed", "refused")
@@ -320,4 +320,4 @@ class GetUsageResponse(_message.Message):
     MORE_FIELD_NUMBER: _ClassVar[int]
     usage: _containers.RepeatedCompositeFieldContainer[Usage]
     more: bool
-    def __init__(self, usage: _Optional[_Iterable[_Union[Usage, _Mapping]]] = ..., more: bool = ...) -> None: ...
+    def __init__(self, usage: _Optional[_Iterable[_Union[Usage, _Mapping]]] = ..., more: _Optional[bool] = ...) -> None: ...

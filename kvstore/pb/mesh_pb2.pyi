@@ -63,7 +63,7 @@ class Problem(_message.Message):
     is_warning: bool
     document: DocumentName
     target: str
-    def __init__(self, file: _Optional[str] = ..., line: _Optional[int] = ..., field: _Optional[str] = ..., text: _Optional[str] = ..., is_warning: bool = ..., document: _Optional[_Union[DocumentName, _Mapping]] = ..., target: _Optional[str] = ...) -> None: ...
+    def __init__(self, file: _Optional[str] = ..., line: _Optional[int] = ..., field: _Optional[str] = ..., text: _Optional[str] = ..., is_warning: _Optional[bool] = ..., document: _Optional[_Union[DocumentName, _Mapping]] = ..., target: _Optional[str] = ...) -> None: ...
 
 class ApplyRequest(_message.Message):
     __slots__ = ("files", "namespace", "dry_run")
@@ -73,7 +73,7 @@ class ApplyRequest(_message.Message):
     files: _containers.RepeatedCompositeFieldContainer[File]
     namespace: str
     dry_run: bool
-    def __init__(self, files: _Optional[_Iterable[_Union[File, _Mapping]]] = ..., namespace: _Optional[str] = ..., dry_run: bool = ...) -> None: ...
+    def __init__(self, files: _Optional[_Iterable[_Union[File, _Mapping]]] = ..., namespace: _Optional[str] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class FieldChange(_message.Message):
     __slots__ = ("field", "before", "after")
@@ -105,7 +105,7 @@ class ApplyResponse(_message.Message):
     accepted: bool
     documents: _containers.RepeatedCompositeFieldContainer[Applied]
     problems: _containers.RepeatedCompositeFieldContainer[Problem]
-    def __init__(self, revision: _Optional[int] = ..., accepted: bool = ..., documents: _Optional[_Iterable[_Union[Applied, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ...) -> None: ...
+    def __init__(self, revision: _Optional[int] = ..., accepted: _Optional[bool] = ..., documents: _Optional[_Iterable[_Union[Applied, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ...) -> None: ...
 
 class GetRequest(_message.Message):
     __slots__ = ("kind", "namespace", "name", "with_status")
@@ -117,7 +117,7 @@ class GetRequest(_message.Message):
     namespace: str
     name: str
     with_status: bool
-    def __init__(self, kind: _Optional[str] = ..., namespace: _Optional[str] = ..., name: _Optional[str] = ..., with_status: bool = ...) -> None: ...
+    def __init__(self, kind: _Optional[str] = ..., namespace: _Optional[str] = ..., name: _Optional[str] = ..., with_status: _Optional[bool] = ...) -> None: ...
 
 class Document(_message.Message):
     __slots__ = ("name", "value", "subject", "problem", "create_revision", "mod_revision", "generation", "status")
@@ -169,7 +169,7 @@ class DeleteResponse(_message.Message):
     deleted: _containers.RepeatedCompositeFieldContainer[DocumentName]
     missing: _containers.RepeatedCompositeFieldContainer[DocumentName]
     problems: _containers.RepeatedCompositeFieldContainer[Problem]
-    def __init__(self, revision: _Optional[int] = ..., accepted: bool = ..., deleted: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., missing: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ...) -> None: ...
+    def __init__(self, revision: _Optional[int] = ..., accepted: _Optional[bool] = ..., deleted: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., missing: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ...) -> None: ...
 
 class LintRequest(_message.Message):
     __slots__ = ("files", "namespace")
@@ -191,7 +191,7 @@ class LintResponse(_message.Message):
     unread: int
     connected: _containers.RepeatedScalarFieldContainer[str]
     knows_connected: bool
-    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., documents: _Optional[int] = ..., unread: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., knows_connected: bool = ...) -> None: ...
+    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., documents: _Optional[int] = ..., unread: _Optional[int] = ..., connected: _Optional[_Iterable[str]] = ..., knows_connected: _Optional[bool] = ...) -> None: ...
 
 class ExplainRequest(_message.Message):
     __slots__ = ("service", "namespace", "caller", "request")
@@ -232,7 +232,7 @@ class ConcreteRequest(_message.Message):
     plaintext: bool
     source_ip: str
     sni: str
-    def __init__(self, method: _Optional[str] = ..., path: _Optional[str] = ..., host: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., claims: _Optional[str] = ..., principal: _Optional[str] = ..., plaintext: bool = ..., source_ip: _Optional[str] = ..., sni: _Optional[str] = ...) -> None: ...
+    def __init__(self, method: _Optional[str] = ..., path: _Optional[str] = ..., host: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., claims: _Optional[str] = ..., principal: _Optional[str] = ..., plaintext: _Optional[bool] = ..., source_ip: _Optional[str] = ..., sni: _Optional[str] = ...) -> None: ...
 
 class Verdict(_message.Message):
     __slots__ = ("instances", "outcome", "status", "providers", "reason")
@@ -256,7 +256,7 @@ class Finding(_message.Message):
     topic: str
     passes: bool
     text: str
-    def __init__(self, topic: _Optional[str] = ..., passes: bool = ..., text: _Optional[str] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., passes: _Optional[bool] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Goal(_message.Message):
     __slots__ = ("host", "subset", "share", "instances", "others")
@@ -304,7 +304,7 @@ class Resource(_message.Message):
     name: str
     version: str
     is_newest: bool
-    def __init__(self, kind: _Optional[str] = ..., name: _Optional[str] = ..., version: _Optional[str] = ..., is_newest: bool = ...) -> None: ...
+    def __init__(self, kind: _Optional[str] = ..., name: _Optional[str] = ..., version: _Optional[str] = ..., is_newest: _Optional[bool] = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("kind", "name", "text", "documents")
@@ -356,7 +356,7 @@ class ExplainResponse(_message.Message):
     silent_members: _containers.RepeatedScalarFieldContainer[int]
     unread: int
     verdicts: _containers.RepeatedCompositeFieldContainer[Verdict]
-    def __init__(self, host: _Optional[str] = ..., port: _Optional[int] = ..., caller: _Optional[str] = ..., passes: bool = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., ways: _Optional[_Iterable[_Union[Way, _Mapping]]] = ..., documents: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., hidden: _Optional[_Iterable[_Union[Hidden, _Mapping]]] = ..., proxies: _Optional[_Iterable[_Union[Proxy, _Mapping]]] = ..., silent_members: _Optional[_Iterable[int]] = ..., unread: _Optional[int] = ..., verdicts: _Optional[_Iterable[_Union[Verdict, _Mapping]]] = ...) -> None: ...
+    def __init__(self, host: _Optional[str] = ..., port: _Optional[int] = ..., caller: _Optional[str] = ..., passes: _Optional[bool] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., ways: _Optional[_Iterable[_Union[Way, _Mapping]]] = ..., documents: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., hidden: _Optional[_Iterable[_Union[Hidden, _Mapping]]] = ..., proxies: _Optional[_Iterable[_Union[Proxy, _Mapping]]] = ..., silent_members: _Optional[_Iterable[int]] = ..., unread: _Optional[int] = ..., verdicts: _Optional[_Iterable[_Union[Verdict, _Mapping]]] = ...) -> None: ...
 
 class FollowRequest(_message.Message):
     __slots__ = ("service", "namespace", "caller")
@@ -415,4 +415,4 @@ class CallPolicy(_message.Message):
     prefers_near: bool
     outliers: Outliers
     requests_max: int
-    def __init__(self, shares: _Optional[_Iterable[_Union[Share, _Mapping]]] = ..., elsewhere: _Optional[_Iterable[str]] = ..., timeout_ms: _Optional[int] = ..., attempts: _Optional[int] = ..., attempt_timeout_ms: _Optional[int] = ..., backoff_ms: _Optional[int] = ..., balance: _Optional[_Union[Balance, str]] = ..., prefers_near: bool = ..., outliers: _Optional[_Union[Outliers, _Mapping]] = ..., requests_max: _Optional[int] = ...) -> None: ...
+    def __init__(self, shares: _Optional[_Iterable[_Union[Share, _Mapping]]] = ..., elsewhere: _Optional[_Iterable[str]] = ..., timeout_ms: _Optional[int] = ..., attempts: _Optional[int] = ..., attempt_timeout_ms: _Optional[int] = ..., backoff_ms: _Optional[int] = ..., balance: _Optional[_Union[Balance, str]] = ..., prefers_near: _Optional[bool] = ..., outliers: _Optional[_Union[Outliers, _Mapping]] = ..., requests_max: _Optional[int] = ...) -> None: ...

@@ -27,7 +27,7 @@ class ImportNodesRequest(_message.Message):
     nodes: _containers.RepeatedCompositeFieldContainer[Node]
     overwrite: bool
     dry_run: bool
-    def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., overwrite: bool = ..., dry_run: bool = ...) -> None: ...
+    def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., overwrite: _Optional[bool] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class Node(_message.Message):
     __slots__ = ("path", "data", "acl", "ctime_ms", "mtime_ms", "version", "aversion", "sequence", "container", "ttl_ms", "keep_type")
@@ -53,7 +53,7 @@ class Node(_message.Message):
     container: bool
     ttl_ms: int
     keep_type: bool
-    def __init__(self, path: _Optional[str] = ..., data: _Optional[bytes] = ..., acl: _Optional[_Iterable[_Union[Acl, _Mapping]]] = ..., ctime_ms: _Optional[int] = ..., mtime_ms: _Optional[int] = ..., version: _Optional[int] = ..., aversion: _Optional[int] = ..., sequence: _Optional[int] = ..., container: bool = ..., ttl_ms: _Optional[int] = ..., keep_type: bool = ...) -> None: ...
+    def __init__(self, path: _Optional[str] = ..., data: _Optional[bytes] = ..., acl: _Optional[_Iterable[_Union[Acl, _Mapping]]] = ..., ctime_ms: _Optional[int] = ..., mtime_ms: _Optional[int] = ..., version: _Optional[int] = ..., aversion: _Optional[int] = ..., sequence: _Optional[int] = ..., container: _Optional[bool] = ..., ttl_ms: _Optional[int] = ..., keep_type: _Optional[bool] = ...) -> None: ...
 
 class Acl(_message.Message):
     __slots__ = ("perms", "scheme", "id")
