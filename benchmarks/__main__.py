@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks import report
 from benchmarks.host import describe
@@ -24,10 +23,8 @@ from benchmarks.running import Plan, Result, ceilings, measure
 from benchmarks.sides import FLAGS, StoreError, kinds
 from tests.support.builds import BUILDS, ROOT, choose
 
-T = TypeVar("T")
 
-
-def _list_of(one: Callable[[str], T]) -> Callable[[str], list[T]]:
+def _list_of[T](one: Callable[[str], T]) -> Callable[[str], list[T]]:
     def read(text: str) -> list[T]:
         return [one(part) for part in text.split(",")]
 

@@ -137,7 +137,7 @@ def _await_put(server: Server) -> None:
             with Caller(server.client_port) as call:
                 call(put.path, put.message(0), 2)
                 return
-        except (CallError, OSError):
+        except CallError, OSError:
             time.sleep(PROBE_S / 2)
     raise StoreError(f"no put succeeded within {AWAIT_S:.0f} s of the start")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from raft import election, follower, proposals, reads, replication, snapshots
 from raft.messages import (
@@ -29,7 +29,7 @@ from raft.types import NO_NODE, Role
 
 __all__ = ("HANDLERS", "step")
 
-Handler: TypeAlias = Callable[[State, Any], None]
+type Handler = Callable[[State, Any], None]
 
 # Messages from a leader. A node that receives one in its current term becomes the sender's
 # follower.

@@ -7,7 +7,7 @@ messages. `state` determines what must be durable before a message is sent.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 from raft.errors import WireError
 from raft.limits import WIRE_INTEGER_MAX
@@ -205,7 +205,7 @@ class TimeoutNow(NamedTuple):
     term: int
 
 
-Message: TypeAlias = (
+type Message = (
     RequestPreVote
     | PreVoteReply
     | RequestVote
@@ -293,7 +293,7 @@ def _meta(value: object) -> SnapshotMeta:
 _ENTRY_KINDS: Final = frozenset(int(kind) for kind in EntryKind)
 _ENTRY_FIELDS: Final = 4
 _HEAD: Final = (_integer, _integer, _integer)
-_Readers: TypeAlias = tuple[Callable[[object], Any], ...]
+type _Readers = tuple[Callable[[object], Any], ...]
 
 # These numbers are part of the wire protocol. Never change or reuse them.
 _KINDS: Final[dict[int, tuple[type[Any], _Readers]]] = {

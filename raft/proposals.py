@@ -142,6 +142,6 @@ def handle_forward_conf_change(state: State, message: ForwardConfChange) -> None
     if _is_new(state, message):
         try:
             propose_conf_change(state, ConfChange.decode(message.data))
-        except (ConfChangeRejected, ValueError):
+        except ConfChangeRejected, ValueError:
             return
         record_client_wait(state, message.sender)

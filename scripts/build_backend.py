@@ -119,7 +119,7 @@ def build_wheel(
         os.environ["KVSTORE_COMPILE"] = "1"  # for setup.py
         try:
             return build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             # Whatever the cause, a slower installation is better than none.
             traceback.print_exc()
             reason = "compiling failed; pip install -v shows why"

@@ -70,7 +70,7 @@ class ClientPool:
     def _begin(self, client: SimulatedClient, port: int, tries: int = 0) -> None:
         try:
             connection = client.connect(port)
-        except (OSError, ConnectionLostError):
+        except OSError, ConnectionLostError:
             self._schedule_reconnect(client, tries + 1)
             return
         self._by_number[connection.fileno()] = client

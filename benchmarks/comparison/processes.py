@@ -8,13 +8,11 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from benchmarks.sides import StoreError
 
 __all__ = ("InvalidRunError", "Program", "cpu_s", "eventually", "run_tool", "wait_until_idle")
 
-_T = TypeVar("_T")
 _IDLE = 0.15
 """The fraction of a core below which servers count as idle."""
 
@@ -85,7 +83,7 @@ def cpu_s(pids: Sequence[int]) -> float:
         raise InvalidRunError("a server process has exited") from None
 
 
-def eventually(find: Callable[[], _T | None], what: str, timeout_s: float = 60.0) -> _T:
+def eventually[T](find: Callable[[], T | None], what: str, timeout_s: float = 60.0) -> T:
     """Retries `find` until it returns a true value. Raises StoreError on timeout."""
     deadline = time.monotonic() + timeout_s
     reason = ""

@@ -56,7 +56,7 @@ class TlsSocket:
         try:
             while part := self._tls.recv(size):
                 parts.append(part)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             if not parts:
                 raise BlockingIOError from None
         return b"".join(parts)
@@ -67,6 +67,6 @@ class TlsSocket:
         try:
             while rest:
                 rest = rest[self._tls.send(rest) :]
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             pass
         return len(data) - len(rest)

@@ -11,14 +11,14 @@ import sys
 import tempfile
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from benchmarks.registry.harness import Report
 from tests.support.builds import ROOT
 
 __all__ = ("Work", "run_measurements", "parser")
 
-Work: TypeAlias = Callable[[Report, Path], Coroutine[Any, Any, None]]
+type Work = Callable[[Report, Path], Coroutine[Any, Any, None]]
 """A measurement that runs in a scratch directory and records its results."""
 
 

@@ -17,7 +17,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from statistics import median
-from typing import Final, TypeAlias
+from typing import Final
 
 from benchmarks import calls as requests
 from benchmarks.generator.clocks import cpu_s
@@ -30,7 +30,7 @@ from benchmarks.waiting.bare import bare_cluster, syncing
 from benchmarks.waiting.steps import INSTRUMENTED_COMMAND, steps_of, switches, timestamps_of
 from kvstore.pb import registry_pb2, rpc_pb2, v3lock_pb2
 
-Once: TypeAlias = Callable[[], object]
+type Once = Callable[[], object]
 """A function that performs one operation and waits for it."""
 
 _KEYS: Final = 1_000

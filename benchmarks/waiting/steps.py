@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median
 from time import perf_counter, sleep
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.base import faults
 
@@ -25,7 +25,7 @@ __all__ = ("INSTRUMENTED_COMMAND", "Timestamps", "timestamps_of", "steps_of", "s
 INSTRUMENTED_COMMAND: Final = (sys.executable, "-m", "benchmarks.waiting.steps", "serve")
 """The command of an instrumented member, which writes its timestamps to a file on SIGUSR2."""
 
-Timestamps: TypeAlias = Mapping[str, Sequence[float]]
+type Timestamps = Mapping[str, Sequence[float]]
 """The times at which a member passed each fault point."""
 
 _TIMEOUT_S: Final = 30.0

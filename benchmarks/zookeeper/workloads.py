@@ -175,7 +175,7 @@ def lock(load: Load) -> None:
     parent = load.new_node()
     holders = [""]
 
-    def contend() -> Generator[bytes | None, zk.Reply, None]:
+    def contend() -> Generator[bytes | None, zk.Reply]:
         """Yields a request, or None to wait for a watch event."""
         while True:
             created = yield zk.create(f"{parent}/n-", flags=zk.EPHEMERAL | zk.SEQUENTIAL)

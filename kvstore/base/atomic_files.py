@@ -81,6 +81,6 @@ def file_stamp(path: str | Path) -> tuple[int, ...]:
     """
     try:
         found = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ()
     return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns

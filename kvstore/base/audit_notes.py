@@ -7,11 +7,9 @@ an HTTP request, these functions do nothing.
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.errors import EtcdError
-
-T = TypeVar("T")
 
 
 class AuditedRequest:
@@ -44,7 +42,7 @@ def note(**fields: Any) -> None:
         request.fields.update(fields)
 
 
-def note_body(body: T) -> T:
+def note_body[T](body: T) -> T:
     """Offers the parsed body to the audit rules, and returns it."""
     if (request := CURRENT.get()) is not None and not request.finished:
         request.body = body

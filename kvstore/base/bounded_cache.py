@@ -5,17 +5,13 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 def _no_size(value: object) -> int:
     return 0
 
 
-class BoundedCache(Generic[K, V]):
+class BoundedCache[K, V]:
     """Evicts in insertion order. To evict the least recently used, call `touch` on each hit."""
 
     def __init__(

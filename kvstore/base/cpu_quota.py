@@ -11,7 +11,7 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
         own = (root / "proc/self/cgroup").read_text().split("::", 1)[1].strip()
         quota, period = (root / "sys/fs/cgroup" / own.lstrip("/") / "cpu.max").read_text().split()
         return None if quota == "max" else int(quota) / int(period)
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return None
 
 

@@ -11,11 +11,9 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.errors import TOO_MANY_REQUESTS
-
-T = TypeVar("T")
 
 _WAITING_MAX: Final = 1_000
 _WAITING_PER_SOURCE_MAX: Final = 50
@@ -34,7 +32,7 @@ class FairExecutor:
         self._waiting = 0
         self._queues: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
 
-    async def run(self, work: Callable[[], T], source: str = "") -> T:
+    async def run[T](self, work: Callable[[], T], source: str = "") -> T:
         """Runs `work` in a thread once it is scheduled, and returns its result.
 
         `work` must not access shared mutable state. Raises TOO_MANY_REQUESTS if the queue is full.
@@ -46,7 +44,7 @@ class FairExecutor:
         future.add_done_callback(self._on_done)
         return await asyncio.shield(future)
 
-    def _on_done(self, future: asyncio.Future[T]) -> None:
+    def _on_done[T](self, future: asyncio.Future[T]) -> None:
         if not future.cancelled():
             future.exception()  # mark as retrieved; the caller may have been canceled
         self._running -= 1

@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class TaskSet(set[asyncio.Task[Any]]):
     """The tasks that are in flight. The event loop itself keeps only weak references to them."""
 
-    def spawn(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
         """Starts a task, which stays in the set until it is done."""
         task = asyncio.create_task(work, name=name)
         self.add(task)
@@ -22,7 +20,7 @@ class TaskSet(set[asyncio.Task[Any]]):
 
 
 @contextmanager
-def running(*work: Coroutine[Any, Any, T]) -> Iterator[list[asyncio.Task[T]]]:
+def running[T](*work: Coroutine[Any, Any, T]) -> Iterator[list[asyncio.Task[T]]]:
     """Runs each coroutine in a task. On exit, cancels the tasks without waiting for them."""
     tasks = [asyncio.create_task(each) for each in work]
     try:

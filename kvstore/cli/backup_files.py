@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, fields
 from multiprocessing.connection import wait
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final, Self
 
 import click
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.server.backups import Target
 
-T = TypeVar("T")
 Candidate = tuple[str, AbstractContextManager[Path | BinaryIO]]
 """The start of messages about a backup, and the means to open it."""
 
@@ -72,7 +71,7 @@ class BackupFile:
         """
         return False
 
-    def read(self, target: Target | None, read: Callable[[Path | BinaryIO], T]) -> T:
+    def read[T](self, target: Target | None, read: Callable[[Path | BinaryIO], T]) -> T:
         """Calls `read` with the selected backup, or else with one that covers `target`.
 
         `read` raises TargetError, without side effects, for a backup that does not cover it.

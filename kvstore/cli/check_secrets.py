@@ -64,7 +64,7 @@ def _converted(
                 return kv  # a dry run needs no permission to write, and a write is denied too
     except client.UnauthenticatedError:
         raise
-    except (ValidationError, client.InvalidRequestError):
+    except ValidationError, client.InvalidRequestError:
         return kv
     converted = KeyValue()
     converted.CopyFrom(kv)

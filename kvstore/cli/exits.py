@@ -77,7 +77,7 @@ def exit_on_error(*, debug: bool = False) -> Iterator[None]:
     try:
         yield
         sys.stdout.flush()
-    except (SystemExit, click.exceptions.Exit, click.ClickException):
+    except SystemExit, click.exceptions.Exit, click.ClickException:
         raise
     except KeyboardInterrupt:
         _exit(INTERRUPTED)

@@ -198,7 +198,7 @@ def _member_id_at(session: Session, endpoint: str) -> int | None:
         return int(session.call(operations.status(endpoint=endpoint)).header.member_id)
     except TlsError:
         return _UNKNOWN_ID
-    except (ConnectError, DeadlineError, UnavailableError):
+    except ConnectError, DeadlineError, UnavailableError:
         return None
     except EtcdError:
         return _UNKNOWN_ID

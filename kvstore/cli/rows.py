@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 from kvstore.cli.go_format import duration, size
 
-Rows: TypeAlias = tuple[Sequence[str], list[list[str]]]
-Table: TypeAlias = Callable[[Any], Rows]
+type Rows = tuple[Sequence[str], list[list[str]]]
+type Table = Callable[[Any], Rows]
 
 
 def ascii_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:

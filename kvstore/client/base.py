@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self
 
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.errors import (
@@ -87,9 +87,6 @@ _UNREACHABLE_MARKERS = (
 )
 """Fragments of gRPC error messages that indicate an unreachable server, not a TLS failure."""
 
-C = TypeVar("C", bound="ConnectionBase")
-T = TypeVar("T")
-
 
 class AnySignal(Protocol):
     """The part of either client's `Signal` that does not wait."""
@@ -162,7 +159,7 @@ class ConnectionBase(ABC):
         if reason := unusable_reason(aio=self.uses_aio):
             raise ClientClosedError(f"cannot use gRPC in forked process {self.pid}: {reason}")
 
-    def singleton(self, factory: Callable[[Self], T]) -> T:
+    def singleton[T](self, factory: Callable[[Self], T]) -> T:
         """Returns this connection's only instance of `factory`, creating it on first use."""
         with self.lock:
             if factory not in self._singletons:
@@ -372,7 +369,7 @@ class ConnectionBase(ABC):
         return 0.0 if rest else backoff_s(rounds, self.random, WATCH_BACKOFF_MAX_S)
 
 
-class ClientBase(Generic[C]):
+class ClientBase[C: "ConnectionBase"]:
     """A client's settings and the methods that send no requests."""
 
     _connect: Callable[..., C]
@@ -488,7 +485,7 @@ class ClientBase(Generic[C]):
         return self.endpoints
 
 
-def connection_of(client: ClientBase[C] | C) -> C:
+def connection_of[C: "ConnectionBase"](client: ClientBase[C] | C) -> C:
     """Returns a client's connection, so that constructors can accept either."""
     return client._connection if isinstance(client, ClientBase) else client
 

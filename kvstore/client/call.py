@@ -9,13 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 from functools import cache
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvstore.pb.pool import message_class
 
 __all__ = ("Effect", "Method", "Unary", "as_is", "method_of")
-
-T = TypeVar("T")
 
 
 class Effect(Enum):
@@ -53,12 +51,12 @@ def method_of(request: Any) -> Method:
     )
 
 
-def as_is(response: T) -> T:
+def as_is[T](response: T) -> T:
     """Returns the response unchanged; the converter for operations that return raw messages."""
     return response
 
 
-class Unary(NamedTuple, Generic[T]):
+class Unary[T](NamedTuple):
     """A unary RPC that is ready to be passed to `Client.call`."""
 
     method: Method

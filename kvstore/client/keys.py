@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 __all__ = ("Key", "NUL", "prefix_end", "span", "to_bytes")
 
-Key: TypeAlias = str | bytes
+Key = str | bytes
 """A key or value. Strings are encoded as UTF-8."""
 
 NUL = b"\0"

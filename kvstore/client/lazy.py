@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvstore.client.transport.forks import no_fork
 
@@ -111,10 +111,7 @@ def methods_of(module: str, name: str, methods: tuple[str, ...]) -> type:
     return type(name, (), {each: lazy_method(each) for each in methods})
 
 
-M = TypeVar("M", bound=Callable[..., Any])
-
-
-def wraps_lazily(method: M, build: Callable[..., Any]) -> M:
+def wraps_lazily[M: Callable[..., Any]](method: M, build: Callable[..., Any]) -> M:
     """Returns a lazy descriptor that gives `method` the metadata of `build` on first access."""
 
     def make() -> M:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from kvstore import errors as catalogue
 from kvstore.base.parsing.text_files import read_credential, read_token
@@ -24,10 +24,10 @@ else:
 
 __all__ = ("Login", "Metadata", "Secret")
 
-Secret: TypeAlias = str | Path
+type Secret = str | Path
 """A password or token, or the `Path` of a file that contains one."""
 
-Metadata: TypeAlias = tuple[tuple[str, str], ...]
+type Metadata = tuple[tuple[str, str], ...]
 
 _STALE_TOKEN_ERRORS = frozenset(
     {
@@ -110,7 +110,7 @@ class Login:
         if isinstance(self._token, Path):
             try:
                 self.metadata = _metadata(read_token(self._token))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return False  # the file may be in the middle of an update
             return sent_metadata != self.metadata
         return False

@@ -170,6 +170,7 @@ def explain(
     message = pb.ExplainRequest(service=service, caller=caller, namespace=namespace)
     if request is not None:
         claims = "" if request.claims is None else json.dumps(dict(request.claims))
-        fields = request._asdict() | {"claims": claims, "plaintext": request.principal == ""}
+        fields: dict[str, Any] = request._asdict()
+        fields.update(claims=claims, plaintext=request.principal == "")
         message.request.CopyFrom(pb.ConcreteRequest(**fields))
     return Unary.of(message, Effect.READ, as_is, timeout)

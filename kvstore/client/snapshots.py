@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, BinaryIO, TypeAlias
+from typing import Any, BinaryIO
 
 from kvstore.base.atomic_files import create_new, replacing, sync_directory, sync_file
 from kvstore.client.call import Method
@@ -24,7 +24,7 @@ except ImportError:  # Windows
 
 __all__ = ("SNAPSHOT", "SnapshotCheck", "SnapshotTarget", "Target")
 
-Target: TypeAlias = str | Path | BinaryIO
+type Target = str | Path | BinaryIO
 """The destination of a snapshot: a path or an open binary file."""
 
 SNAPSHOT = Method("/etcdserverpb.Maintenance/Snapshot", pb.SnapshotResponse)

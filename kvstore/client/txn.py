@@ -8,7 +8,7 @@ A `Txn` can be used as an operation, so transactions can be nested.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from kvstore.client.call import Effect, Unary
 from kvstore.client.keys import Key, span
@@ -30,8 +30,6 @@ __all__ = (
     "Version",
 )
 
-V = TypeVar("V")
-
 
 class Compare:
     """A transaction condition, created by a comparison such as `Version("k") == 0`."""
@@ -48,7 +46,7 @@ class Compare:
         )
 
 
-class _Subject(Generic[V]):
+class _Subject[V]:
     """A field of a key to compare. For a range, the comparison must hold for every key."""
 
     __slots__ = ("_end", "_key")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from kvstore.client.enums import AlarmType, EventType, SortOrder, SortTarget, WatchFilter
 
@@ -136,7 +136,7 @@ class TxnResult:
     responses: tuple[OpResult, ...]
 
 
-OpResult: TypeAlias = PutResult | RangeResult | DeleteResult | TxnResult
+OpResult = PutResult | RangeResult | DeleteResult | TxnResult
 
 
 @dataclass(frozen=True, slots=True)

@@ -137,7 +137,7 @@ def _timeout_cell(handler: ClientHandlerType) -> CellType:
     """
     try:
         return (handler.__closure__ or ())[handler.__code__.co_freevars.index("real_timeout")]
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         return CellType(aiohttp.ClientTimeout())
 
 

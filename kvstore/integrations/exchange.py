@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kvstore.client.registry import Failure, Instance, NoInstanceError, deadline, timeout_s
 from kvstore.client.registry.failures import UNAVAILABLE_STATUSES, ClassifiedError
@@ -12,7 +12,6 @@ from kvstore.integrations.services import Route
 
 __all__ = ("IDEMPOTENT_METHODS", "Exchange", "shortest")
 
-ResponseT = TypeVar("ResponseT")
 
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
 _BUFFERED_BYTES_MAX = 64 * 1024
@@ -42,7 +41,7 @@ class _AttemptError(ClassifiedError):
         self.reason = error
 
 
-class Exchange(Generic[ResponseT]):
+class Exchange[ResponseT]:
     """One request to a service and its attempts.
 
     Args:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Any, Generic, NamedTuple, Self, TypedDict, TypeVar
+from typing import Any, NamedTuple, Self, TypedDict
 
 from kvstore.client import AsyncClient, Client, DeadlineError, KvError
 from kvstore.client.registry import (
@@ -35,7 +35,6 @@ from kvstore.model.names import check_label
 
 __all__ = ("SERVICES_MAX", "DiscoveryOptions", "Route", "Router", "Service", "DefaultBreakers")
 
-PoolT = TypeVar("PoolT")
 
 SERVICES_MAX = 256
 """The maximum number of unlisted services that one transport watches. Names with an underscore,
@@ -100,7 +99,7 @@ class DiscoveryOptions(TypedDict, total=False):
     """Seconds until the response headers, including retries. By default, there is no limit."""
 
 
-class Route(NamedTuple, Generic[PoolT]):
+class Route[PoolT](NamedTuple):
     """Everything that one process needs to send requests to one host."""
 
     service: Service
@@ -120,7 +119,7 @@ class Route(NamedTuple, Generic[PoolT]):
 
 
 @dataclass(slots=True)
-class _Scope(Generic[PoolT]):
+class _Scope[PoolT]:
     """The routes of one process, or of one event loop in it."""
 
     lock: threading.RLock = field(default_factory=threading.RLock)
@@ -155,7 +154,7 @@ class _Scope(Generic[PoolT]):
         return [each.pool for each in routes], [each.resolver for each in routes] + clients
 
 
-class Router(Generic[PoolT]):
+class Router[PoolT]:
     """Maps URLs to routes, which it creates on first use. Thread-safe."""
 
     def __init__(

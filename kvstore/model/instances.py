@@ -14,7 +14,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.base.parsing import fast_json
 from kvstore.base.parsing.go_values import as_object
@@ -58,7 +58,6 @@ __all__ = (
     "to_json",
 )
 
-T = TypeVar("T")
 
 EDS_HEALTH: Final[Mapping[Status, int]] = {
     Status.STARTING: 2,
@@ -488,7 +487,7 @@ def _preview(raw: Any) -> str:
     return json.dumps(raw)[:40]
 
 
-def _of(kind: type[T], raw: Any) -> T:
+def _of[T](kind: type[T], raw: Any) -> T:
     if type(raw) is not kind:
         raise TypeError(f"expected {_TYPE_NAMES[kind]}, got {_preview(raw)}")
     return raw

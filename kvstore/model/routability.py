@@ -15,7 +15,7 @@ module, so it is not compiled.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 LIVE_PERCENT_MIN: Final = 50
 """At this threshold the load on each live instance doubles. Below it, a network fault is the more
@@ -30,9 +30,6 @@ class Candidate(Protocol):
 
     @property
     def stale(self) -> bool: ...
-
-
-C = TypeVar("C", bound=Candidate)
 
 
 class StandbyRule(NamedTuple):
@@ -87,7 +84,7 @@ def standby_rule(healthy: Sequence[Candidate]) -> StandbyRule:
     return _NO_STANDBY
 
 
-def routable(healthy: Sequence[C]) -> Sequence[C]:
+def routable[C: Candidate](healthy: Sequence[C]) -> Sequence[C]:
     """Returns the instances that receive traffic, in order; `healthy` itself if all of them do."""
     rule = standby_rule(healthy)
     if rule == _NO_STANDBY:

@@ -52,7 +52,7 @@ def read(value: bytes, name: InstanceName) -> Instance:
         changed_ms = milliseconds(changed_at.decode())
         same = registered_at == changed_at
         registered_ms = changed_ms if same else milliseconds(registered_at.decode())
-    except (ValidationError, UnicodeDecodeError):
+    except ValidationError, UnicodeDecodeError:
         return decode(value, name)
     return template._replace(
         id=name.id,

@@ -27,7 +27,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
 from sys import getsizeof
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from kvstore.registry.limits import (
     CACHE_BYTES_MAX,
@@ -37,8 +37,6 @@ from kvstore.registry.limits import (
     CACHE_REMOVALS_PER_ITERATION,
     CACHE_VALUE_SHARE,
 )
-
-V = TypeVar("V")
 
 ANY_SERVICE: Final = "any service"
 ANY_UNREPORTED: Final = "any unreported write"
@@ -184,7 +182,7 @@ class ResponseCache:
                     del self._dependents[dependency]
 
 
-class CacheSection(Generic[V]):
+class CacheSection[V]:
     """The cached values of one API. A value is never None. A key's size is measured through tuples
     and frozensets only."""
 

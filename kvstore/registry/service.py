@@ -576,7 +576,7 @@ class RegistryService:
         try:
             async with asyncio.timeout(limits.EXPLAIN_LEASE_S):
                 return (await self.node.leases.times(entry.lease, False)).ttl
-        except (EtcdError, TimeoutError):
+        except EtcdError, TimeoutError:
             return None
 
     # ---- self-preservation, settings and namespaces --------------------------------------

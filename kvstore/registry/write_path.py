@@ -23,7 +23,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 from kvstore.registry import limits
@@ -33,8 +33,6 @@ from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
 if TYPE_CHECKING:
     from kvstore.store.node.node import Node
 
-
-T = TypeVar("T")
 
 _PRIORITY: Final = "write_priority"
 """The request is [keys, seconds]. Older members reject the method."""
@@ -65,7 +63,7 @@ class WritePath:
         """Returns whether a request for this key would have to wait."""
         return key in self._queues or key in self._delayed
 
-    async def run(
+    async def run[T](
         self,
         keys: Sequence[bytes],
         attempt: Callable[[], Awaitable[T]],
@@ -138,7 +136,7 @@ class WritePath:
                 return
         del self._queues[key]
 
-    async def _retry(self, keys: Sequence[bytes], attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, keys: Sequence[bytes], attempt: Callable[[], Awaitable[T]]) -> T:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._node.cluster.timing.request_s
         for retries in count(1):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -35,7 +35,7 @@ _USES: Final = {
     ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE: "anything",
 }
 
-FileInfo: TypeAlias = dict[str, Any]
+type FileInfo = dict[str, Any]
 
 
 @dataclass(slots=True)
@@ -115,7 +115,7 @@ def _read(path: Path, data: bytes) -> _Contents:
 def _add(to: list[Any], load: Callable[[bytes], Any], data: bytes) -> None:
     try:
         to.append(load(data))
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         pass
 
 
@@ -124,7 +124,7 @@ def _add_key(contents: _Contents, block: bytes) -> None:
         contents.keys.append(serialization.load_pem_private_key(block, None))
     except TypeError:
         contents.encrypted_keys += 1
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         pass
 
 
@@ -207,7 +207,7 @@ def _signed_crl(revoked: x509.CertificateRevocationList, authority: x509.Certifi
         return authority.subject == revoked.issuer and revoked.is_signature_valid(
             authority.public_key()  # type: ignore[arg-type]
         )
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return False
 
 

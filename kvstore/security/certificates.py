@@ -13,7 +13,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum
-from typing import TypeAlias, TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -29,11 +28,10 @@ MESH = "kvstore mesh"
 """The organization name in service certificates and in the mesh CA. Members use it to recognize
 these certificates and never treat them as user identities."""
 
-PrivateKey: TypeAlias = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
-PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
+PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+type PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 """Generated keys use ECDSA. An operator-supplied CA may use RSA."""
 
-T = TypeVar("T", bound=x509.ExtensionType)
 
 _CLOCK_SKEW = timedelta(minutes=5)
 _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
@@ -192,7 +190,9 @@ def pem(certificates: Iterable[x509.Certificate]) -> str:
     )
 
 
-def extension(signed: x509.Certificate | x509.CertificateSigningRequest, kind: type[T]) -> T | None:
+def extension[T: x509.ExtensionType](
+    signed: x509.Certificate | x509.CertificateSigningRequest, kind: type[T]
+) -> T | None:
     """Returns an extension of a certificate or signing request, or None if it is absent."""
     try:
         return signed.extensions.get_extension_for_class(kind).value

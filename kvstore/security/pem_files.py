@@ -116,7 +116,7 @@ def read_pair(certificate: str, key: str, certificate_flag: str, key_flag: str) 
             f"--{key_flag}: key {key} is password-protected, which is not supported; decrypt it "
             f"with: openssl pkey -in {key} -out NEW"
         ) from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise BadFileError(f"--{key_flag}: {key} contains no PEM private key") from None
     if private.public_key() != certificates[0].public_key():
         raise BadFileError(
@@ -233,5 +233,5 @@ def _check_crl(
 def _signed(revoked: x509.CertificateRevocationList, authority: x509.Certificate) -> bool:
     try:
         return revoked.is_signature_valid(authority.public_key())  # type: ignore[arg-type]
-    except (InvalidSignature, UnsupportedAlgorithm, TypeError):
+    except InvalidSignature, UnsupportedAlgorithm, TypeError:
         return False

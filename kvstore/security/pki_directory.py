@@ -261,7 +261,7 @@ class PkiDirectory:
         certificate = self._read_certificate(stem)
         try:
             private = load_pem_private_key(key.read_bytes(), None)
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             raise BadFileError(f"{key} is not a readable private key{remedy}") from None
         if private.public_key() != certificate.public_key():
             raise BadFileError(f"key {key} does not match certificate {path}{remedy}")

@@ -72,7 +72,7 @@ class SignedTokens:
                 algorithms=[self._method],
                 options={"verify_iat": False, "verify_aud": False, "verify_iss": False},
             )
-        except (self._jwt.InvalidTokenError, ValueError):
+        except self._jwt.InvalidTokenError, ValueError:
             raise INVALID_AUTH_TOKEN from None
         user, revision = claims.get("username"), claims.get("revision")
         if type(revision) is float and revision.is_integer():

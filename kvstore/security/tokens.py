@@ -11,9 +11,7 @@ import string
 from collections.abc import Callable
 from hashlib import sha256
 from hmac import compare_digest
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 SECRET_PREFIX: Final = "kvstore-"
 """The start of every long-lived token."""
@@ -45,7 +43,7 @@ def index_of(token: str) -> int | None:
     return None
 
 
-class TokenRecord(Generic[T]):
+class TokenRecord[T]:
     """A member's record of one token."""
 
     __slots__ = ("digest", "holder", "index", "used_s")
@@ -57,7 +55,7 @@ class TokenRecord(Generic[T]):
         self.used_s = now_s
 
 
-class Tokens(Generic[T]):
+class Tokens[T]:
     """A member's table of simple tokens."""
 
     def __init__(self, ttl_s: float, clock: Callable[[], float]) -> None:

@@ -174,7 +174,7 @@ def _load(directory: Path) -> Layout | None:
             MemberPorts(str(name), int(client), int(peer), int(http))
             for name, client, peer, http in rows
         )
-    except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+    except ValueError, KeyError, TypeError, OverflowError, RecursionError:
         raise LayoutError(
             f"{directory / _FILE} is not a valid layout file; remove the directory to start over, "
             "or choose another --data directory"

@@ -248,7 +248,7 @@ class _OutputWriter:
         try:
             output.write(line)
             output.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # There is nowhere to report this. The other outputs still receive the record.
             return
         if isinstance(output, _File) and output.rotation_error:

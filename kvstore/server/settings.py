@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from kvstore.base.flag import Flag, FlagSupport, FlagType, Value
 from kvstore.server import environment
@@ -24,9 +24,6 @@ from kvstore.server.flags import FLAGS, FLAGS_BY_NAME
 if TYPE_CHECKING:
     from kvstore.base.parsing.strict_yaml import SourceNode
 
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 _MAX_CONFIG_BYTES = 1024 * 1024
 
@@ -113,7 +110,7 @@ def reject_if(condition: object, message: str) -> None:
         raise UsageError(message)
 
 
-def parse_setting(origin: str, read: Callable[[U], T], text: U) -> T:
+def parse_setting[U, T](origin: str, read: Callable[[U], T], text: U) -> T:
     """Returns `read(text)`, converting a ValueError into a UsageError that names `origin`."""
     try:
         return read(text)
@@ -135,7 +132,7 @@ class Settings:
     root_password: str = field(default="", repr=False)
     """Root's initial password, if a variable holds it."""
 
-    def _value(self, name: str, kind: type[T]) -> T:
+    def _value[T](self, name: str, kind: type[T]) -> T:
         value = self.values[name]
         assert isinstance(value, kind), name
         return value

@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 from collections.abc import Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.server.exits import ExitCode
 from kvstore.server.logging import LogWriter
@@ -33,8 +33,6 @@ from kvstore.store.storage.errors import (
     WalCorruptError,
     WalMissingError,
 )
-
-T = TypeVar("T")
 
 _LOG = logging.getLogger("kvstore.server.daemon")
 _STARTUP_CODES: Final[tuple[tuple[tuple[type[BaseException], ...], ExitCode], ...]] = (
@@ -136,7 +134,7 @@ def report_stop(reason: StopReason | None) -> ExitCode:
     return code
 
 
-async def until(work: Coroutine[Any, Any, T], end: Coroutine[Any, Any, object]) -> T | None:
+async def until[T](work: Coroutine[Any, Any, T], end: Coroutine[Any, Any, object]) -> T | None:
     """Returns the result of `work`, or cancels it and returns None if `end` completes first."""
     working = asyncio.ensure_future(work)
     ending = asyncio.ensure_future(end)

@@ -197,7 +197,7 @@ def test_watched_zookeeper_multi(client: Client, nodes: int, counts: bool) -> No
         for operation, kind in ((zk.create, zk.CREATED), (zk.delete, zk.DELETED)):
             requests = zk.multi(map(operation, paths)), zk.set_data(parent, b"")
             with client.within_budget(counts=counts):
-                session.socket.sendall(b"".join(map(zk.frame, requests, (1, 2))))
+                session.socket.sendall(b"".join(map(zk.frame, requests, (1, 2), strict=False)))
                 *events, response, later, last = [session.receive() for _ in range(nodes + 3)]
             assert [event_of(each) for each in events] == [(kind, path) for path in paths]
             assert response.results() == [

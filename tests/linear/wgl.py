@@ -12,15 +12,13 @@ An operation with an unknown outcome may take effect at any time after its call,
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from tests.linear.history import Operation, Outcome
 from tests.linear.result import LEGAL, CheckResult, Verdict, illegal
 
 STATES_MAX = 500_000
 CONTEXT = 5  # number of linearized operations to show before the failing one
-
-State = TypeVar("State", bound=Hashable)
 
 
 class Item(NamedTuple):
@@ -47,7 +45,7 @@ def item(op: Operation) -> Item:
     return Item(op.call, op.ret, op)
 
 
-class Model(Protocol[State]):
+class Model[State: Hashable](Protocol):
     """A sequential specification."""
 
     def initial(self) -> State: ...

@@ -317,7 +317,7 @@ def test_clients_that_do_not_read_fail_no_other_request(member: Member) -> None:
                 while slowly and not hurry.wait(0.1):
                     response.read(4096)
                 response.read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return False
             return response.status == 200
 

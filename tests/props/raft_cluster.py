@@ -413,7 +413,7 @@ class Cluster:
             try:
                 node.transfer_leader(self.random.choice(node.conf.voters))
                 self.counts["transfer"] += 1
-            except (TransferRejected, NotLeader):
+            except TransferRejected, NotLeader:
                 pass
         if roll() < faults.churn:
             self._churn(node)

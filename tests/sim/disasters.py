@@ -85,7 +85,7 @@ class Disasters:
         assert running is not None, "a serving member must be running"
         try:
             await running.snapshots.make()
-        except (StorageError, CopyCanceledError):
+        except StorageError, CopyCanceledError:
             return
         files = running.opened.files
         self._backup = process.disk.content(files.snapshots()[0].path)

@@ -545,7 +545,7 @@ class Faults:
         async def make() -> None:
             try:
                 await running.snapshots.make()
-            except (StorageError, CopyCanceledError):
+            except StorageError, CopyCanceledError:
                 return
 
         victim.loop.call_soon(lambda: victim.loop.create_task(make()))

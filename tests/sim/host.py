@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvstore.store.node.threads import Report
 from kvstore.store.storage.layout import Layout
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 __all__ = ("SimHost", "SimWorker")
 
-T = TypeVar("T")
 
 _HANDOVER_NS = (2 * US, 60 * US)
 """The range of delays for a handoff between the loop and a thread."""
@@ -146,7 +145,7 @@ class SimWorker:
         else:
             self._busy = False
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         """Runs `job` and returns its result. Canceling the caller does not stop the job."""
         future = self._process.loop.create_future()
 

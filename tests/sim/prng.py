@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 __all__ = ("Prng",)
 
-T = TypeVar("T")
 
 _MASK: Final = (1 << 64) - 1
 _STEP: Final = 0x9E3779B97F4A7C15
@@ -62,11 +61,11 @@ class Prng:
         """Returns True with probability `numerator` / `denominator`."""
         return self.below(denominator) < numerator
 
-    def pick(self, choices: Sequence[T]) -> T:
+    def pick[T](self, choices: Sequence[T]) -> T:
         """Returns a random element."""
         return choices[self.below(len(choices))]
 
-    def shuffled(self, items: Sequence[T]) -> list[T]:
+    def shuffled[T](self, items: Sequence[T]) -> list[T]:
         """Returns the items in random order."""
         result = list(items)
         for last in range(len(result) - 1, 0, -1):
@@ -74,7 +73,7 @@ class Prng:
             result[last], result[other] = result[other], result[last]
         return result
 
-    def weighted(self, choices: Sequence[tuple[int, T]]) -> T:
+    def weighted[T](self, choices: Sequence[tuple[int, T]]) -> T:
         """Picks from (weight, choice) pairs. A choice with weight 0 is never picked."""
         left = self.below(sum(weight for weight, _ in choices))
         for weight, choice in choices:

@@ -223,7 +223,7 @@ class World:
             except ViolationError as violated:
                 self.violate(violated)
                 return
-            except (StorageError, ProcessDied):
+            except StorageError, ProcessDied:
                 continue  # The observed store is corrupt or its process is dead.
 
     def violate(self, violated: ViolationError) -> None:

@@ -19,7 +19,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import wraps
 from queue import SimpleQueue
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from kvstore.frontends.dns import time_budget
 from kvstore.frontends.dns.time_budget import TimeBudget
@@ -27,7 +27,6 @@ from kvstore.store.node import threads
 from kvstore.store.node.host import OsHost
 from kvstore.store.storage.lmdb import store as lmdb_store
 
-T = TypeVar("T")
 Test = Callable[..., Coroutine[Any, Any, None]]
 
 SIMULATED_LIMIT_S = 600.0
@@ -89,7 +88,7 @@ def _run_test(run: Callable[..., None], test: Coroutine[Any, Any, None], limit_s
     assert not unhandled, f"unhandled exception in the event loop: {unhandled[0]}"
 
 
-def run_simulated(main: Coroutine[Any, Any, T]) -> T:
+def run_simulated[T](main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, in simulated time."""
     with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         loop, result = runner.get_loop(), runner.run(main)
@@ -208,7 +207,7 @@ class _CountedJobs(SimpleQueue):
 class _CountedExecutor(ThreadPoolExecutor):
     """The thread of the store's long commits. Simulated time stands still during them."""
 
-    def submit(self, job: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, job: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         loop, before = asyncio._get_running_loop(), set(threading.enumerate())
         future = super().submit(job, *args, **kwargs)
         if isinstance(loop, SimulatedLoop):

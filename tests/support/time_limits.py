@@ -9,9 +9,7 @@ import os
 import re
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-E = TypeVar("E", bound=Exception)
+from typing import Any
 
 QUIET = "KVSTORE_QUIET_MACHINE"
 """Set by `make nightly`, which runs one test at a time."""
@@ -53,7 +51,7 @@ async def until_async(
         await asyncio.sleep(min(max(0.005, waited_s / 20), 0.05, limit_s - waited_s))
 
 
-def failure(work: Callable[[float], object], expected: type[E], match: str = "") -> E:
+def failure[E: Exception](work: Callable[[float], object], expected: type[E], match: str = "") -> E:
     """Returns the expected error raised by `work(timeout_s)`.
 
     Retries with longer timeouts, because a short one can expire before the real cause is known.

@@ -151,7 +151,7 @@ def _engine_errors() -> Iterator[None]:
         raise EngineError(f"timed out after {REQUEST_TIMEOUT_S:g} s") from None
     except aiohttp.ClientConnectorError as error:
         raise EngineError(_describe(error.os_error)) from None
-    except (aiohttp.ClientPayloadError, aiohttp.ServerDisconnectedError, ConnectionError):
+    except aiohttp.ClientPayloadError, aiohttp.ServerDisconnectedError, ConnectionError:
         raise EngineError("connection closed by the engine") from None
     except (
         aiohttp.ClientError,

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.agent import limits
 from kvstore.agent.config import (
@@ -33,7 +33,6 @@ from kvstore.model.checks.limits import (
 )
 from kvstore.model.checks.spec import Check, HttpProbe
 
-T = TypeVar("T")
 _DIGITS_MAX = 100  # `int` raises ValueError for thousands of digits
 _WEIGHT_MAX: Final = 65_535
 _ID_CHARS: Final = 12
@@ -149,7 +148,7 @@ class _Labels:
         if not self._group and "service" not in self._labels:
             raise ConfigError(f"missing label {PREFIX}service=NAME")
 
-    def _read(self, name: str, read: Callable[[str], T], default: T) -> T:
+    def _read[T](self, name: str, read: Callable[[str], T], default: T) -> T:
         if name not in self._labels:
             return default
         try:

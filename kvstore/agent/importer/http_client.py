@@ -113,7 +113,7 @@ class SourceClient:
             raise self._error(f"did not respond within {limits.REQUEST_TIMEOUT_S:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise self._error(f"cannot be reached: {error}") from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise self._error(f"returned invalid JSON for {path}") from None
         start = body[:_TEXT_CHARS].decode("utf-8", "replace").strip()
         hint = (

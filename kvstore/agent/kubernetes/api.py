@@ -111,7 +111,7 @@ class Api:
 
     async def watch(
         self, path: str, version: str, *, only_metadata: bool = False
-    ) -> AsyncGenerator[tuple[str, Object], None]:
+    ) -> AsyncGenerator[tuple[str, Object]]:
         """Yields the type (ADDED, MODIFIED, DELETED or BOOKMARK) and object of each event after
         `version`.
 
@@ -140,7 +140,7 @@ class Api:
         try:
             event = json.loads(line)
             kind, changed = event["type"], event["object"]
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             kind = changed = None
         if kind == "ERROR" and isinstance(changed, dict):
             if changed.get("code") == HTTPStatus.GONE:
@@ -162,7 +162,7 @@ class Api:
             body = await response.read()
         try:
             result = json.loads(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             result = None
         if not isinstance(result, dict):
             raise SourceError(f"{self.server} did not return a JSON object")

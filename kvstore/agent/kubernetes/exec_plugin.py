@@ -61,7 +61,7 @@ def parse_output(output: bytes, version: str) -> PluginOutput:
     """Parses what a plugin printed. Raises ValueError, which never quotes the output."""
     try:
         document = json.loads(output)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("its output is not JSON") from None
     if not isinstance(document, dict) or not isinstance(status := document.get("status"), dict):
         raise ValueError("its output is not an ExecCredential with a status")
@@ -75,7 +75,7 @@ def parse_output(output: bytes, version: str) -> PluginOutput:
         raise ValueError("it must return a valid token, or a certificate with its key")
     try:
         expires_at = datetime.fromisoformat(expiry).timestamp() if expiry else float("inf")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError("its expirationTimestamp is not in RFC 3339 format") from None
     return PluginOutput(token, certificate.encode(), key.encode(), expires_at)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.base.backoff import exponential_s
 
@@ -18,16 +18,13 @@ BACKOFF_MAX_S: Final = 30.0
 """Maximum delay of the exponential backoff."""
 
 
-K = TypeVar("K", bound=Hashable)
-
-
 def backoff_s(failures: int) -> float:
     """Returns the delay, with jitter, after a number of consecutive failures (at least 1)."""
     delay_s = exponential_s(failures, BACKOFF_MIN_S, BACKOFF_MAX_S)
     return delay_s * random.uniform(0.75, 1.0)
 
 
-class WorkQueue(Generic[K]):
+class WorkQueue[K: Hashable]:
     """Keys that need to be reconciled. Workers call `get` and then `done`."""
 
     def __init__(self) -> None:

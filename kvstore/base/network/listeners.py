@@ -279,7 +279,7 @@ class ConnectionListener:
         try:
             # `accept` would create a socket object that is not needed here.
             number, name = listener._accept()  # type: ignore[attr-defined]
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             return
         except OSError as error:
             self._counts.reject(error.strerror or str(error))

@@ -22,10 +22,7 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
-P = TypeVar("P", bound=asyncio.BaseProtocol)
+from typing import Any, Final
 
 _RETRY_S: Final = 1.0
 """The age at which a new caller starts a lookup again, because the name may be back."""
@@ -52,7 +49,7 @@ class LookupExecutor(Executor):
         self._lock = threading.RLock()
         self._lookups: dict[tuple[Any, ...], _Lookup] = {}
 
-    def submit(self, function: Callable[..., T], /, *args: Any) -> Future[T]:  # type: ignore[override]
+    def submit[T](self, function: Callable[..., T], /, *args: Any) -> Future[T]:  # type: ignore[override]
         """Returns the future of `function(*args)`. Raises OSError if the lookup cannot start."""
         key = function, *args
         with self._lock:
@@ -99,9 +96,8 @@ def addresses_of(host: str) -> list[str]:
         raise socket.gaierror(socket.EAI_NONAME, "not a host name") from None
     # This only formats the addresses, with the interface of a link-local one.
     numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
-    return list(
-        dict.fromkeys(socket.getnameinfo((row[4][0], 0, *row[4][2:]), numeric)[0] for row in rows)
-    )
+    addresses: list[Any] = [(row[4][0], 0, *row[4][2:]) for row in rows]
+    return list(dict.fromkeys(socket.getnameinfo(each, numeric)[0] for each in addresses))
 
 
 def is_name(host: str) -> bool:
@@ -136,7 +132,7 @@ def connect(host: str, port: int, timeout_s: float) -> socket.socket:
     return socket.create_connection((last, port), timeout_s)
 
 
-async def connect_async(
+async def connect_async[P: asyncio.BaseProtocol](
     factory: Callable[[], P], host: str, port: int, tls: ssl.SSLContext | None = None
 ) -> P:
     """Like `loop.create_connection`, but returns only the protocol."""
@@ -150,7 +146,7 @@ async def connect_async(
     return await try_addresses(await resolve_async(host), attempt)
 
 
-async def try_addresses(addresses: Sequence[str], attempt: Callable[[str], Awaitable[T]]) -> T:
+async def try_addresses[T](addresses: Sequence[str], attempt: Callable[[str], Awaitable[T]]) -> T:
     """Tries the addresses in order until one responds. A TLS error is a response."""
     for address in addresses[:-1]:
         try:

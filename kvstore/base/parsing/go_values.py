@@ -42,7 +42,7 @@ def json_object(text: str | bytes) -> dict[str, Any]:
 
     try:
         return as_object(json.loads(text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
 
 
@@ -170,7 +170,7 @@ def unescape(match: re.Match[bytes]) -> bytes:
         return bytes([int(escape[1:], 16) if escape[:1] == b"x" else int(escape, 8)])
     except LookupError:
         raise BadValueError(f"invalid escape sequence {text}; write a backslash as \\\\") from None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise BadValueError(f"{text} is out of range") from None
 
 

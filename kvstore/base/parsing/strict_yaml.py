@@ -12,13 +12,11 @@ import re
 from collections import Counter
 from collections.abc import Callable, Container
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
 from kvstore.base.parsing.text_files import decode
-
-T = TypeVar("T")
 
 _TAG = "tag:yaml.org,2002:"
 _NUMBER_LENGTH_MAX = 100
@@ -119,12 +117,12 @@ def _without_tabs(text: str) -> str:
     """
     try:
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     return text.replace("\t", " ")
 
 
-def _compose(content: bytes, source: str, compose: Callable[[str], T]) -> T:
+def _compose[T](content: bytes, source: str, compose: Callable[[str], T]) -> T:
     text = ""
     try:
         text = decode_text(content)
@@ -253,7 +251,7 @@ class SourceNode:
         error.source_node, error.problem = self, str(problem)
         return error
 
-    def read(self, read: Callable[[SourceNode], T]) -> T:
+    def read[T](self, read: Callable[[SourceNode], T]) -> T:
         """Returns `read(self)`, adding the line and field to any ValueError."""
         try:
             return read(self)
@@ -401,7 +399,7 @@ class Fields:
         """Returns a validation error for the mapping as a whole."""
         return self._node.error(problem)
 
-    def take(self, name: str, read: Callable[[SourceNode], T], default: T | None = None) -> T:
+    def take[T](self, name: str, read: Callable[[SourceNode], T], default: T | None = None) -> T:
         """Consumes and parses one field, which is required unless it has a default."""
         self._known_names.append(name)
         node = self._remaining.pop(name, None)

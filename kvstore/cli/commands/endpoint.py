@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -15,8 +15,6 @@ from kvstore.cli.divergence import AppliedState, applied_state, divergences
 from kvstore.cli.exits import ERROR, CliError, bad_args, describe_error
 from kvstore.cli.options import ClientCommand, ClientGroup, TextGroup
 from kvstore.errors import EtcdError
-
-T = TypeVar("T")
 
 _PARALLEL = 16
 """Maximum number of endpoints queried concurrently."""
@@ -128,7 +126,7 @@ def _query_and_print(
         raise CliError(describe_error(errors[-1], short=True))
 
 
-def _for_each_endpoint(session: Session, cluster: bool, query: Callable[[str], T]) -> list[T]:
+def _for_each_endpoint[T](session: Session, cluster: bool, query: Callable[[str], T]) -> list[T]:
     endpoints = session.member_endpoints() if cluster else session.endpoints
     if not endpoints:
         raise CliError("no member has a client URL")

@@ -295,7 +295,7 @@ class _Mirror:
                     break
                 except client.LeaseNotFoundError:
                     lost = True
-                except (client.UnavailableError, client.DeadlineError):
+                except client.UnavailableError, client.DeadlineError:
                     # The writes are idempotent, and blocking here preserves their order.
                     time.sleep(1.0)
             self._renew()
@@ -386,5 +386,5 @@ class _Mirror:
         try:
             if is_needed:
                 self.copy(leased_only=True)
-        except (client.UnavailableError, client.DeadlineError):
+        except client.UnavailableError, client.DeadlineError:
             self._needs_recopy = True

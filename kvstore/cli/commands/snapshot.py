@@ -90,7 +90,7 @@ def _is_stdout(name: str) -> bool:
     """Returns whether a path such as /dev/stdout refers to this process's standard output."""
     try:
         return os.path.samestat(Path(name).stat(), os.fstat(sys.stdout.fileno()))
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return False
 
 
@@ -111,7 +111,7 @@ def _shares_stderr() -> bool:
     """Whether standard output and error are one file or pipe, as with `2>&1` or under nohup."""
     try:
         output, errors = os.fstat(sys.stdout.fileno()), os.fstat(sys.stderr.fileno())
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return False
     return os.path.samestat(output, errors) and not stat.S_ISCHR(output.st_mode)
 

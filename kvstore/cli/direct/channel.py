@@ -74,7 +74,7 @@ class Channel:
         http2.start(headers, request)
         try:
             return self._exchange(sock, http2, deadline)
-        except (StatusError, NotProcessedError):
+        except StatusError, NotProcessedError:
             self._disconnect()
             if time.monotonic() >= deadline:  # the server may report the expiry in its own words
                 raise _deadline_exceeded() from None
@@ -263,7 +263,7 @@ def _is_usable(sock: socket.socket, http2: Http2Client) -> bool:
         http2.receive(data)
     except TimeoutError:
         return not (http2.goaway or http2.unusual)
-    except (OSError, StatusError):
+    except OSError, StatusError:
         return False
     return bool(data) and not (http2.goaway or http2.unusual)
 

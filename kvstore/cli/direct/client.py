@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError
 
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from kvstore.client.logins import Metadata
     from kvstore.client.transport.endpoints import Endpoint
 
-
-T = TypeVar("T")
 
 _TIMEOUT_MIN_S = 0.1
 """grpcio adjusts connection and keepalive timeouts below this value."""
@@ -65,7 +63,7 @@ class _Connection(ConnectionBase):
         if self._grpcio is not None:
             self._grpcio.close()
 
-    def call(
+    def call[T](
         self, call: Unary[T], deadline: float = math.inf, metadata: Metadata | None = None
     ) -> T:
         """Executes `call` with failover and safe retries. `metadata` replaces the token."""
@@ -155,7 +153,7 @@ class DirectClient(ClientBase[_Connection]):
 
     _connect = _Connection
 
-    def call(self, call: Unary[T]) -> T:
+    def call[T](self, call: Unary[T]) -> T:
         """Executes an operation, with failover and with retries where they are safe."""
         return self._connection.call(call)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -20,8 +20,6 @@ from kvstore.cli.service_output.columns import Cell, Style, columns, sanitize
 from kvstore.cli.service_output.views import TableView
 from kvstore.client.call import Unary
 from kvstore.errors import EtcdError
-
-T = TypeVar("T")
 
 _NO_NAMESPACE = r"there is no namespace '([a-z0-9-]+)'"
 
@@ -36,7 +34,7 @@ def check_format(session: Session, *, protobuf: bool = False) -> None:
     session.reject_formats("fields", *(() if protobuf else ("protobuf",)))
 
 
-def call_registry(
+def call_registry[T](
     session: Session, operation: Unary[T], *, wait_s: float = 0.0, once: bool = False
 ) -> T:
     """Calls an RPC and returns its converted result. With `-w protobuf`, prints the raw response

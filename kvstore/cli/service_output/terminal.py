@@ -57,7 +57,7 @@ class Terminal:
         """Interrupts `keys`. Safe to call from any thread or from a signal handler."""
         try:
             os.write(self._wake_write, b"!")
-        except (BlockingIOError, OSError):  # a wakeup is already pending, or the pipe is closed
+        except BlockingIOError, OSError:  # a wakeup is already pending, or the pipe is closed
             pass
 
     def keys(self, timeout_s: float) -> list[str] | None:

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import grpc
 
@@ -41,8 +41,6 @@ else:
     AsyncRecipes = lazy.methods_of("kvstore.client.aio.recipes", "AsyncRecipes", lazy.RECIPES)
 
 __all__ = ("AsyncBoundTxn", "AsyncClient")
-
-T = TypeVar("T")
 
 
 class AsyncBoundTxn(Txn):
@@ -122,7 +120,7 @@ class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection])
 
     _on_exit = close
 
-    async def call(self, call: Unary[T]) -> T:
+    async def call[T](self, call: Unary[T]) -> T:
         """Executes an operation, with failover and with retries where they are safe.
 
         Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Protocol
 
 import grpc
 
@@ -32,9 +32,6 @@ if TYPE_CHECKING:
 
 __all__ = ("AsyncConnection", "AsyncStreamLoop", "as_method")
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class AsyncConnection(AsyncTransport):
     """A client's connection to the cluster, shared with its leases, watches and recipes."""
@@ -44,7 +41,7 @@ class AsyncConnection(AsyncTransport):
 
         self._login_lock = Lock()
 
-    async def call(
+    async def call[T](
         self, call: Unary[T], deadline: float = math.inf, metadata: Metadata | None = None
     ) -> T:
         """Executes `call` with failover and safe retries, giving up at the time `deadline`.
@@ -101,7 +98,7 @@ class AsyncConnection(AsyncTransport):
 
     if TYPE_CHECKING:
 
-        async def run(self, generator: RecipeGenerator[T]) -> T:
+        async def run[T](self, generator: RecipeGenerator[T]) -> T:
             """Runs a recipe's generator in the calling task."""
 
     else:
@@ -206,7 +203,7 @@ class _HasConnection(Protocol):
     _connection: AsyncConnection
 
 
-def as_method(
+def as_method[**P, T](
     build: Callable[P, Unary[T]],
 ) -> Callable[Concatenate[_HasConnection, P], Coroutine[Any, Any, T]]:
     """Wraps the operation `build` in a method that executes it."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar
+from typing import Any, Final, Self
 
 import grpc
 
@@ -43,11 +43,9 @@ __all__ = (
     "run_concurrently",
 )
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-Task: TypeAlias = asyncio.Task[None]
-Work: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+type Task = asyncio.Task[None]
+type Work = Callable[[], Coroutine[Any, Any, None]]
 """The function that a task runs."""
 
 Lock = asyncio.Lock
@@ -110,7 +108,7 @@ class Signal:
             self._waiters.discard(waiter)
 
 
-def auto_start(resource: T) -> T:
+def auto_start[T](resource: T) -> T:
     """Returns `resource` unchanged: with asyncio it starts when it is awaited or entered."""
     return resource
 
@@ -137,12 +135,12 @@ async def acquire_within(lock: Lock, timeout_s: float) -> bool:
         return False
 
 
-async def look_up(work: Callable[..., T], *args: object) -> T:
+async def look_up[T](work: Callable[..., T], *args: object) -> T:
     """Calls a function that resolves names, in a thread that no other work waits for."""
     return await asyncio.get_running_loop().run_in_executor(LOOKUPS, work, *args)
 
 
-async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs a blocking function in a worker thread."""
     return await asyncio.to_thread(work, *args, **kwargs)
 

@@ -5,21 +5,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Concatenate, Protocol, Self, cast
 
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import ContextManagerBase
 from kvstore.client.aio.lease import AsyncLease
 from kvstore.client.aio.platform import Task, current_task
 from kvstore.client.lazy import wraps_lazily
-from kvstore.client.recipes.holder import H_co, HolderBase, HolderRecipe
+from kvstore.client.recipes.holder import HolderBase, HolderRecipe
 from kvstore.client.recipes.lock import ExclusiveRecipe
 from kvstore.client.recipes.steps import RecipeGenerator
 
 __all__ = ("Acquirable", "RecipeBase", "Holder", "awaited")
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class _Recipe(Protocol):
@@ -28,11 +25,7 @@ class _Recipe(Protocol):
     name: bytes
 
 
-R_co = TypeVar("R_co", bound=_Recipe, covariant=True)
-E_co = TypeVar("E_co", bound=ExclusiveRecipe, covariant=True)
-
-
-class RecipeBase(Generic[R_co]):
+class RecipeBase[R_co: _Recipe]:
     """Binds a recipe to the connection that runs its generators."""
 
     def __init__(self, connection: AsyncConnection, recipe: R_co) -> None:
@@ -44,7 +37,7 @@ class RecipeBase(Generic[R_co]):
         return self._recipe.name
 
 
-def awaited(
+def awaited[R_co: _Recipe, **P, T](
     build: Callable[Concatenate[R_co, P], RecipeGenerator[T]],
 ) -> Callable[Concatenate[RecipeBase[R_co], P], Coroutine[Any, Any, T]]:
     """Wraps the recipe method `build` in a method that runs the generator it returns.
@@ -60,7 +53,7 @@ def awaited(
     return wraps_lazily(method, build)
 
 
-class Holder(RecipeBase[H_co], HolderBase[H_co]):
+class Holder[H: HolderRecipe](RecipeBase[H], HolderBase[H]):
     """Base class for objects that hold a key attached to a lease, such as locks."""
 
     contenders = awaited(HolderRecipe.contenders)
@@ -71,7 +64,7 @@ class Holder(RecipeBase[H_co], HolderBase[H_co]):
         return cast("AsyncLease", self._recipe.lease)
 
 
-class Acquirable(ContextManagerBase, Holder[E_co]):
+class Acquirable[E: ExclusiveRecipe](ContextManagerBase, Holder[E]):
     """Base class for locks and semaphores: acquires on entry and releases on exit.
 
     `async with await lock.acquire(timeout=5)` acquires only once: if the task that has just

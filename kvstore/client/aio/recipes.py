@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from kvstore.client import recipes
 from kvstore.client.aio.connection import AsyncConnection
@@ -39,9 +38,6 @@ __all__ = (
 
 
 # ruff: noqa: ASYNC109 - both clients take the same timeout arguments
-
-
-T = TypeVar("T")
 
 
 class AsyncLock(Acquirable[recipes.LockRecipe]):
@@ -126,7 +122,7 @@ class AsyncElection:
         for each in list(self._campaigns):
             each.cancel()
 
-    async def run(
+    async def run[T](
         self,
         value: Key,
         work: Callable[[AsyncLeadership], Awaitable[T]],

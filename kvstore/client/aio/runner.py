@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.lease import AsyncLease
@@ -31,10 +31,8 @@ from kvstore.client.recipes.steps import (
 
 __all__ = ("run_recipe",)
 
-T = TypeVar("T")
 
-
-async def run_recipe(connection: AsyncConnection, generator: RecipeGenerator[T]) -> T:
+async def run_recipe[T](connection: AsyncConnection, generator: RecipeGenerator[T]) -> T:
     """Executes each step that the generator yields, and returns the generator's result."""
     try:
         step = next(generator)

@@ -7,7 +7,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import Generic, TypeVar
 
 from kvstore.client.aio.connection import AsyncConnection, AsyncStreamLoop
 from kvstore.client.aio.context_manager import AutoStarted
@@ -18,10 +17,8 @@ from kvstore.client.limits import WATCH_BUFFER
 
 __all__ = ("AsyncUpdates",)
 
-T = TypeVar("T")
 
-
-class AsyncUpdates(AutoStarted, ABC, Generic[T]):
+class AsyncUpdates[T](AutoStarted, ABC):
     """An iterator over updates that a background task reads. Canceled on exit from `with`.
 
     With asyncio, it starts when it is awaited, entered or first read.

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import grpc
 
@@ -40,8 +40,6 @@ else:
     Recipes = lazy.methods_of("kvstore.client.blocking.recipes", "Recipes", lazy.RECIPES)
 
 __all__ = ("BoundTxn", "Client")
-
-T = TypeVar("T")
 
 
 class BoundTxn(Txn):
@@ -121,7 +119,7 @@ class Client(ContextManagerBase, Recipes, ClientBase[Connection]):
 
     _on_exit = close
 
-    def call(self, call: Unary[T]) -> T:
+    def call[T](self, call: Unary[T]) -> T:
         """Executes an operation, with failover and with retries where they are safe.
 
         Args:

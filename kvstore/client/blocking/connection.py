@@ -6,7 +6,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Protocol
 
 import grpc
 
@@ -33,9 +33,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Connection", "StreamLoop", "as_method")
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class Connection(Transport):
     """A client's connection to the cluster, shared with its leases, watches and recipes."""
@@ -45,7 +42,7 @@ class Connection(Transport):
 
         self._login_lock = Lock()
 
-    def call(
+    def call[T](
         self, call: Unary[T], deadline: float = math.inf, metadata: Metadata | None = None
     ) -> T:
         """Executes `call` with failover and safe retries, giving up at the time `deadline`.
@@ -102,7 +99,7 @@ class Connection(Transport):
 
     if TYPE_CHECKING:
 
-        def run(self, generator: RecipeGenerator[T]) -> T:
+        def run[T](self, generator: RecipeGenerator[T]) -> T:
             """Runs a recipe's generator in the calling thread."""
 
     else:
@@ -207,7 +204,7 @@ class _HasConnection(Protocol):
     _connection: Connection
 
 
-def as_method(
+def as_method[**P, T](
     build: Callable[P, Unary[T]],
 ) -> Callable[Concatenate[_HasConnection, P], T]:
     """Wraps the operation `build` in a method that executes it."""

@@ -16,7 +16,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Final
 
 import grpc
 
@@ -54,11 +54,9 @@ __all__ = (
     "run_concurrently",
 )
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-Thread: TypeAlias = threading.Thread
-Work: TypeAlias = Callable[[], None]
+type Thread = threading.Thread
+type Work = Callable[[], None]
 """The function that a thread runs."""
 
 Lock = threading.RLock
@@ -84,7 +82,7 @@ class Signal(threading.Condition):
         with self:
             self.notify_all()
 
-    def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+    def wait_for[T](self, predicate: Callable[[], T], timeout: float | None = None) -> T:
         """Waits at most `timeout` seconds for `predicate()` to be true, and returns its value."""
         with self:
             timeout = finite_timeout(timeout)
@@ -98,7 +96,7 @@ class Signal(threading.Condition):
             return value
 
 
-def auto_start(resource: AbstractContextManager[T]) -> T:
+def auto_start[T](resource: AbstractContextManager[T]) -> T:
     """Starts `resource` immediately, without waiting for a `with` statement, and returns it."""
     return resource.__enter__()
 
@@ -112,12 +110,12 @@ def acquire_within(lock: threading.RLock, timeout_s: float) -> bool:
     return lock.acquire(timeout=min(max(timeout_s, 0.0), threading.TIMEOUT_MAX))
 
 
-def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def in_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Calls a blocking function directly, because there is no event loop to stall."""
     return work(*args, **kwargs)
 
 
-def look_up(work: Callable[..., T], *args: object) -> T:
+def look_up[T](work: Callable[..., T], *args: object) -> T:
     """Calls a function that resolves names. It must enforce its own timeout."""
     return work(*args)
 
@@ -294,7 +292,7 @@ class Transport(ConnectionBase):
             raise
         return Stream(call, requests)
 
-    def begin(self, call: Callable[[], T]) -> T:
+    def begin[T](self, call: Callable[[], T]) -> T:
         """Starts a call that needs a grpcio thread. Raises UnavailableError like `spawn`."""
         # If the thread does not start, no other call may begin on that channel: it would hang.
         with no_fork(), nullcontext() if self.threads_gone else self._beginning:

@@ -4,21 +4,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Concatenate, Protocol, Self, cast
 
 from kvstore.client.blocking.connection import Connection
 from kvstore.client.blocking.context_manager import ContextManagerBase
 from kvstore.client.blocking.lease import Lease
 from kvstore.client.blocking.platform import Thread, current_thread
 from kvstore.client.lazy import wraps_lazily
-from kvstore.client.recipes.holder import H_co, HolderBase, HolderRecipe
+from kvstore.client.recipes.holder import HolderBase, HolderRecipe
 from kvstore.client.recipes.lock import ExclusiveRecipe
 from kvstore.client.recipes.steps import RecipeGenerator
 
 __all__ = ("Acquirable", "RecipeBase", "Holder", "blocking")
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class _Recipe(Protocol):
@@ -27,11 +24,7 @@ class _Recipe(Protocol):
     name: bytes
 
 
-R_co = TypeVar("R_co", bound=_Recipe, covariant=True)
-E_co = TypeVar("E_co", bound=ExclusiveRecipe, covariant=True)
-
-
-class RecipeBase(Generic[R_co]):
+class RecipeBase[R_co: _Recipe]:
     """Binds a recipe to the connection that runs its generators."""
 
     def __init__(self, connection: Connection, recipe: R_co) -> None:
@@ -43,7 +36,7 @@ class RecipeBase(Generic[R_co]):
         return self._recipe.name
 
 
-def blocking(
+def blocking[R_co: _Recipe, **P, T](
     build: Callable[Concatenate[R_co, P], RecipeGenerator[T]],
 ) -> Callable[Concatenate[RecipeBase[R_co], P], T]:
     """Wraps the recipe method `build` in a method that runs the generator it returns.
@@ -59,7 +52,7 @@ def blocking(
     return wraps_lazily(method, build)
 
 
-class Holder(RecipeBase[H_co], HolderBase[H_co]):
+class Holder[H: HolderRecipe](RecipeBase[H], HolderBase[H]):
     """Base class for objects that hold a key attached to a lease, such as locks."""
 
     contenders = blocking(HolderRecipe.contenders)
@@ -70,7 +63,7 @@ class Holder(RecipeBase[H_co], HolderBase[H_co]):
         return cast("Lease", self._recipe.lease)
 
 
-class Acquirable(ContextManagerBase, Holder[E_co]):
+class Acquirable[E: ExclusiveRecipe](ContextManagerBase, Holder[E]):
     """Base class for locks and semaphores: acquires on entry and releases on exit.
 
     `with lock.acquire(timeout=5)` acquires only once: if the thread that has just

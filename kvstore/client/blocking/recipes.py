@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from kvstore.client import recipes
 from kvstore.client.base import ClientBase, connection_of
@@ -37,9 +36,6 @@ __all__ = (
     "Semaphore",
     "WriteLock",
 )
-
-
-T = TypeVar("T")
 
 
 class Lock(Acquirable[recipes.LockRecipe]):
@@ -124,7 +120,7 @@ class Election:
         for each in list(self._campaigns):
             each.cancel()
 
-    def run(
+    def run[T](
         self,
         value: Key,
         work: Callable[[Leadership], T],

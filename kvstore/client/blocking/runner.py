@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvstore.client.blocking.connection import Connection
 from kvstore.client.blocking.lease import Lease
@@ -32,10 +32,8 @@ from kvstore.client.recipes.steps import (
 
 __all__ = ("run_recipe",)
 
-T = TypeVar("T")
 
-
-def run_recipe(connection: Connection, generator: RecipeGenerator[T]) -> T:
+def run_recipe[T](connection: Connection, generator: RecipeGenerator[T]) -> T:
     """Executes each step that the generator yields, and returns the generator's result."""
     try:
         step = next(generator)

@@ -6,7 +6,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 from kvstore.client.base import check_process
 from kvstore.client.blocking.connection import Connection, StreamLoop
@@ -17,10 +16,8 @@ from kvstore.client.limits import WATCH_BUFFER
 
 __all__ = ("Updates",)
 
-T = TypeVar("T")
 
-
-class Updates(AutoStarted, ABC, Generic[T]):
+class Updates[T](AutoStarted, ABC):
     """An iterator over updates that a background thread reads. Canceled on exit from `with`."""
 
     _timeout_message = "timed out waiting for the watch to be established"

@@ -7,7 +7,6 @@ new value and is retried immediately, so one of the competing updates always suc
 from __future__ import annotations
 
 import math
-from typing import TypeAlias
 
 from kvstore.client import operations
 from kvstore.client.errors import PreconditionError
@@ -19,7 +18,7 @@ from kvstore.client.values import KeyValue, RangeResult, TxnResult
 
 __all__ = ("CounterRecipe", "Number")
 
-Number: TypeAlias = int | float
+Number = int | float
 
 
 class CounterRecipe:

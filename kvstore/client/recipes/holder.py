@@ -12,7 +12,6 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Generic, TypeAlias, TypeVar
 
 from kvstore.client import operations
 from kvstore.client.errors import (
@@ -65,7 +64,7 @@ class _CleanupFinishedError(KvError):
     """Signals that a background cleanup has finished."""
 
 
-_Delete: TypeAlias = Callable[[], RecipeGenerator[None]]
+type _Delete = Callable[[], RecipeGenerator[None]]
 """A function that deletes a holder's keys."""
 
 
@@ -328,7 +327,7 @@ class HolderRecipe:
         assert self._lease is not None
         try:
             yield from self._release_keys(self._lease, lambda: self.depart(claim))
-        except (GeneratorExit, ClientClosedError):
+        except GeneratorExit, ClientClosedError:
             raise
         except BaseException:
             if self._external_lease is not None:
@@ -340,13 +339,10 @@ class HolderRecipe:
         return resign(claim)
 
 
-H_co = TypeVar("H_co", bound=HolderRecipe, covariant=True)
-
-
-class HolderBase(Generic[H_co]):
+class HolderBase[H: HolderRecipe]:
     """The methods of a lock or other holder that send no requests, shared by both clients."""
 
-    _recipe: H_co
+    _recipe: H
 
     @property
     def key(self) -> bytes:

@@ -15,7 +15,6 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import Enum
 from hashlib import blake2b
-from typing import TypeAlias
 
 from kvstore.client import operations
 from kvstore.client.errors import KvError, LeaseLostError, LockTimeoutError
@@ -47,9 +46,7 @@ from kvstore.client.values import KeyValue, RangeResult, TxnResult
 
 __all__ = ("Division", "PartitionState", "PartitionerBase", "PartitionerRecipe", "divide")
 
-Division: TypeAlias = Callable[
-    [Collection[bytes], Collection[bytes]], Mapping[bytes, frozenset[bytes]]
-]
+type Division = Callable[[Collection[bytes], Collection[bytes]], Mapping[bytes, frozenset[bytes]]]
 """Maps items and members to each member's items. Must be deterministic and order-independent."""
 
 
@@ -305,7 +302,7 @@ class PartitionerRecipe(HolderRecipe):
             yield Bounded(Sleep(), limits)
         except LockTimeoutError:
             return False
-        except (_MembersChangedError, LeaseLostError):
+        except _MembersChangedError, LeaseLostError:
             pass
         return True
 

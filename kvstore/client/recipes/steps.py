@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from kvstore.client.call import Unary
 from kvstore.client.errors import KvError, LeaseLostError
@@ -47,8 +47,6 @@ __all__ = (
     "waiting_until",
     "within",
 )
-
-T = TypeVar("T")
 
 
 class HeldLease(Protocol):
@@ -180,10 +178,10 @@ class Bounded(NamedTuple):
     limits: Limits
 
 
-Step: TypeAlias = (
+type Step = (
     "Unary[Any] | WaitDeleted | WaitChange | Sleep | Grant | Revoke | RunInBackground | Bounded"
 )
-RecipeGenerator: TypeAlias = Generator[Step, Any, T]
+type RecipeGenerator[T] = Generator[Step, Any, T]
 
 
 def deadline_of(now: float, timeout: float | None) -> float:
@@ -196,7 +194,7 @@ def waiting_until(now: float, deadline: float) -> float:
     return deadline - min(CLEANUP_S, max(deadline - now, 0.0) * CLEANUP_FRACTION)
 
 
-def within(program: RecipeGenerator[T], limits: Limits) -> RecipeGenerator[T]:
+def within[T](program: RecipeGenerator[T], limits: Limits) -> RecipeGenerator[T]:
     """Runs `program`, applying `limits` to each of its steps."""
     try:
         step = next(program)
@@ -215,7 +213,7 @@ def within(program: RecipeGenerator[T], limits: Limits) -> RecipeGenerator[T]:
         return result
 
 
-def ensuring(
+def ensuring[T](
     program: RecipeGenerator[T], cleanup: Callable[[], RecipeGenerator[None]]
 ) -> RecipeGenerator[T]:
     """Runs `program` and then `cleanup`, whether or not it succeeded.

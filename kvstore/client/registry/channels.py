@@ -14,7 +14,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 
@@ -30,7 +30,7 @@ from kvstore.client.transport.forks import no_fork, reset_in_child, track_channe
 
 __all__ = ("AsyncChannelPool", "ChannelPool")
 
-_Key: TypeAlias = tuple[str, str, int]
+type _Key = tuple[str, str, int]
 
 _OPTIONS = (
     # Do not share connections, or a new instance at an old address would inherit the old instance's

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 from kvstore.model import fields
 from kvstore.model.fields import Status
@@ -68,7 +68,7 @@ class GrpcCheck:
     tls_skip_verify: bool = False
 
 
-Probe: TypeAlias = HttpCheck | TcpCheck | GrpcCheck
+Probe = HttpCheck | TcpCheck | GrpcCheck
 
 
 @dataclass(frozen=True, slots=True)

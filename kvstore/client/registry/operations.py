@@ -230,7 +230,7 @@ def set_status(
         name=convert.instance_name_to_pb(namespace, service, id),
         reported=None if reported is None else convert.status_to_pb(reported),
         override=None if override is None else convert.status_to_pb(override),
-        release=release or None,  # type: ignore[arg-type]  # False would select it in the oneof
+        release=release or None,  # False would select it in the oneof
         check=None if check is None else convert.check_result_to_pb(check),
         reason=reason,
         owner=_owner(owner),

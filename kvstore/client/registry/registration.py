@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from enum import StrEnum
 from math import ceil, inf
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvstore.base.backoff import exponential_s
 from kvstore.client.errors import KvError
@@ -278,10 +278,7 @@ def recording_failure(
             registration._failed(error, clock())
 
 
-R = TypeVar("R", bound=RegistrationBase)
-
-
-class DueWork(NamedTuple, Generic[R]):
+class DueWork[R: RegistrationBase](NamedTuple):
     """The heartbeats and registrations that are due."""
 
     heartbeats: Sequence[R]
@@ -292,7 +289,7 @@ class DueWork(NamedTuple, Generic[R]):
     """The timeout of the heartbeat RPC."""
 
 
-class Schedule(set[R]):
+class Schedule[R: RegistrationBase](set[R]):
     """Schedules all registrations of a client, so that their heartbeats can be batched."""
 
     def __init__(self) -> None:

@@ -12,18 +12,17 @@ import threading
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kvstore.client.threads import is_patched
 
 __all__ = ("SigtermHandler",)
 
-R = TypeVar("R")
 
 _RESEND_S = 0.2
 
 
-class SigtermHandler(Generic[R]):
+class SigtermHandler[R]:
     """The SIGTERM handler of one client."""
 
     _deregister: Callable[[], None]

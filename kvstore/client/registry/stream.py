@@ -112,7 +112,7 @@ class Cursor:
                 )
                 if result.header.revision >= self.revision:
                     return
-        except (UnavailableError, DeadlineError):
+        except UnavailableError, DeadlineError:
             raise
         except KvError:
             return  # The user may lack permission for this read.

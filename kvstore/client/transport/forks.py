@@ -30,7 +30,7 @@ from contextlib import contextmanager
 from functools import cache, partial
 from operator import methodcaller
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.client.limits import FORK_WAIT_S
 from kvstore.client.transport.fork_sockets import (
@@ -54,7 +54,6 @@ __all__ = (
     "yield_to_fork",
 )
 
-T = TypeVar("T")
 
 _POLL_S = 0.001
 _POLL_MAX_S = 0.05
@@ -149,7 +148,7 @@ def yield_to_fork() -> None:
             _held_back.discard(thread)
 
 
-def track_channel(channel: T) -> T:
+def track_channel[T](channel: T) -> T:
     """Makes forks take a blocking or asyncio channel into account, and returns it."""
     _started.add("engine")
     if hasattr(channel, "__aenter__"):
@@ -168,14 +167,14 @@ def untrack_channel(channel: object) -> None:
     _aio_channels.pop(id(channel), None)
 
 
-def track_stream(call: T) -> T:
+def track_stream[T](call: T) -> T:
     """Makes a child release the lock that a thread holds while `_Stream` delays it."""
     if lock := getattr(getattr(call, "_state", None), "condition", None):
         reset_in_child(lock)
     return call
 
 
-def reset_in_child(lock: T) -> T:
+def reset_in_child[T](lock: T) -> T:
     """Makes a forked child release `lock` if a thread that it did not inherit holds it."""
     _locks.add(lock)
     return lock
@@ -264,7 +263,7 @@ class _Stream(_Wrapper):
     def cancel(self, *args: Any) -> Any:
         return self._between_forks(self._core.cancel, args)
 
-    def _between_forks(self, method: Callable[..., T], args: tuple[Any, ...]) -> T:
+    def _between_forks[T](self, method: Callable[..., T], args: tuple[Any, ...]) -> T:
         # Until it is paused, the channel's thread needs the lock that the caller holds.
         with no_fork(wait=False):
             if (fork := _forking.get(None)) and fork.channels_paused:
@@ -443,7 +442,7 @@ class _Fork:
 
         try:
             channel.unary_unary("/kvstore/Fork").future(b"", timeout=-1).add_done_callback(block)
-        except (ValueError, RuntimeError):  # the channel is being closed, or has no thread
+        except ValueError, RuntimeError:  # the channel is being closed, or has no thread
             self._requested.discard(key)
 
     def _start_spare_threads(self) -> None:
@@ -506,7 +505,7 @@ def _before() -> None:
 
 def _around_fork(
     caller: FrameType | None, resumer: Callable[[], Callable[[], None]]
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     """Prepares a fork, yields for it, and cleans up, even if signal handlers raise meanwhile."""
     fork: _Fork | None = None
     outer, pid = _hook.resume, os.getpid()

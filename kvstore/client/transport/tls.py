@@ -9,14 +9,14 @@ from __future__ import annotations
 import os
 from codecs import BOM_UTF8
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 __all__ = ("Pem", "Tls")
 
-Pem: TypeAlias = str | Path | bytes | None
+type Pem = str | Path | bytes | None
 """PEM data, or the path of a PEM file."""
 
-_FileStamps: TypeAlias = tuple[tuple[int, int, int], ...]
+type _FileStamps = tuple[tuple[int, int, int], ...]
 
 
 class Tls:
@@ -73,7 +73,7 @@ class Tls:
         try:
             self.ca, self.cert, self.key = map(_content, self.sources)
             self._check()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.ca, self.cert, self.key = before
             return False
         self._credentials = None

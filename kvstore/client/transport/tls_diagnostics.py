@@ -75,7 +75,7 @@ def _load_ca(context: ssl.SSLContext, tls: _TlsSettings) -> None:
         # `cadata` must be ASCII, but comments in a PEM file can contain any character.
         blocks = tls.ca.decode("ascii", "replace").replace("\ufffd", "?")
         context.load_verify_locations(cadata=blocks)
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise ValueError(
             f"cannot load CA bundle {tls.name('ca')}: no PEM certificate found (-----BEGIN "
             "CERTIFICATE-----)"
@@ -132,7 +132,7 @@ def diagnose(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
         return (
             _diagnose_tls(endpoint, tls) if endpoint.secure else _diagnose_plaintext(endpoint, tls)
         )
-    except (OSError, ValueError):  # the server is unreachable or slow, which is not a TLS problem
+    except OSError, ValueError:  # the server is unreachable or slow, which is not a TLS problem
         return None
 
 
@@ -193,7 +193,7 @@ def _diagnose_tls(endpoint: Endpoint, tls: _TlsSettings) -> TlsDiagnosis | None:
             )
     except ssl.SSLCertVerificationError as error:
         return TlsDiagnosis(_describe_verification_error(error, endpoint, tls, name))
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError):
+    except ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError:
         # The server is shutting down, or does not support TLS.
         return _no_tls(endpoint) if _accepts_plaintext(endpoint) else None
     except ssl.SSLError as error:

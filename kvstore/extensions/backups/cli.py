@@ -190,7 +190,7 @@ class BackupSource(BackupFile):
             elapsed = datetime.fromisoformat(re.sub(" ?UTC$", "Z", text.strip().upper())) - _EPOCH
             moment = _EPOCH + elapsed  # raises OverflowError outside the years 1 to 9999
             return Target(time_ms=(moment - _EPOCH) // timedelta(milliseconds=1))
-        except (OverflowError, TypeError, ValueError):
+        except OverflowError, TypeError, ValueError:
             raise bad_args(
                 f"invalid --to-time {text!r:.60}; use a timestamp with a time zone, such as "
                 "2026-01-01T12:00:00Z or 2026-01-01T13:00:00+01:00"

@@ -10,8 +10,8 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
-import sys
 from collections.abc import Callable, Generator, Iterable, Iterator
+from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
@@ -263,7 +263,7 @@ class Destination:
             pass
         return snapshot.hash.digest()
 
-    def _read(self, manifest: Manifest, keys: Keyring | None) -> Generator[bytes, None, None]:
+    def _read(self, manifest: Manifest, keys: Keyring | None) -> Generator[bytes]:
         """Yields the snapshot, which is valid only if no BackupError follows."""
         if manifest.key_id and keys is None:
             raise BackupError(
@@ -291,12 +291,6 @@ class Destination:
 
 # ---- encoding -----------------------------------------------------------------------------------
 # Streaming zstd compression with constant memory use.
-
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 
 def compress(chunks: Iterable[bytes]) -> Iterator[bytes]:

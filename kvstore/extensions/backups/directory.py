@@ -51,7 +51,7 @@ class DirectoryStore:
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             sync_directory(self._path)
 
-    def get(self, name: str) -> Generator[bytes, None, None]:
+    def get(self, name: str) -> Generator[bytes]:
         with self._errors(f"read {name} from", UnreadableObjectError):
             try:
                 file = (self._path / name).open("rb")

@@ -173,7 +173,7 @@ class BackupJobs:
                     f"no result after {timeout_s:g} s; check {self._settings.destination}, or "
                     "raise --backup-timeout"
                 ) from None
-            except (ValueError, OSError):
+            except ValueError, OSError:
                 raise JobError("the backup process exited without a result") from None
             finally:
                 sending.cancel()

@@ -18,7 +18,7 @@ class ObjectStore(Protocol):
     def put(self, name: str, chunks: Iterable[bytes]) -> None:
         """Writes an object durably. It becomes visible only when it is complete."""
 
-    def get(self, name: str) -> Generator[bytes, None, None]:
+    def get(self, name: str) -> Generator[bytes]:
         """Yields an object's content. Raises MissingObjectError or UnreadableObjectError."""
 
     def names(self) -> list[str]:
@@ -34,7 +34,7 @@ class ObjectStore(Protocol):
         """Discards the data of an unfinished `put`."""
 
 
-def read_chunks(file: BinaryIO) -> Generator[bytes, None, None]:
+def read_chunks(file: BinaryIO) -> Generator[bytes]:
     while chunk := file.read(CHUNK_BYTES):
         yield chunk
 

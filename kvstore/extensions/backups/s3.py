@@ -138,7 +138,7 @@ class S3Store:
             if name not in self.names():
                 raise
 
-    def get(self, name: str) -> Generator[bytes, None, None]:
+    def get(self, name: str) -> Generator[bytes]:
         """Resumes an interrupted download, because botocore retries only until the body starts."""
         position = failures = 0
         with self._errors(f"read {name} from", UnreadableObjectError):

@@ -10,9 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, fields
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _MIN_TAKEOVER_S: Final = 10.0
 _FIELD_TYPES: Final[Mapping[object, type | tuple[type, ...]]] = {
@@ -62,7 +60,7 @@ class MemberStatus:
         return _decode(cls, message, last=_decode(GoodBackup, message.get("last")))
 
 
-def _decode(kind: type[T], message: object, **decoded: object) -> T | None:
+def _decode[T](kind: type[T], message: object, **decoded: object) -> T | None:
     if not isinstance(message, dict):
         return None
     for field in fields(kind):  # type: ignore[arg-type]

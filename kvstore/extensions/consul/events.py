@@ -142,7 +142,7 @@ def _parse_event(value: bytes) -> dict[str, Any]:
             **{field: str(event.get(field) or "") for field in _FILTERS.values()},
             "Version": 1,
         }
-    except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
+    except ValueError, RecursionError, LookupError, TypeError, AttributeError:
         return {}
 
 

@@ -11,7 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from time import perf_counter, thread_time
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.extensions.eureka.formats import OutputFormat
@@ -284,9 +284,6 @@ class ListCache:
 # ---- throttling ----------------------------------------------------------------------------------
 
 
-T = TypeVar("T")
-
-
 class Throttle(TimeSlice):
     """Throttles list building. Call `await rest()`, then work inside a `with` block, and use it
     as the time slice.
@@ -324,7 +321,7 @@ class Throttle(TimeSlice):
         await super().yield_to_loop()
         self.__enter__()
 
-    async def in_thread(self, work: Callable[[], T]) -> T:
+    async def in_thread[T](self, work: Callable[[], T]) -> T:
         """Runs `work` in a thread and counts its CPU time."""
 
         def timed() -> tuple[T, float]:

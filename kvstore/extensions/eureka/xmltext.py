@@ -92,7 +92,7 @@ def _parse(body: bytes) -> Element:
         raise
     except expat.ExpatError as error:
         raise MalformedRecordError(f"invalid XML: {error}") from None
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise MalformedRecordError("XML uses an unknown encoding") from None
     return builder.close()
 

@@ -41,5 +41,5 @@ def ports_in(gateway: bytes) -> Iterator[int]:
     try:
         for server in json.loads(gateway)["spec"]["servers"]:
             yield int(server["port"]["number"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return

@@ -56,7 +56,7 @@ class GatewayReport:
         try:
             fields = json.loads(text)
             certificates, cas, files, ports = (_table(fields.get(name, {})) for name in _TABLES)
-        except (ValueError, AttributeError, RecursionError):
+        except ValueError, AttributeError, RecursionError:
             return cls()
         return cls(certificates, cas, files, ports, fields.get("complete") is True)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qsl
 
 from kvstore.base.audit_notes import note_body
@@ -25,7 +25,6 @@ from kvstore.model.interface import InstanceName, ServiceName, check_instance_id
 from kvstore.registry.interface import may_read
 
 Value = str | int | bool | bytes
-T = TypeVar("T")
 
 _FLAGS: Final = {
     **dict.fromkeys(("true", "1", "yes", "on", ""), True),
@@ -136,7 +135,7 @@ class ApiRequest:
         """Returns whether a query parameter is present."""
         return name in self._explicit
 
-    def _value(self, name: str, kind: type[T]) -> T:
+    def _value[T](self, name: str, kind: type[T]) -> T:
         value = self._params[name]
         assert isinstance(value, kind), name
         return value

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import web
 
@@ -21,8 +21,6 @@ from kvstore.errors import (
 from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
 from kvstore.frontends.http.interface import needs_login
 from kvstore.frontends.http.time_slicing import time_sliced
-
-T = TypeVar("T")
 
 HEADERS: Final = MappingProxyType(
     {
@@ -146,7 +144,7 @@ def is_unicode(text: str) -> bool:
     return True
 
 
-async def json_list(items: Iterable[T], to_json: Callable[[T], Any]) -> str:
+async def json_list[T](items: Iterable[T], to_json: Callable[[T], Any]) -> str:
     """Serializes a list, yielding to the event loop periodically. `to_json` converts each item to a
     JSON value."""
     return f"[{','.join([json_text(to_json(each)) async for each in time_sliced(items)])}]"

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.base.async_interface import TaskSet, cancel_and_wait
 from kvstore.errors import NO_SPACE, Code, EtcdError, detach
@@ -46,7 +46,6 @@ from kvstore.store.statemachine.znodes import (
 )
 
 _LOG = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _REPLAY_SLICE_CHANGES: Final = 128
 _WATCHED_CHANGES_MAX: Final = 256
@@ -156,7 +155,7 @@ class Tree:
 
     # ---- reads and writes ------------------------------------------------------------------
 
-    async def read(self, reader: Callable[[TreeView], T], *, linearizable: bool = False) -> T:
+    async def read[T](self, reader: Callable[[TreeView], T], *, linearizable: bool = False) -> T:
         """Calls `reader` on one state of the tree, without yielding to the event loop."""
 
         def job(tree: TreeView) -> Job[T]:
@@ -165,7 +164,7 @@ class Tree:
 
         return await self.scan(job, linearizable=linearizable)
 
-    async def scan(self, job: Callable[[TreeView], Job[T]], *, linearizable: bool = False) -> T:
+    async def scan[T](self, job: Callable[[TreeView], Job[T]], *, linearizable: bool = False) -> T:
         """Like `read`, for a long read that yields between slices."""
 
         def guarded(view: StateView) -> Job[tuple[T] | Exception]:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import EventType, parent_of
-
-W = TypeVar("W", bound=Hashable)
 
 # The modes of a watcher on a path are a set of these bits.
 CHILDREN: Final = 1
@@ -37,7 +35,7 @@ _WATCH_OVERHEAD_BYTES: Final = 200
 """The approximate memory that a watch uses in addition to its path."""
 
 
-class WatchTable(Generic[W]):
+class WatchTable[W: Hashable]:
     """Maps paths to watchers. A watcher receives an event once, however many watches match."""
 
     def __init__(self) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from kvstore.model.names import ServiceName
     from kvstore.registry.catalog import Catalog
 
 
-Dependency: TypeAlias = "ServiceName | ExternalDependency | CombinedDependency | None"
+type Dependency = "ServiceName | ExternalDependency | CombinedDependency | None"
 """None means the whole store."""
 
 

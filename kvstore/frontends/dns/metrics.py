@@ -101,6 +101,6 @@ def kernel_drops(sockets: Sequence[int]) -> int:
                 fields = line.split()
                 if fields[9] in inodes:
                     drops += int(fields[12])
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return drops
     return drops

@@ -165,7 +165,7 @@ def packed_address(address: str) -> bytes | None:
     """Returns the 4 or 16 bytes of an IP address, or None if it is invalid."""
     try:
         return socket.inet_pton(socket.AF_INET6 if ":" in address else socket.AF_INET, address)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

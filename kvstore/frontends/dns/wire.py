@@ -147,7 +147,7 @@ def read_query(message: bytes) -> Query | MalformedQuery | None:
         read = dns.message.from_wire(message)
     except dns.message.UnknownTSIGKey:
         return MalformedQuery(message, Rcode.NOTAUTH)
-    except (dns.exception.DNSException, ValueError, IndexError, struct.error):
+    except dns.exception.DNSException, ValueError, IndexError, struct.error:
         return MalformedQuery(message, Rcode.FORMERR)
     if len(read.question) != 1:
         return MalformedQuery(message, Rcode.FORMERR)

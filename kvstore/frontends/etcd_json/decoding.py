@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
 from functools import cache, partial
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
@@ -21,8 +21,6 @@ from google.protobuf.message import Message
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.etcd_json.limits import LEVELS_MAX
 from kvstore.frontends.grpc.validation import TXN_TOO_DEEP
-
-M = TypeVar("M", bound=Message)
 
 _WHITESPACE = " \t\r\n"
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
@@ -34,7 +32,7 @@ def _json_error(text: str) -> EtcdError:
     return EtcdError(Code.INVALID_ARGUMENT, f"json: {text}")
 
 
-def read(kind: type[M], data: bytes) -> M:
+def read[M: Message](kind: type[M], data: bytes) -> M:
     """Parses the first JSON object in `data`. As in etcd, trailing data is ignored.
 
     Empty input is an empty message. Raises EtcdError.

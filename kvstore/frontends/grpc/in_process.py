@@ -223,7 +223,7 @@ class InProcessCalls:
             call = _Call(payload, caller)
             try:
                 await send_all(method.handler(call), forward)
-            except (asyncio.CancelledError, ConnectionError):
+            except asyncio.CancelledError, ConnectionError:
                 call.cancel()
                 raise
             except Exception as error:

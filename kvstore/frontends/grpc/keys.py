@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -28,8 +27,6 @@ UNDO_RETRY_S = 1.0
 """Delay before an undo transaction is submitted again."""
 
 _UNDOS = TaskSet()
-
-M = TypeVar("M", bound=Message)
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -74,7 +71,7 @@ class AsyncKV:
         self._node = node
         self._call = call
 
-    async def _request(
+    async def _request[M: Message](
         self,
         begin: Callable[[Done[Response]], None],
         response: M,
@@ -117,7 +114,7 @@ class AsyncKV:
         check_quota(self._node, sum(map(put_cost, puts)))
         return await self.txn(request, abandoned)
 
-    async def _write(
+    async def _write[M: Message](
         self,
         kind: CommandKind,
         request: Message,
@@ -183,7 +180,7 @@ class AsyncKV:
 
     async def watch(
         self, key: bytes, range_end: bytes, start_revision: int
-    ) -> AsyncGenerator[tuple[rpc_pb2.ResponseHeader, kv_pb2.Event], None]:
+    ) -> AsyncGenerator[tuple[rpc_pb2.ResponseHeader, kv_pb2.Event]]:
         """Yields the events of a key range from `start_revision`, each with its response header.
 
         Raises COMPACTED if the watch's revision has been compacted. No events are delivered unless

@@ -5,13 +5,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from typing import TypeVar
 
 from kvstore.errors import NO_LEADER, EtcdError
 from kvstore.frontends.grpc import limits
 from kvstore.store.node.node import Node
-
-T = TypeVar("T")
 
 
 class LeaderMonitor:
@@ -65,9 +62,9 @@ class LeaderMonitor:
             self._schedule()
 
 
-async def until_lost(
+async def until_lost[T](
     messages: AsyncIterator[T], monitor: LeaderMonitor, *, requires_leader: bool = True
-) -> AsyncGenerator[T, None]:
+) -> AsyncGenerator[T]:
     """Yields messages until the monitor closes the stream, then raises the monitor's error."""
     errors: list[EtcdError] = []
     waiting: asyncio.Timeout | None = None

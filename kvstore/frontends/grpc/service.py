@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import cache, partial
 from inspect import isasyncgenfunction
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -27,10 +27,9 @@ from kvstore.store.node.node import Node
 
 RpcHandler = Callable[[Any, Call], Coroutine[Any, Any, Message | bytes]]
 """Takes the request and the call, and returns the response."""
-H = TypeVar("H", bound=Callable[..., Any])
 
 
-def rpc(name: str, *, learner: bool = False) -> Callable[[H], H]:
+def rpc[H: Callable[..., Any]](name: str, *, learner: bool = False) -> Callable[[H], H]:
     """Marks a method as the handler of the RPC `name`. If `learner` is true, learners also serve
     it.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from google.protobuf.message import DecodeError, Message
@@ -29,10 +29,7 @@ from kvstore.frontends.grpc.limits import TXN_CHECK_BATCH_SIZE, TXN_LEVELS_MAX
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node, simple_puts
 
-M = TypeVar("M", bound=Message)
-T = TypeVar("T")
-
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """An incremental check. It yields where the event loop may run, and finally returns or raises
 EtcdError."""
 
@@ -52,7 +49,9 @@ _NONE: Final = rpc_pb2.RangeRequest.NONE
 _ASCEND: Final = rpc_pb2.RangeRequest.ASCEND
 
 
-def parse(kind: type[M], payload: bytes, failure: str = "error unmarshalling request") -> M:
+def parse[M: Message](
+    kind: type[M], payload: bytes, failure: str = "error unmarshalling request"
+) -> M:
     """Decodes a request, raising grpc-go's error on failure."""
     try:
         message: M = kind.FromString(payload)
@@ -71,7 +70,7 @@ def parse_txn(payload: bytes) -> rpc_pb2.TxnRequest:
         raise
 
 
-def parse_streamed(kind: type[M], payload: bytes) -> M:
+def parse_streamed[M: Message](kind: type[M], payload: bytes) -> M:
     """Decodes a streamed request like `parse`, raising grpc-go's error for streams."""
     return parse(kind, payload, "failed to unmarshal the received message")
 

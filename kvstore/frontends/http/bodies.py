@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import AsyncIterator, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from aiohttp import web
 
@@ -25,7 +25,6 @@ from kvstore.errors import Code, EtcdError
 from kvstore.frontends.http.headers import header_list
 from kvstore.frontends.http.messages import BadRequestError
 
-T = TypeVar("T")
 _BODY: Final = web.RequestKey("body", bytes)
 _CONSUMED: Final = web.RequestKey("body_consumed", bool)
 """Set once reading has begun. After an error, only an unknown remainder of the body is left."""
@@ -79,7 +78,7 @@ async def discard_body(request: web.Request, timeout_s: float) -> bool:
         async with asyncio.timeout(timeout_s):
             while await request.content.readany():
                 pass
-    except (TimeoutError, BadRequestError):
+    except TimeoutError, BadRequestError:
         return False
     return True
 
@@ -122,7 +121,7 @@ async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
             yield decompressor.flush()
             if not decompressor.eof:
                 raise _TRUNCATED
-    except (BadRequestError, ConnectionError, zlib.error):
+    except BadRequestError, ConnectionError, zlib.error:
         raise _TRUNCATED from None
 
 
@@ -177,7 +176,9 @@ async def _receive_body(
     return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
-async def parse_body(text: bytes, read: Callable[[bytes], T], *, releases_gil: bool = False) -> T:
+async def parse_body[T](
+    text: bytes, read: Callable[[bytes], T], *, releases_gil: bool = False
+) -> T:
     """Parses `text` with `read`, in a thread if it is large.
 
     `releases_gil` indicates that `read` calls Python code for each object, which lets other

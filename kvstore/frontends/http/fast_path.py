@@ -15,7 +15,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
@@ -33,7 +33,7 @@ from kvstore.frontends.http.replays import (
 )
 from kvstore.frontends.http.shared_waits import SharedWaits, WaitGroup
 
-Sample: TypeAlias = Callable[[Mapping[str, str]], object]
+type Sample = Callable[[Mapping[str, str]], object]
 """Takes a request's headers. Returns a trace, or None if the request is not sampled."""
 _CONTENT_LENGTH: Final = re.compile(rb"\r\nContent-Length: [0-9]+")
 

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from email.utils import formatdate
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 from urllib.parse import quote, unquote_plus
 
 from aiohttp import HttpVersion10, HttpVersion11, web
@@ -176,7 +176,7 @@ def parse_head(raw: bytes) -> RequestHead:
     return head
 
 
-WriteChunk: TypeAlias = Callable[[bytes], Awaitable[None]]
+type WriteChunk = Callable[[bytes], Awaitable[None]]
 _CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})[ \t]*(?:;[\t -~\x80-\xff]*)?")
 _TRAILER: Final = re.compile(rb"[!-9;-~]+:[^\r\n\0]*")
 _LINES_PER_ITERATION: Final = 256

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.http.time_slicing import TimeSlice
@@ -28,16 +28,16 @@ SEEN_MAX: Final = REPLAYS_BYTES_MAX // REPLAY_OVERHEAD_BYTES
 SWEEP_S: Final = 60.0
 """A recorded response is dropped if it is not used between two sweeps."""
 
-Check: TypeAlias = Callable[[], bool]
-ReplayKey: TypeAlias = tuple[bytes, bool, str | None]
+type Check = Callable[[], bool]
+type ReplayKey = tuple[bytes, bool, str | None]
 """The request's key, whether the connection uses TLS, and the user in its client certificate."""
 
-Barrier: TypeAlias = Callable[[], Awaitable[None]]
+type Barrier = Callable[[], Awaitable[None]]
 """Waits until the local state has every change that was committed before the call."""
 
-Render: TypeAlias = Callable[[], bytes | None]
+type Render = Callable[[], bytes | None]
 """Returns the body of a response, or None to pass the request to its handler."""
-Callback: TypeAlias = Callable[[bytes, str, Done[Render]], Callable[[], object] | None]
+type Callback = Callable[[bytes, str, Done[Render]], Callable[[], object] | None]
 """Serves a request without a task. See `offer_callback`."""
 
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Generator, Iterable
 from time import perf_counter
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 TIME_SLICE_S: Final = 0.002
 """How long a handler may run before yielding to the event loop."""
@@ -35,7 +33,9 @@ class TimeSlice:
         self.restart()
 
 
-async def time_sliced(items: Iterable[T], time_slice: TimeSlice | None = None) -> AsyncIterator[T]:
+async def time_sliced[T](
+    items: Iterable[T], time_slice: TimeSlice | None = None
+) -> AsyncIterator[T]:
     """Iterates over `items`, yielding to the event loop whenever the time slice expires."""
     time_slice = time_slice or TimeSlice()
     for item in items:
@@ -44,7 +44,7 @@ async def time_sliced(items: Iterable[T], time_slice: TimeSlice | None = None) -
             await time_slice.yield_to_loop()
 
 
-async def run_sliced(job: Generator[None, None, T]) -> T:
+async def run_sliced[T](job: Generator[None, None, T]) -> T:
     """Runs a generator that yields at its safe points, and returns its result."""
     time_slice = TimeSlice()
     try:

@@ -330,7 +330,7 @@ class WorkerGroup:
         flags = operation if operation == fcntl.LOCK_UN else operation | fcntl.LOCK_NB
         try:
             fcntl.lockf(self._file, flags, 1, offset)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         return True
 

@@ -90,7 +90,7 @@ async def check_health(
     try:
         response = health.HealthCheckResponse.FromString(body[5:])
         return str(health.HealthCheckResponse.ServingStatus.Name(response.status))
-    except (DecodeError, ValueError):
+    except DecodeError, ValueError:
         raise NotGrpcError("cannot decode the response message") from None
 
 

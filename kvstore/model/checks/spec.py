@@ -18,13 +18,11 @@ import ipaddress
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 from urllib.parse import SplitResult, urlsplit
 
 from kvstore.model import fields
 from kvstore.model.checks import limits
-
-T = TypeVar("T")
 
 
 class BadCheckError(ValueError):
@@ -103,7 +101,7 @@ class TtlProbe:
     ttl_s: float
 
 
-Probe: TypeAlias = HttpProbe | TcpProbe | GrpcProbe | CommandProbe | TtlProbe
+type Probe = HttpProbe | TcpProbe | GrpcProbe | CommandProbe | TtlProbe
 _KINDS: Final[Mapping[type, str]] = {
     HttpProbe: "http",
     TcpProbe: "tcp",
@@ -423,7 +421,7 @@ def _probe_from_json(kind: str, raw: dict[str, Any]) -> Probe:
 _TYPE_NAMES: Final[Mapping[type, str]] = {bool: "true or false", str: "a string", int: "an integer"}
 
 
-def _of(kind: type[T], raw: dict[str, Any], name: str) -> T:
+def _of[T](kind: type[T], raw: dict[str, Any], name: str) -> T:
     """Returns a field of the given type, or the type's zero value if it is missing."""
     found = raw.get(name) or kind()
     if type(found) is not kind:

@@ -24,15 +24,15 @@ from ipaddress import (
     ip_address,
     ip_network,
 )
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.base.network.listeners import is_own_listener
 from kvstore.base.network.name_lookups import LookupExecutor, resolve_async
 from kvstore.model.checks import limits
 from kvstore.model.checks.spec import BadCheckError, HttpProbe
 
-Network: TypeAlias = IPv4Network | IPv6Network
-Address: TypeAlias = IPv4Address | IPv6Address
+type Network = IPv4Network | IPv6Network
+type Address = IPv4Address | IPv6Address
 
 ANYWHERE: Final[tuple[Network, ...]] = (ip_network("0.0.0.0/0"), ip_network("::/0"))
 """For agents, whose checks come from their own command line."""

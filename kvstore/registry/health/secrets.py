@@ -88,7 +88,7 @@ def decrypt_check(check: Check, name: InstanceName, key: bytes) -> Check:
     try:
         encrypted = b64decode(headers.pop(SECRETS_HEADER), validate=True)
         secret, query, body = json.loads(AESSIV(key).decrypt(encrypted, [instance_key(name)]))
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise ValidationError(
             f"check {check.title!r:.80}: {SECRETS_HEADER} belongs to another instance or cluster; "
             "replace it with the check's headers, query and body"

@@ -126,5 +126,5 @@ def _main(path: Path) -> int:
 if __name__ == "__main__":
     try:
         sys.exit(_main(Path(sys.argv[1])))
-    except (BrokenPipeError, KeyboardInterrupt):
+    except BrokenPipeError, KeyboardInterrupt:
         os._exit(1)  # the reader has gone away

@@ -16,18 +16,13 @@ import tarfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import IO, Final, cast
 
 from kvstore.store.backup.bbolt_format import META_BYTES, unpack_meta
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
-
 
 ENCRYPTED_MAGIC: Final = b"KVBKENC1"
 """The prefix of an encrypted backup. The digit is the format version."""

@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeAlias, TypeVar, cast
+from typing import cast
 
 from kvstore.errors import EtcdError
 
-T = TypeVar("T")
-U = TypeVar("U")
-
-Done: TypeAlias = Callable[[T | None, EtcdError | None], None]
+type Done[T] = Callable[[T | None, EtcdError | None], None]
 """A callback that is called exactly once, with (value, None) or (None, error)."""
 
 
-def converted(convert: Callable[[T], U], done: Done[U]) -> Done[T]:
+def converted[T, U](convert: Callable[[T], U], done: Done[U]) -> Done[T]:
     """Returns a callback that passes its value through `convert` to `done`."""
     return lambda value, error: done(None if value is None else convert(value), error)
 
 
-async def awaited(
+async def awaited[T](
     begin: Callable[[Done[T]], None], abandoned: Callable[[T], None] | None = None
 ) -> T:
     """Calls `begin` with a callback, and returns the callback's value or raises its error.

@@ -6,15 +6,13 @@ Each component depends only on the roles that it needs, so none of them imports 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient
 from kvstore.store.node.reads.queue import Caller, Reading
 from kvstore.store.statemachine import ApplyResult, Change, Principal, StateMachine
-
-T = TypeVar("T")
 
 
 class ClusterView(Protocol):
@@ -68,7 +66,7 @@ class StateReader(Protocol):
 
     start_revision: int
 
-    def read(
+    def read[T](
         self,
         start: Reading[T],
         done: Done[T],
@@ -78,7 +76,7 @@ class StateReader(Protocol):
         short: bool = False,
     ) -> None: ...
 
-    async def read_async(
+    async def read_async[T](
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
     ) -> T: ...
 

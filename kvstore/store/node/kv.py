@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore import errors
 from kvstore.base.protobuf_wire import int_field
@@ -35,7 +35,6 @@ from kvstore.store.statemachine.limits import SLICE_BYTES
 from kvstore.store.statemachine.quota import batch_cost
 from kvstore.store.statemachine.reads.ranges import RangeResult
 
-T = TypeVar("T")
 _Page = tuple[int, RangeResult]
 """The result of a range read, after the store's revision."""
 
@@ -84,7 +83,7 @@ class KeyValues:
         observers.append(subscription := (callback, prefixes, is_watched))
         return partial(observers.remove, subscription)
 
-    def read(
+    def read[T](
         self,
         start: Reading[T],
         done: Done[T],
@@ -130,7 +129,7 @@ class KeyValues:
         else:
             self._users.next_round().add_done_callback(lambda _round: self._queue_read(read, False))
 
-    async def read_async(
+    async def read_async[T](
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
     ) -> T:
         """Like `read`, but returns the result or raises the error."""

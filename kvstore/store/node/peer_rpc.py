@@ -83,7 +83,7 @@ def decode_response(response: bytes) -> Any:
     """Decodes a response. Raises the EtcdError that it carries, or `MALFORMED_RESPONSE`."""
     try:
         fields = msgpack.unpackb(response)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise MALFORMED_RESPONSE from None
     match fields:
         case [True, value]:

@@ -11,9 +11,8 @@ import asyncio
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
-T = TypeVar("T")
 Report = Callable[[Any, BaseException | None], None]
 
 
@@ -23,7 +22,7 @@ class Worker(Protocol):
     def submit(self, job: Callable[[], Any], report: Report) -> None:
         """Queues `job`, and calls `report(value, error)` on the loop when it completes."""
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         """Runs `job` and returns its result. The job continues if the caller is canceled."""
 
     async def close(self) -> None:
@@ -42,11 +41,11 @@ class ThreadWorker:
     def submit(self, job: Callable[[], Any], report: Report) -> None:
         self._jobs.put((job, report))
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         # A variable would form a reference cycle with the traceback of the future's error.
         return await self._start(job)
 
-    def _start(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def _start[T](self, job: Callable[[], T]) -> asyncio.Future[T]:
         future: asyncio.Future[T] = self._loop.create_future()
 
         def report(value: Any, error: BaseException | None) -> None:

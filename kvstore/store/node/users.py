@@ -13,7 +13,7 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 import msgpack
 
@@ -65,8 +65,7 @@ __all__ = (
 
 _LOG = logging.getLogger(__name__)
 
-T = TypeVar("T")
-_Renewals: TypeAlias = Sequence[tuple[Principal | None, int]]
+type _Renewals = Sequence[tuple[Principal | None, int]]
 """Lease IDs, each with the principal that wants to renew it."""
 _READ_ATTEMPTS: Final = 3
 """A leader change fails the read in flight."""
@@ -321,7 +320,7 @@ class Users:
             await self.catch_up()
         return auth is not self.state
 
-    async def retry_denied(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry_denied[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Runs `attempt`, and runs it once more if it was denied by an outdated state."""
         auth = self.state
         try:

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import google_crc32c
 
@@ -41,7 +41,6 @@ from raft.messages import InstallSnapshot, from_wire, to_wire
 from raft.types import SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,7 +321,7 @@ class SnapshotReception:
             raise OSError("the file is not the snapshot that was announced")
         return path
 
-    async def _with_keepalives(self, work: Awaitable[T]) -> T:
+    async def _with_keepalives[T](self, work: Awaitable[T]) -> T:
         """Awaits slow work, during which the sender must not time out."""
         with running(self._send_keepalives()):
             return await work

@@ -262,7 +262,7 @@ def batch_length(payload: bytes) -> int:
         unpacker.skip()
         unpacker.skip()
         length: int = unpacker.read_array_header()
-    except (msgpack.OutOfData, ValueError):
+    except msgpack.OutOfData, ValueError:
         return 0
     return length
 

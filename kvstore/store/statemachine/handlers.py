@@ -7,7 +7,7 @@ long one returns a job that produces it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -44,7 +44,7 @@ from kvstore.store.statemachine.results import ApplyResult
 from kvstore.store.statemachine.write_txn import PendingState
 from raft.types import ConfChange
 
-Handler: TypeAlias = Callable[[PendingState, bytes], "bytes | Job[bytes]"]
+type Handler = Callable[[PendingState, bytes], "bytes | Job[bytes]"]
 
 
 def _put(pending: PendingState, payload: bytes) -> bytes:

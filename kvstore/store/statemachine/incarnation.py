@@ -22,13 +22,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgpack
 
 from kvstore.store.statemachine.command import CommandError
 
-LostRevisions: TypeAlias = tuple[tuple[int, int], ...]
+type LostRevisions = tuple[tuple[int, int], ...]
 """For each restore, the last revision before the jump and the first one after it, in order."""
 
 JUMPED_REVISION_MIN: Final = 10**15

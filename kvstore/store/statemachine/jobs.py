@@ -8,17 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from io import BytesIO
-from typing import TypeAlias, TypeVar
 
 from kvstore.store.statemachine.limits import SLICE_BYTES
 
-T = TypeVar("T")
-
-Job: TypeAlias = Generator[None, None, T]
+type Job[T] = Generator[None, None, T]
 """Yields None between slices of about 5 ms and returns a T. May raise EtcdError."""
 
 
-def run(job: Job[T]) -> T:
+def run[T](job: Job[T]) -> T:
     """Runs a job to completion without yielding and returns its result."""
     try:
         while True:

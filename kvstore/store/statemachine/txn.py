@@ -9,7 +9,7 @@ transaction changes nothing.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore import errors
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint
@@ -49,7 +49,6 @@ _OP_FIELD: Final = {
     "request_delete_range": 3,
     "request_txn": 4,
 }
-_Operand = TypeVar("_Operand", int, bytes)
 
 
 class TxnPath(NamedTuple):
@@ -178,7 +177,7 @@ def _version_holds(compare: Compare, version: Version, value: bytes) -> bool:
             return _compares(compare.result, 0, 0)
 
 
-def _compares(result: int, actual: _Operand, expected: _Operand) -> bool:
+def _compares[Operand: (int, bytes)](result: int, actual: Operand, expected: Operand) -> bool:
     match result:
         case Compare.EQUAL:
             return actual == expected

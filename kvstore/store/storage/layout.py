@@ -168,7 +168,7 @@ class StoreMark:
             return StoreTrust.UNMARKED
         try:
             state, cache = msgpack.unpackb(data[4:])
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return StoreTrust.UNMARKED
         if state == "clean":
             return StoreTrust.CLEAN

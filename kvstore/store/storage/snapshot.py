@@ -335,7 +335,7 @@ def quick_check(disk: Disk, path: Path) -> None:
         if kind == _TRAILER and start + _FRAME.size + length == len(end):
             try:
                 image_bytes, chunks = map(int, msgpack.unpackb(end[start + _FRAME.size :]))
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 continue
             frames_bytes = (chunks + 2) * _FRAME.size
             if len(_MAGIC) + frames_bytes + header_bytes + image_bytes + length == size:
@@ -462,7 +462,7 @@ def remove_unfinished(disk: Disk, directory: Path) -> None:
             disk.unlink(directory / name)
 
 
-def _frames(disk: Disk, path: Path) -> Generator[bytes, None, None]:
+def _frames(disk: Disk, path: Path) -> Generator[bytes]:
     """Yields the verified payloads: the header, then the image chunks."""
     with closing(disk.open(path)) as file:
         file.drop_cache()

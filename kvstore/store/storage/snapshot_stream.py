@@ -73,9 +73,7 @@ class SnapshotStream:
         self._chunks = self._read_back(disk, path, remainder)
         next(self._chunks)
 
-    def _read_back(
-        self, disk: Disk, path: Path, remainder: Generator[bytes, None, None]
-    ) -> Generator[bytes, None, None]:
+    def _read_back(self, disk: Disk, path: Path, remainder: Generator[bytes]) -> Generator[bytes]:
         """Writes the remainder to the file, yields an empty chunk, and then reads the file back."""
         with closing(disk.create(path)) as file:
             self.free_space = disk.detach(path)
@@ -101,7 +99,7 @@ class SnapshotStream:
         self._chunks.close()
         self._image.close()
 
-    def _read_image(self) -> Generator[bytes, None, None]:
+    def _read_image(self) -> Generator[bytes]:
         while chunk := self._image.read():
             yield chunk
         self._image.close()

@@ -23,7 +23,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from kvstore.store.watch import encoding, limits
 from kvstore.store.watch.encoding import EncodedResponse, LazyMessage
@@ -32,7 +32,7 @@ from kvstore.store.watch.history import History, HistoryView, KeyChange
 from kvstore.store.watch.index import WatchedRange, WatcherIndex
 from kvstore.store.watch.watcher import Watcher, WatcherState
 
-_Steps: TypeAlias = Generator[None, None, None]
+type _Steps = Generator[None]
 
 
 class ResponseEncoder:

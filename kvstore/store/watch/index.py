@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.store.watch.watcher import Watcher
 
@@ -94,12 +94,10 @@ class WatcherIndex:
 # (`top`), so a search skips subtrees that end before the key. A search takes O(log n + hits).
 
 
-T = TypeVar("T")
-
 _PRIORITIES: Final = 1 << 30
 
 
-class _Node(Generic[T]):
+class _Node[T]:
     __slots__ = ("end", "left", "priority", "right", "start", "top", "value")
 
     def __init__(self, start: bytes, end: bytes, value: T, priority: int) -> None:
@@ -125,7 +123,7 @@ class _Node(Generic[T]):
         return self
 
 
-class RangeTree(Generic[T]):
+class RangeTree[T]:
     """A map from distinct half-open ranges [start, end) to values."""
 
     __slots__ = ("_random", "_root", "_size")
@@ -167,7 +165,7 @@ class RangeTree(Generic[T]):
         return found
 
 
-def _insert(node: _Node[T] | None, new: _Node[T]) -> _Node[T]:
+def _insert[T](node: _Node[T] | None, new: _Node[T]) -> _Node[T]:
     if node is None:
         return new
     if new.priority > node.priority:
@@ -180,7 +178,7 @@ def _insert(node: _Node[T] | None, new: _Node[T]) -> _Node[T]:
     return node.refresh()
 
 
-def _split(
+def _split[T](
     node: _Node[T] | None, start: bytes, end: bytes
 ) -> tuple[_Node[T] | None, _Node[T] | None]:
     """Splits a tree into the nodes before (start, end) and the rest."""
@@ -193,7 +191,7 @@ def _split(
     return rest, node.refresh()
 
 
-def _merge(low: _Node[T] | None, high: _Node[T] | None) -> _Node[T] | None:
+def _merge[T](low: _Node[T] | None, high: _Node[T] | None) -> _Node[T] | None:
     """Merges two trees. All nodes of `low` must sort before those of `high`."""
     if low is None or high is None:
         return high if low is None else low
@@ -204,7 +202,7 @@ def _merge(low: _Node[T] | None, high: _Node[T] | None) -> _Node[T] | None:
     return high.refresh()
 
 
-def _remove(node: _Node[T] | None, start: bytes, end: bytes) -> _Node[T] | None:
+def _remove[T](node: _Node[T] | None, start: bytes, end: bytes) -> _Node[T] | None:
     assert node is not None, f"no such range: {start!r} to {end!r}"
     if node.wrap(start, end):
         node.right = _remove(node.right, start, end)

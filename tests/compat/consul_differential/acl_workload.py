@@ -172,7 +172,7 @@ class _Client:
             if _outcome(send(denying, None)) == FAILED:
                 return FAILED
         try:
-            pair.compare(*map(view, pair.sides, self._responses))
+            pair.compare(*map(view, pair.sides, self._responses, strict=False))
         except DifferenceError as error:
             for side, response in zip(pair.sides, self._responses, strict=True):
                 error.add_note(f"{side.name}: {response.status} {response.body!r:.700}")

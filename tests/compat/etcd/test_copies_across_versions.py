@@ -82,7 +82,7 @@ def versions(member: ApiMember) -> dict[str, tuple[int, ...]]:
 
 def assert_not_lower(member: ApiMember, minimum: dict[str, tuple[int, ...]]) -> None:
     for path, numbers in versions(member).items():
-        assert all(map(int.__ge__, numbers, minimum.get(path, ()))), path
+        assert all(map(int.__ge__, numbers, minimum.get(path, ()), strict=False)), path
 
 
 def test_random_traffic_on_older_members(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ def resolve(port: int, name: str, kind: str) -> set[str]:
     query = dns.message.make_query(name, kind)
     try:
         response = dns.query.udp(query, "127.0.0.1", port=port, timeout=5)
-    except (OSError, dns.exception.Timeout):
+    except OSError, dns.exception.Timeout:
         return set()
     return {str(record) for records in response.answer for record in records}
 

@@ -54,7 +54,7 @@ def interpreter() -> str:
     for candidate in (sys.executable, "/usr/bin/python3"):
         try:
             subprocess.run([candidate, "-c", ""], check=True, cwd="/", **RUN_AS)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             continue
         return candidate
     pytest.skip("no Python interpreter is accessible to an unprivileged user")

@@ -108,7 +108,7 @@ class GatewaySetup:
         """Returns the serial number of the served certificate, or 0 if the handshake fails."""
         try:
             connection = self.connect(name)
-        except (ssl.SSLError, OSError):
+        except ssl.SSLError, OSError:
             return 0
         certificate: Any = connection.sock.getpeercert()
         connection.close()

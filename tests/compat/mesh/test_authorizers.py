@@ -367,7 +367,7 @@ def test_authorizer_with_sidecar_is_called_over_mutual_tls(
         try:
             connection.request("GET", "/", headers=headers)
             return connection.getresponse().status
-        except (ConnectionError, HTTPException):
+        except ConnectionError, HTTPException:
             return 0
         finally:
             connection.close()

@@ -69,7 +69,7 @@ def read_all(connection: socket.socket) -> bytes:
     try:
         while more := connection.recv(100):
             found += more
-    except (ConnectionResetError, ssl.SSLError):
+    except ConnectionResetError, ssl.SSLError:
         pass  # Envoy rejected the connection
     return found
 

@@ -334,7 +334,7 @@ def test_inbound_traffic_must_pass_through_sidecar(env: TransparentSetup) -> Non
     def is_refused() -> bool:
         try:
             http_request(address)
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return True
         return False
 

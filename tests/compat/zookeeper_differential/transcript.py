@@ -156,7 +156,7 @@ class Session:
         for request in requests:
             self._xid += 1
             xids.append(protocol.FIXED_XIDS.get(request[0], self._xid))
-        self.connection.send(b"".join(map(protocol.encode, xids, requests)))
+        self.connection.send(b"".join(map(protocol.encode, xids, requests, strict=False)))
         received: list[Event | Response] = []
         for expected_xid, request in zip(xids, requests, strict=True):
             while (reader := self.connection.receive()) is not None:

@@ -148,7 +148,7 @@ def _hpack() -> Iterator[Feed]:
             fields = ours.decode(data)
             try:
                 theirs = other.decode(data, raw=True)
-            except (HPACKError, ValueError):
+            except HPACKError, ValueError:
                 return
             assert fields is None or list(fields) == [(bytes(n), bytes(v)) for n, v in theirs]
 

@@ -42,7 +42,7 @@ def _read(data: bytes) -> None:
         assert write(again) == text
         try:
             theirs = json_format.Parse(data, kind(), ignore_unknown_fields=True)
-        except (json_format.ParseError, ValueError, RecursionError):
+        except json_format.ParseError, ValueError, RecursionError:
             continue
         assert theirs == message, (theirs, message)
     if len(errors) == len(_KINDS):

@@ -137,7 +137,7 @@ def _declares_huge_segment(body: bytes) -> bool:
     try:
         size_bytes = msgpack.unpackb(body)[4]
         return 1024**2 < size_bytes < 2 * 1024**3
-    except (ValueError, TypeError, IndexError):
+    except ValueError, TypeError, IndexError:
         return False
 
 

@@ -83,11 +83,11 @@ def _repair_list(data: bytes) -> bytes:
     try:
         for _ in range(min(unpacker.read_array_header(), 20)):
             fields.append(unpacker.unpack())  # noqa: PERF401 - what came before an error counts
-    except (ValueError, TypeError, msgpack.OutOfData):
+    except ValueError, TypeError, msgpack.OutOfData:
         pass
     try:
         packed: bytes = msgpack.packb(fields)
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return data
     return packed
 

@@ -70,7 +70,7 @@ def _feed_node(data: bytes) -> None:
     try:
         metadata = json.loads(node)
         json.dumps(metadata, ensure_ascii=False).encode()  # protobuf has no unpaired surrogates
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise RejectedError("no JSON") from None
     if not isinstance(metadata, dict):
         raise RejectedError("no object")

@@ -49,7 +49,7 @@ def grpc_responds(endpoint: str, method: str, timeout_s: float = 5) -> bool:
 def dns_responds(port: int, send: Callable[..., object], timeout_s: float = 0.3) -> bool:
     try:
         send(dns.message.make_query("web.service.consul", "A"), "127.0.0.1", timeout_s, port)
-    except (OSError, dns.exception.Timeout):
+    except OSError, dns.exception.Timeout:
         return False
     return True
 

@@ -44,7 +44,7 @@ def get(port: int, path: str, context: ssl.SSLContext | None, **headers: str) ->
     try:
         connection.request("GET", path, headers=headers)
         return connection.getresponse().status
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return 0
     finally:
         connection.close()

@@ -63,14 +63,14 @@ def _run(job: Job) -> tuple[Job, SeedOutcome]:
     return job, job.run()
 
 
-def run_jobs(jobs: Iterable[Job]) -> Generator[tuple[Job, SeedOutcome], None, None]:
+def run_jobs(jobs: Iterable[Job]) -> Generator[tuple[Job, SeedOutcome]]:
     """Runs the jobs and yields results in any order. Closing the generator cancels pending jobs."""
     waiting = iter(jobs)
     for first in waiting:
         yield from _run_some(chain((first,), islice(waiting, _JOBS_MAX - 1)))
 
 
-def _run_some(waiting: Iterator[Job]) -> Generator[tuple[Job, SeedOutcome], None, None]:
+def _run_some(waiting: Iterator[Job]) -> Generator[tuple[Job, SeedOutcome]]:
     # Forking is unsafe with other threads, because the child inherits their locks.
     is_alone = threading.active_count() == 1
     context = multiprocessing.get_context("fork" if is_alone else "spawn")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from kvstore.errors import EtcdError
 from kvstore.store.node.config import NodeConfig
@@ -35,7 +35,6 @@ from tests.sim.storage.store import SimStoreEngine
 
 __all__ = ("SoloHost", "SoloMember", "solo_config")
 
-T = TypeVar("T")
 
 _ELECTION_TICKS: Final = 10
 _SWEEP_REVISIONS: Final = 4
@@ -66,7 +65,7 @@ class _Inline:
     def submit(self, job: Callable[[], Any], report: Report) -> None:
         raise AssertionError("background jobs are not supported")
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         return job()
 
     async def close(self) -> None:
@@ -118,7 +117,7 @@ class SoloHost:
         return bound // 2
 
 
-def _finished(coroutine: Coroutine[Any, Any, T]) -> T:
+def _finished[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never suspends and returns its result."""
     try:
         coroutine.send(None)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -11,10 +11,8 @@ if TYPE_CHECKING:
 
 __all__ = ("shared",)
 
-T = TypeVar("T")
 
-
-def shared(kind: Callable[[World], T], world: World) -> T:
+def shared[T](kind: Callable[[World], T], world: World) -> T:
     """Returns the world's instance of `kind`, creating it on first use."""
     instances: dict[Any, Any] = world.shared_state
     if kind not in instances:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from tests.linear.history import Event, WatchRecord, WatchResponse, covers
 
@@ -12,10 +12,8 @@ if TYPE_CHECKING:
 
 __all__ = ("WatchProgress", "PerWatchState", "initial_progress", "name_of", "expected_events")
 
-M = TypeVar("M")
 
-
-class PerWatchState(Generic[M]):
+class PerWatchState[M]:
     """Per-watch state. Holds a reference to each record so that its `id` is not reused."""
 
     def __init__(self, make: Callable[[WatchRecord], M]) -> None:

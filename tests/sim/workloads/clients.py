@@ -67,7 +67,7 @@ class Wait:
     begin: Callable[[Callable[[Any], None]], None]
 
 
-Script = Generator[Sleep | Rpc | Wait, Any, None]
+Script = Generator[Sleep | Rpc | Wait, Any]
 
 
 def run_script(world: World, client_network: ClientNetwork, script: Script) -> None:

@@ -243,7 +243,7 @@ class _Session:
         self._pending.clear()
         self._wake()
 
-    def _wait(self) -> Generator[Wait, Any, None]:
+    def _wait(self) -> Generator[Wait, Any]:
         """Waits for all replies, and disconnects if they take two thirds of the timeout."""
 
         def begin(resume: Callable[[Any], None]) -> None:

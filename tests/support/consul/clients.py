@@ -57,7 +57,7 @@ def send(address: str, token: str, path: str, body: Any = None, method: str = "P
     except urllib.error.HTTPError as error:
         with error:
             return Response(f"{error.code} {error.read().decode()}")
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return Response(UNREACHABLE)
 
 
@@ -113,7 +113,7 @@ class Clients:
         query = dns.message.make_query(name, "A")
         try:
             response = dns.query.tcp(query, "127.0.0.1", within_s(5), self._dns_port)
-        except (OSError, EOFError, dns.exception.Timeout):
+        except OSError, EOFError, dns.exception.Timeout:
             return UNREACHABLE
         return "" if response.answer else EMPTY
 

@@ -84,7 +84,7 @@ def _is_writable(server: S3Server, directory: Path) -> bool:
             server.client.create_bucket(Bucket=server.bucket)
         server.client.put_object(Bucket=server.bucket, Key="probe", Body=bytes(4096))
         server.client.delete_object(Bucket=server.bucket, Key="probe")
-    except (BotoCoreError, ClientError):
+    except BotoCoreError, ClientError:
         return False
     return True
 

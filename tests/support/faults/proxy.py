@@ -212,7 +212,7 @@ class _Connection:
             tasks += map(asyncio.create_task, (there.read(first), there.write()))
             tasks += map(asyncio.create_task, (back.read(b""), back.write()))
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # target down or fault injected; both look the same to the source
         finally:
             if link is not None:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient, client_of_node
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
@@ -29,7 +29,6 @@ from tests.support.policies.layout import Layout, resource
 
 __all__ = ("SIDECAR", "versions")
 
-T = TypeVar("T")
 
 INSTANCES = (
     *(each for service in SHOP.values() for each in service.all),
@@ -101,7 +100,7 @@ def _manifests(*, few: bool) -> Iterator[tuple[str, str]]:
         yield f"policies {title}", json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
 
 
-def _shuffled(seed: int, values: Iterable[T]) -> list[T]:
+def _shuffled[T](seed: int, values: Iterable[T]) -> list[T]:
     """Seeds 1 and 2 give opposite orders, as do 3 and 4, and so on."""
     found = list(values)
     Random((seed + 1) // 2).shuffle(found)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.policies.layout import (
     DETECTING,
@@ -26,7 +26,6 @@ from tests.support.policies.tokens import HEADER_PREFIX, jwks
 
 __all__ = ("IDENTITIES", "Generator")
 
-T = TypeVar("T")
 
 IDENTITIES = (
     "cluster.local/ns/shop/sa/order",
@@ -218,7 +217,7 @@ class Generator:
     def _chance(self, probability: float) -> bool:
         return self._rng.random() < probability
 
-    def _some(self, pool: Sequence[T]) -> list[T]:
+    def _some[T](self, pool: Sequence[T]) -> list[T]:
         return self._rng.sample(pool, self._rng.choice((1, 1, 2)))
 
     def _maybe(self, probability: float, **fields: Any) -> Resource:

@@ -209,7 +209,7 @@ class Testbed:
                 else:
                     connection.sendall(b"hello\n")
                     response = "echo" if connection.recv(100) == b"hello\n" else CLOSED
-            except (ConnectionError, ssl.SSLError):
+            except ConnectionError, ssl.SSLError:
                 response = CLOSED
         return Observation(response, tuple(servers.consulted), tuple(servers.delivered))
 

@@ -106,7 +106,7 @@ class _Worker:
             return not has_exited
         try:
             reports = self.results.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return False
         self.reports += reports
         return bool(reports)

@@ -245,7 +245,7 @@ def check_hosts(secret: Object, kind: str, hosts: list[str]) -> None:
     """Exits unless the Secret's certificate is valid for all of the hosts."""
     try:
         certificate = x509.load_pem_x509_certificate(b64decode(secret["data"]["tls.crt"]))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         problem = "has no certificate in tls.crt"
     else:
         names = certificates.extension(certificate, x509.SubjectAlternativeName) or ()

@@ -90,7 +90,7 @@ class AsyncReader(AsyncStreamLoop):
                 if self._cursor.subscriber and self._connection.rotation.was_renewed(endpoint):
                     # Acknowledgments use the new connection, which may lead to another member.
                     return UnavailableError("the client has changed its connection")
-        except (grpc.RpcError, KvError):
+        except grpc.RpcError, KvError:
             raise
         except CLOSED_CHANNEL:
             return ClientClosedError("the client was closed")

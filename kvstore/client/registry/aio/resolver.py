@@ -7,7 +7,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.context_manager import AutoStarted
@@ -29,8 +29,6 @@ from kvstore.client.registry.stubs import AsyncServiceChannel
 from kvstore.client.registry.values import Instance, Selection
 
 __all__ = ("AsyncResolver",)
-
-T = TypeVar("T")
 
 
 class AsyncResolver(AutoStarted, ResolverBase):
@@ -87,7 +85,7 @@ class AsyncResolver(AutoStarted, ResolverBase):
             raise DeadlineError(self._no_instance_message(self.view)) from self._last_error
         return self
 
-    async def call(
+    async def call[T](
         self,
         work: Callable[[Instance], Awaitable[T]],
         *,
@@ -144,7 +142,7 @@ class AsyncResolver(AutoStarted, ResolverBase):
                     permits.enter_context(breaker.permit())
                 return await self._call(work, self._plan(key, retry, idempotent, retry_if))
 
-    async def _call(self, work: Callable[[Instance], Awaitable[T]], plan: CallPlan) -> T:
+    async def _call[T](self, work: Callable[[Instance], Awaitable[T]], plan: CallPlan) -> T:
         if not self.ready:
             await self.wait_ready(min(plan.deadline - self._options.clock(), READY_TIMEOUT_S))
         while True:
@@ -156,7 +154,7 @@ class AsyncResolver(AutoStarted, ResolverBase):
                     raise
             await self._changed.wait_for(lambda: self._closed, backoff)
 
-    async def _attempt(self, plan: CallPlan, work: Callable[[Instance], Awaitable[T]]) -> T:
+    async def _attempt[T](self, plan: CallPlan, work: Callable[[Instance], Awaitable[T]]) -> T:
         attempt = plan.begin()
         clock = self._options.clock
         remaining_s = None if math.isinf(attempt.deadline) else attempt.deadline - clock()

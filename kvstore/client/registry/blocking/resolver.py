@@ -6,7 +6,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from kvstore.client.blocking.connection import Connection
 from kvstore.client.blocking.context_manager import AutoStarted
@@ -28,8 +28,6 @@ from kvstore.client.registry.stubs import ServiceChannel
 from kvstore.client.registry.values import Instance, Selection
 
 __all__ = ("Resolver",)
-
-T = TypeVar("T")
 
 
 class Resolver(AutoStarted, ResolverBase):
@@ -84,7 +82,7 @@ class Resolver(AutoStarted, ResolverBase):
             raise DeadlineError(self._no_instance_message(self.view)) from self._last_error
         return self
 
-    def call(
+    def call[T](
         self,
         work: Callable[[Instance], T],
         *,
@@ -139,7 +137,7 @@ class Resolver(AutoStarted, ResolverBase):
                     permits.enter_context(breaker.permit())
                 return self._call(work, self._plan(key, retry, idempotent, retry_if))
 
-    def _call(self, work: Callable[[Instance], T], plan: CallPlan) -> T:
+    def _call[T](self, work: Callable[[Instance], T], plan: CallPlan) -> T:
         if not self.ready:
             self.wait_ready(min(plan.deadline - self._options.clock(), READY_TIMEOUT_S))
         while True:
@@ -151,7 +149,7 @@ class Resolver(AutoStarted, ResolverBase):
                     raise
             self._changed.wait_for(lambda: self._closed, backoff)
 
-    def _attempt(self, plan: CallPlan, work: Callable[[Instance], T]) -> T:
+    def _attempt[T](self, plan: CallPlan, work: Callable[[Instance], T]) -> T:
         attempt = plan.begin()
         clock = self._options.clock
         remaining_s = None if math.isinf(attempt.deadline) else attempt.deadline - clock()

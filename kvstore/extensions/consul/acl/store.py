@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from http import HTTPStatus
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import uuid4
 
 import msgpack
@@ -50,8 +50,8 @@ from kvstore.store.statemachine.auth.acl import (
 )
 
 _LOG = logging.getLogger(__name__)
-Fields: TypeAlias = dict[str, Any]
-_Change: TypeAlias = tuple[str, int, AclRecord | None]
+type Fields = dict[str, Any]
+type _Change = tuple[str, int, AclRecord | None]
 
 HIDDEN: Final = "<hidden>"
 """Replaces a secret in responses. Clients send it back when they update a token."""

@@ -11,15 +11,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
-from typing import Generic, TypeVar
 
 from kvstore.extensions.consul import limits
 from kvstore.frontends.http.time_slicing import TimeSlice
 
-K = TypeVar("K")
 
-
-class Backlog(Generic[K]):
+class Backlog[K]:
     """Keys waiting to be processed, with the revisions of their changes."""
 
     def __init__(self, process: Callable[[K, int], None], *, is_slow: bool = False) -> None:

@@ -10,12 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Hashable, Iterable
 from functools import partial
-from typing import TypeAlias
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.long_poll import BatchWaker, Waiters, completed_wait
 
-Topic: TypeAlias = Hashable
+type Topic = Hashable
 
 
 class ChangeIndex:

@@ -12,7 +12,7 @@ import math
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.base.parsing import fast_json
 from kvstore.extensions.consul import limits
@@ -63,7 +63,6 @@ from kvstore.registry.interface import (
 )
 from kvstore.store.statemachine import UserPermissions
 
-T = TypeVar("T")
 Row = dict[str, Any]
 BuildValue = Callable[[], Awaitable[Any]]
 """Builds a response value: a list, an object, None or a finished body."""
@@ -104,7 +103,7 @@ def by_id(rows: Sequence[Row], id_field: str, service_field: str) -> dict[str, R
     return found
 
 
-async def rows_of(
+async def rows_of[T](
     found: Iterable[T], row: Callable[[T], Row], predicate: RowFilter | None = None
 ) -> list[Row]:
     """Builds a row for each item and returns those that pass `predicate`. Yields to the event loop
@@ -221,7 +220,9 @@ class ServiceReader:
         depends_on = self.service_dependencies(service)
         return list(await self._selections.load((query, definition), depends_on, select))
 
-    def near_first(self, req: ConsulRequest, items: list[T], node: Callable[[T], str]) -> list[T]:
+    def near_first[T](
+        self, req: ConsulRequest, items: list[T], node: Callable[[T], str]
+    ) -> list[T]:
         """Moves the items on the `?near` node to the front."""
         return near_first(self._near(req), items, node)
 

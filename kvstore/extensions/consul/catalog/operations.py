@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.catalog.rows import (
@@ -52,7 +52,6 @@ from kvstore.model.interface import (
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.interface import CatalogEntry, address_and_ports, after_register
 
-T = TypeVar("T")
 READING: Final = "get"
 
 ResultBuilder = Callable[[int], dict[str, Any]]
@@ -442,7 +441,7 @@ class PendingCatalog:
         return sorted(before - _ttl_checks(self.nodes.values(), self.instances.values()))
 
 
-def _existing(found: T | None, op: ObjectOperation) -> T:
+def _existing[T](found: T | None, op: ObjectOperation) -> T:
     if found is None:
         raise PreconditionError(f"{op.description} doesn't exist")
     return found

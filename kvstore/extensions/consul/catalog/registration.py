@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial, reduce
-from typing import TypeAlias, TypeVar
 
 from kvstore.base.audit_notes import note
 from kvstore.errors import Code, EtcdError, detach
@@ -69,13 +68,11 @@ from kvstore.registry.interface import (
 )
 from kvstore.store.statemachine import MEMBER
 
-T = TypeVar("T")
-V = TypeVar("V")
-_Owner: TypeAlias = ConsulNode | Instance
+type _Owner = ConsulNode | Instance
 """The node or service that a check belongs to."""
 
 
-async def write_or_shorten(
+async def write_or_shorten[V, T](
     write: Callable[[V], Awaitable[T]], value: V, shorten: Callable[[V], V]
 ) -> T:
     """Writes `value`, or `shorten(value)` if a record would be too large. Check output must not
@@ -197,7 +194,7 @@ class Registrar:
 
     # ---- services --------------------------------------------------------------------------
 
-    async def on_current_state(
+    async def on_current_state[T](
         self,
         write: Callable[[int], Awaitable[T]],
         requested: Instance | None,
@@ -411,7 +408,7 @@ class Registrar:
                 new,
                 with_short_output,
             )
-        except (EtcdError, ValidationError):
+        except EtcdError, ValidationError:
             old = definitions_of(before) if before is not None else []
             for id_ in own.keys() - {each.id for each in old}:
                 await self._keys.revoke_check(node, id_)

@@ -9,7 +9,7 @@ Without the cached rows, `health-filter` takes 2.1 times the CPU time on a two-c
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import is_instance_visible
@@ -23,8 +23,6 @@ from kvstore.model.instances import Instance
 from kvstore.model.interface import ServiceName, standby_rule
 from kvstore.registry.interface import CacheSection, Catalog, CatalogEntry
 from kvstore.store.statemachine.auth.acl import RuleSet
-
-T = TypeVar("T")
 
 _ROW_BUILDERS: Final[Mapping[str, Callable[[CatalogEntry, ConsulNode, str], dict[str, Any]]]] = {
     "health": health_row,
@@ -168,7 +166,7 @@ def has_meta(node: ConsulNode, required: Sequence[tuple[str, str]]) -> bool:
     return not required or all((node.meta or {}).get(key) == value for key, value in required)
 
 
-def near_first(near: str, items: list[T], node: Callable[[T], str]) -> list[T]:
+def near_first[T](near: str, items: list[T], node: Callable[[T], str]) -> list[T]:
     """Moves the items on the node `near` to the front."""
     return sorted(items, key=lambda each: node(each) != near) if near else items
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.catalog.change_index import ChangeIndex, Topic
@@ -84,7 +84,7 @@ USER_TOPICS: Final[Mapping[Topic, Topic]] = {
 which the user may read, so these also advance when an instance joins or leaves a node."""
 
 
-_Checks: TypeAlias = Mapping[str, tuple[Any, ...]]
+type _Checks = Mapping[str, tuple[Any, ...]]
 """Each check's status and other client-visible fields, by check ID."""
 
 

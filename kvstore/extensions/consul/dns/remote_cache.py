@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from itertools import count
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from prometheus_client.core import GaugeMetricFamily, Metric
@@ -47,7 +47,6 @@ from kvstore.frontends.dns.interface import ANSWER_INSTANCES_MAX, Run
 from kvstore.model.instances import Instance, Status
 from kvstore.model.interface import WEIGHT_MAX, ServiceName
 
-T = TypeVar("T")
 _LOG = logging.getLogger(__name__)
 _versions: Final = count(1)
 
@@ -299,7 +298,7 @@ class RemoteCache(Collector):
             raise _RemoteStatusError(status, body[:200].decode("utf-8", "replace"))
         return response_headers, body
 
-    async def _run_to_end(self, reading: Iterator[T]) -> T:
+    async def _run_to_end[T](self, reading: Iterator[T]) -> T:
         """Runs an iterator as a background job and returns the last value that it yields."""
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 

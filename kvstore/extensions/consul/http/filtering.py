@@ -19,7 +19,7 @@ import re
 from collections.abc import Callable, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import re2
 
@@ -27,7 +27,7 @@ from kvstore.base.parsing.go_values import parse_bool, repetition_error
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.store.statemachine import Job, run
 
-Predicate: TypeAlias = Callable[[Any], bool]
+type Predicate = Callable[[Any], bool]
 """Returns whether a row matches."""
 
 TEXT: Final = "text"
@@ -47,7 +47,7 @@ class _Rows:
         self.fields = fields
 
 
-Fields: TypeAlias = "Mapping[str, str | Fields | _Rows]"
+type Fields = "Mapping[str, str | Fields | _Rows]"
 """Schema of a row. `{"*": …}` describes an object with arbitrary keys."""
 
 _TAGGED_ADDRESSES: Final[Fields] = {"*": {"Address": TEXT, "Port": NUMBER}}

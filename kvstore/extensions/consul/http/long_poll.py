@@ -11,9 +11,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeAlias
 
-Waiter: TypeAlias = "asyncio.Future[bool]"
+type Waiter = "asyncio.Future[bool]"
 """Resolves to True on a change and to False on timeout."""
 
 

@@ -16,7 +16,7 @@ import json
 from collections import Counter
 from functools import cache
 from hashlib import sha256
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import NAMESPACE_OID, uuid5
 
 from kvstore.agent.importer.http_client import SourceClient
@@ -41,7 +41,7 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.pb import consul_pb2 as pb
 from kvstore.store.statemachine.auth.acl import Access
 
-_Records: TypeAlias = dict[str, dict[str, Fields]]
+type _Records = dict[str, dict[str, Fields]]
 """Records by kind and ID."""
 
 _LISTS: Final = {"token": "/v1/acl/tokens", "role": "/v1/acl/roles", "policy": "/v1/acl/policies"}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.extensions.consul.model.keys import (
     DELETE,
@@ -169,7 +169,7 @@ class PendingKeys:
 
 _ABSENT: Final = ConsulEntry(b"")
 _QUOTED_BYTES_MAX: Final = 8192
-Verb: TypeAlias = Callable[[PendingKeys, KvOperation], Iterable[ConsulEntry | None]]
+type Verb = Callable[[PendingKeys, KvOperation], Iterable[ConsulEntry | None]]
 """Returns an operation's results, and None for each further key that it visits."""
 
 

@@ -264,7 +264,7 @@ class LocalApi(HttpApi):
         try:
             async with asyncio.timeout(wait_s if is_known else None):
                 allowed = await self._members.authorize(token, access, keys)
-        except (NoMemberError, TimeoutError):
+        except NoMemberError, TimeoutError:
             if not is_known:
                 raise
             return {each for each in keys if not has_acls or self._decisions.get(keys[each])}, False
@@ -380,7 +380,8 @@ class LocalApi(HttpApi):
         return EMPTY
 
     async def _register(self, req: ConsulRequest) -> ConsulResult:
-        body = member_api.read_service(await req.object()) | {"Token": self._stored_token(req)}
+        body = member_api.read_service(await req.object())
+        body["Token"] = self._stored_token(req)
         sidecar = body.get("Connect", {}).pop("SidecarService", None)
         id_, state = body["ID"], self._state
         embedded = [

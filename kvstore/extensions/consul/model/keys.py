@@ -249,7 +249,7 @@ class Session(NamedTuple):
                 tuple(map(str, fields.get("Checks") or ())),
                 _number(fields, "NodeCreateIndex"),
             )
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             return None
 
 

@@ -10,19 +10,17 @@ import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from kvstore.base.parsing.go_values import BadValueError, parse_duration, repetition_error
 from kvstore.model.interface import ValidationError
-
-T = TypeVar("T")
 
 QUERIES: Final = b"/kvstore/consul/queries/"
 QUERIES_END: Final = b"/kvstore/consul/queries0"
 CLIENT_NODE_ALIASES: Final = ("_agent", "_ip")
 """Special node names that refer to the client's node."""
 
-Query: TypeAlias = dict[str, Any]
+type Query = dict[str, Any]
 """A prepared query in the Consul API's format."""
 
 
@@ -81,7 +79,7 @@ def stored_query(value: bytes) -> Query | None:
     try:
         raw = json.loads(value)
         return {"ID": str(raw["ID"]), **read_query(raw)}
-    except (ValueError, RecursionError, LookupError, TypeError):
+    except ValueError, RecursionError, LookupError, TypeError:
         return None
 
 
@@ -183,7 +181,7 @@ class QuerySelector:
         return self.node_meta.items() <= (meta or {}).items()
 
 
-def failover_order(
+def failover_order[T](
     service: Mapping[str, Any], remotes: Mapping[str, T], nearest: Callable[[], Sequence[T]]
 ) -> list[T]:
     """Returns the datacenters to fail over to, in order, when no local instance matches.

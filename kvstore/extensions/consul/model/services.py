@@ -24,7 +24,7 @@ other fields are derived.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.extensions.consul.http.body_fields import STORED_SERVICE
 from kvstore.extensions.consul.model.instance_data import CONSUL_KEY, consul_data, consul_string
@@ -38,8 +38,6 @@ from kvstore.model.interface import (
     limits,
     short_text,
 )
-
-T = TypeVar("T")
 
 _VERBATIM_FIELDS: Final = (
     "Kind",
@@ -191,7 +189,7 @@ def status_of(checks: Iterable[str]) -> Status:
 _TYPE_NAMES: Final[Mapping[type, str]] = {str: "a string", int: "an integer", list: "a list"}
 
 
-def _of(kind: type[T], value: Any, field: str) -> T:
+def _of[T](kind: type[T], value: Any, field: str) -> T:
     if type(value) is not kind:
         raise ValidationError(f"{field}: expected {_TYPE_NAMES[kind]}")
     return value

@@ -174,7 +174,7 @@ def read_records(state: bytes) -> Iterator[Record]:
     def unpack() -> Any:
         try:
             return unpacker.unpack()
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             raise _corrupt(f"{_STATE} is malformed at byte {unpacker.tell()}") from None
 
     for number in range(_record_count(unpack())):

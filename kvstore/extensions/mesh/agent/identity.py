@@ -341,7 +341,7 @@ class IdentityFiles:
             certificate = x509.load_pem_x509_certificate(_content(self.certificate))
             key = load_pem_private_key(self._read_key(), None)
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-        except (ValueError, TypeError, LookupError, x509.ExtensionNotFound):
+        except ValueError, TypeError, LookupError, x509.ExtensionNotFound:
             return None
         uris = names.value.get_values_for_type(x509.UniformResourceIdentifier)
         if len(uris) != 1 or key.public_key() != certificate.public_key():

@@ -129,7 +129,7 @@ class _TrafficCollector(Collector):
         future = asyncio.run_coroutine_threadsafe(admin.calls(), self._loop)
         try:
             return future.result(2 * ADMIN_S)
-        except (AdminError, TimeoutError):
+        except AdminError, TimeoutError:
             return {}
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_network
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from envoy.config.core.v3.address_pb2 import CidrRange
 from envoy.config.rbac.v3.rbac_pb2 import RBAC, Permission, Policy, Principal
@@ -24,11 +24,11 @@ from envoy.type.matcher.v3.string_pb2 import StringMatcher
 from kvstore.extensions.mesh.envoy.access import RbacRules
 from kvstore.extensions.mesh.envoy.messages import extension
 
-Condition: TypeAlias = bool | str
-Identity: TypeAlias = Callable[[StringMatcher], Condition]
+type Condition = bool | str
+type Identity = Callable[[StringMatcher], Condition]
 """Builds the condition for a matcher on the caller's identity."""
 
-Network: TypeAlias = IPv4Network | IPv6Network
+type Network = IPv4Network | IPv6Network
 
 _ADDRESS_FIELDS: Final = ("remote_ip", "direct_remote_ip")
 _EVERYWHERE: Final = tuple(

@@ -60,7 +60,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
 from kvstore.extensions.mesh.envoy.names import CALL, port_number
@@ -260,7 +260,7 @@ class Upstream(NamedTuple):
     listen: tuple[Address, ...]
 
 
-Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
+type Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class InterceptionSettings(NamedTuple):

@@ -45,7 +45,7 @@ from kvstore.extensions.mesh.resources.common_types import (
     matches_labels,
 )
 from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
-from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, SpecT
+from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, Spec
 from kvstore.extensions.mesh.resources.registry_entries import (
     Endpoint,
     KubernetesService,
@@ -181,7 +181,7 @@ class TranslationContext:
             for each in resource.parts or (resource,):
                 self._sources[each.key] = each
 
-    def chosen(self, choice: Choice[SpecT]) -> MeshResource[SpecT] | None:
+    def chosen[SpecT: Spec](self, choice: Choice[SpecT]) -> MeshResource[SpecT] | None:
         """Returns the resource that applies, if there is one, and records the dependency on it."""
         if choice.resource:
             self.depend_on(choice.resource)

@@ -45,7 +45,7 @@ from kvstore.extensions.mesh.envoy.principals import TOKEN_FILTER
 from kvstore.extensions.mesh.resources.access import Action
 from kvstore.extensions.mesh.resources.common_types import StringMatch
 
-Predicate: TypeAlias = Matcher.MatcherList.Predicate
+Predicate: TypeAlias = Matcher.MatcherList.Predicate  # noqa: UP040  # it is also called
 _ORDER: Final = (Action.AUDIT, Action.DENY, Action.ALLOW)
 _NAMES: Final = {action: f"access.{action.lower()}" for action in _ORDER}
 """The filter names, by which a route configuration assigns rules to filters."""

@@ -252,9 +252,9 @@ def _domains(host: Host, context: TranslationContext) -> Iterator[tuple[int, lis
     if entry:
         single = [each for each in entry.spec.addresses if "/" not in each]
         names = [host.name, *(f"[{each}]" if ":" in each else each for each in single)]
-        for number in (port.number for port in entry.spec.ports if port.protocol.is_http):
-            without_port = names if number == DEFAULT_PORT else []
-            yield number, [*without_port, *(f"{name}:{number}" for name in names)]
+        for port in (each.number for each in entry.spec.ports if each.protocol.is_http):
+            without_port = names if port == DEFAULT_PORT else []
+            yield port, [*without_port, *(f"{name}:{port}" for name in names)]
         return
     routes = context.routes(host, 0).http
     if not routes:

@@ -71,7 +71,7 @@ def parse_claims(text: str | bytes) -> dict[str, Any]:
     """Parses the payload of a token. Raises ValidationError."""
     try:
         claims = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         claims = None
     if not isinstance(claims, dict):
         raise ValidationError(f"invalid claims {text!r:.100}: expected a JSON object")

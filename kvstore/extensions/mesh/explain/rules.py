@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvstore.extensions.mesh.resources.access import (
     Action,
@@ -110,7 +110,7 @@ def _all_conditions(rule: AuthorizationRule) -> list[Condition]:
 
 # ---- conditions ---------------------------------------------------------------------------------
 
-_Test: TypeAlias = Callable[[StringMatch], bool]
+type _Test = Callable[[StringMatch], bool]
 
 
 def _holds(condition: Condition, seen: Attributes, policy_namespace: str) -> Truth:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from enum import StrEnum
 from ipaddress import ip_address
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, is_split, paths_for_host
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
@@ -40,7 +40,7 @@ from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE, Trut
 from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 from kvstore.extensions.mesh.resources.settings import MeshSettings
 
-_Policy: TypeAlias = MeshResource[AuthorizationPolicy]
+type _Policy = MeshResource[AuthorizationPolicy]
 _FORBIDDEN: Final = 403
 
 

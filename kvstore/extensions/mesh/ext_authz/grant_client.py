@@ -172,7 +172,7 @@ class GrantClient:
             return
         try:
             grants = list(map(_grant, task.result()))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return
         pairs = zip(needs, grants, strict=False)
         returned = [[each[0], it.starts, it.calls] for each, it in pairs if it and it.calls]

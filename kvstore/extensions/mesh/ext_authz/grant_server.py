@@ -41,7 +41,7 @@ def decode_request(request: Any) -> tuple[list[tuple[str, int]], list[tuple[str,
                 for client, starts, calls in returned
             ],
         )
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise MALFORMED_REQUEST from None
 
 

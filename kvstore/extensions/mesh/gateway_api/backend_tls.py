@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED, ResourceCondition
@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, o
 _UNRESOLVED: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")
 """Represents a reference that is not permitted. It has no name, so it resolves to nothing."""
 
-Encryption: TypeAlias = Mapping[str, Mapping[str, MeshResource[BackendTlsPolicy]]]
+type Encryption = Mapping[str, Mapping[str, MeshResource[BackendTlsPolicy]]]
 """Policies by host and port name. An empty name means all ports."""
 
 

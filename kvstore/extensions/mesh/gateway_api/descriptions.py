@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from kvstore.extensions.mesh.gateway_api.values import (
     BackendTlsPolicy,
     GatewayClass,
@@ -14,9 +12,7 @@ from kvstore.extensions.mesh.gateway_api.values import (
 )
 from kvstore.extensions.mesh.resources.model import Kind
 
-AnySpec: TypeAlias = (
-    KubernetesGateway | Route | ListenerSet | GatewayClass | ReferenceGrant | BackendTlsPolicy
-)
+AnySpec = KubernetesGateway | Route | ListenerSet | GatewayClass | ReferenceGrant | BackendTlsPolicy
 
 
 def failure_of(kind: Kind, status: str) -> str:

@@ -11,7 +11,7 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from kvstore.extensions.mesh.names import ResourceName, covers
 from kvstore.extensions.mesh.policy.gateway_selection import serves
@@ -34,8 +34,7 @@ from kvstore.extensions.mesh.resources.common_types import (
 from kvstore.extensions.mesh.resources.gateway import Gateway
 from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 
-PolicyT = TypeVar("PolicyT", AuthorizationPolicy, RequestAuthentication)
-_HostsByPort: TypeAlias = Mapping[int, tuple[str, ...]]
+type _HostsByPort = Mapping[int, tuple[str, ...]]
 """A Gateway's hostnames by port. `*` means all hosts on the port."""
 
 
@@ -72,7 +71,7 @@ def _host(name: str) -> StringMatch:
     return StringMatch(Match.REGEX, f"(?i){front}{re.escape(name.removeprefix('*'))}(:[0-9]+)?")
 
 
-def _at(
+def _at[PolicyT: (AuthorizationPolicy, RequestAuthentication)](
     targets: Mapping[ResourceName, TargetGateway], resource: MeshResource[PolicyT], labels: Labels
 ) -> TargetGateway | None:
     """Returns the Gateway that a policy targets, if a proxy with these labels serves it."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.resources.common_types import ONE_MILLION, Labels, Protocol
@@ -210,7 +210,7 @@ class Listener:
         return ((each, at >= own) for at, each in enumerate(self.certificates))
 
 
-Listeners: TypeAlias = tuple[Listener, ...]
+type Listeners = tuple[Listener, ...]
 
 
 class ClientValidation(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
@@ -31,7 +31,7 @@ from kvstore.extensions.mesh.resources.egress_policy import EgressPolicy
 from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
 from kvstore.model.interface import ServiceName
 
-_SecurityPolicy: TypeAlias = (
+type _SecurityPolicy = (
     PeerAuthentication | AuthorizationPolicy | RequestAuthentication | EgressPolicy
 )
 _PROTECTS_NOTHING: Final = "the policy protects nothing"

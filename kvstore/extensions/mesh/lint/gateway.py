@@ -33,7 +33,7 @@ from kvstore.extensions.mesh.resources.gateway import NO_ANNOTATIONS, Gateway, S
 from kvstore.extensions.mesh.resources.model import (
     AnyResource,
     MeshResource,
-    SpecT,
+    Spec,
     group_by_key,
     qualified_name,
 )
@@ -71,7 +71,9 @@ def running_gateways(directory: HostDirectory) -> list[tuple[str, Labels]]:
     ]
 
 
-def _user_written(resources: Iterable[MeshResource[SpecT]]) -> Iterator[MeshResource[SpecT]]:
+def _user_written[SpecT: Spec](
+    resources: Iterable[MeshResource[SpecT]],
+) -> Iterator[MeshResource[SpecT]]:
     """Yields the user-written resources. Those generated from the Gateway API are checked in
     `gateway_api`."""
     return (each for each in resources if not each.parts)

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from fnmatch import fnmatchcase
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvstore.extensions.mesh.gateway_api.values import Route
 from kvstore.extensions.mesh.resources.model import AnyResource, Kind, Remark
@@ -24,7 +24,7 @@ class ClientType(StrEnum):
     PYTHON = "python"
 
 
-Limitations: TypeAlias = Mapping[str, str | Mapping[str, str]]
+type Limitations = Mapping[str, str | Mapping[str, str]]
 """The actual behavior by field path, optionally only for values that match a pattern (`x*`)."""
 
 

@@ -295,7 +295,7 @@ def _resource(node: SourceNode, reader: Reader) -> tuple[AnyResource | None, str
     except DocumentError as error:
         at = error.source_node or node
         reader.problems.append(FieldProblem(at.line, at.field, error.problem or str(error), False))
-    except (InvalidFieldsError, ParseLimitError):
+    except InvalidFieldsError, ParseLimitError:
         pass
     return None, title
 

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from enum import StrEnum
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import quote, unquote
 
 from kvstore.extensions.mesh.policy.expressions import LITERAL_CHARS_MAX, split_literal
@@ -59,7 +59,7 @@ _PUNCTUATION: Final = frozenset(" !\"#$&'()*+,:;<=>@`|")
 _OTHER_CHARACTERS: Final = re.compile(r"[^ -~]|%|\\[][{}^xQ0-7]")
 """Finds the characters of a regular expression whose escapes `_PUNCTUATION` does not reveal."""
 
-PathScopes: TypeAlias = dict[AuthorizationRule, list[StringMatch]]
+type PathScopes = dict[AuthorizationRule, list[StringMatch]]
 
 
 class PathNormalization(StrEnum):

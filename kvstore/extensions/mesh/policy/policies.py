@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.gateway_api.attachment import translated
 from kvstore.extensions.mesh.gateway_api.backend_tls import client_certificates_of
@@ -38,7 +38,7 @@ from kvstore.extensions.mesh.resources.model import (
     AnyResource,
     MeshResource,
     Remark,
-    SpecT,
+    Spec,
     by_age,
     group_by_key,
     of_kind,
@@ -52,10 +52,6 @@ from kvstore.extensions.mesh.resources.registry_entries import (
 from kvstore.extensions.mesh.resources.routing import DEFAULT_RETRIES, Retries, VirtualService
 from kvstore.extensions.mesh.resources.settings import NO_SETTINGS, MeshSettings
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
-
-SelectorT = TypeVar(
-    "SelectorT", PeerAuthentication, AuthorizationPolicy, RequestAuthentication, EgressPolicy
-)
 
 
 class Caller(NamedTuple):
@@ -75,7 +71,7 @@ class Hidden(NamedTuple):
     """The reason, as a predicate: `is hidden by shop/a, which is older`."""
 
 
-class Choice(NamedTuple, Generic[SpecT]):
+class Choice[SpecT: Spec](NamedTuple):
     """The resource that applies, and those that do not."""
 
     resource: MeshResource[SpecT] | None
@@ -83,7 +79,7 @@ class Choice(NamedTuple, Generic[SpecT]):
     hidden: tuple[Hidden, ...] = ()
 
 
-class HostIndex(Generic[SpecT]):
+class HostIndex[SpecT: Spec]:
     """An index of resources by host."""
 
     def __init__(self, pairs: Iterable[tuple[str, MeshResource[SpecT]]]) -> None:
@@ -109,7 +105,9 @@ class HostIndex(Generic[SpecT]):
         return [(name, resource) for name in found for resource in self._by_name[name]]
 
 
-class SelectorIndex(Generic[SelectorT]):
+class SelectorIndex[
+    SelectorT: (PeerAuthentication, AuthorizationPolicy, RequestAuthentication, EgressPolicy)
+]:
     """An index of resources by selector label."""
 
     def __init__(self, resources: Sequence[MeshResource[SelectorT]]) -> None:

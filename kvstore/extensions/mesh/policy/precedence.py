@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvstore.extensions.mesh.gateway_api.targeting import rules_at, tokens_at, tokens_by_host
 from kvstore.extensions.mesh.names import ROOT_NAMESPACE, Host, covers
@@ -65,9 +65,6 @@ from kvstore.extensions.mesh.resources.routing import (
 )
 from kvstore.extensions.mesh.resources.settings import MeshSettings
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
-
-MatchT = TypeVar("MatchT", HttpMatch, StreamMatch)
-SelectingT = TypeVar("SelectingT", PeerAuthentication, EgressPolicy)
 
 
 class Routes(NamedTuple):
@@ -146,7 +143,7 @@ def _streams(
     return tuple(replace(route, match=match) for route, match in found if match is not None)
 
 
-def _matches(
+def _matches[MatchT: (HttpMatch, StreamMatch)](
     matches: tuple[MatchT, ...], service: VirtualService, caller: Caller, port: int
 ) -> tuple[MatchT, ...] | None:
     """Returns the matches that apply to a caller, or None if the route does not apply to it."""
@@ -298,12 +295,14 @@ def egress_policy_of(
     return policies.settings_resource if is_closed else found
 
 
-def any_applies(resources: SelectorIndex[SelectingT], namespace: str, labels: Labels) -> bool:
+def any_applies[SelectingT: (PeerAuthentication, EgressPolicy)](
+    resources: SelectorIndex[SelectingT], namespace: str, labels: Labels
+) -> bool:
     """Returns whether any of these resources takes part in the choice for a workload."""
     return any(_levels(resources, namespace, labels))
 
 
-def _levels(
+def _levels[SelectingT: (PeerAuthentication, EgressPolicy)](
     resources: SelectorIndex[SelectingT], namespace: str, labels: Labels | None
 ) -> Iterator[tuple[int, MeshResource[SelectingT]]]:
     """Yields resources from most to least specific, oldest first within a level."""

@@ -16,7 +16,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.mesh.limits import REPORT_HOST_CHARS_MAX, REPORT_PATH_CHARS_MAX
 from kvstore.extensions.mesh.resources.common_types import Truth, all_true, any_true
@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.resources.common_types import Truth, all_true, any_
 REGEX_CACHE_SIZE: Final = 4_096
 """Number of regular expression results to cache."""
 
-Rules: TypeAlias = Mapping[str, Any]
+type Rules = Mapping[str, Any]
 """An Envoy `RBAC` message in JSON form: a set of rules with one action."""
 
 LOCATION_FIELD: Final = "lasting"
@@ -63,7 +63,7 @@ def parse_stream_report(line: str) -> OpenStream | None:
         location = report.pop(LOCATION_FIELD)
         fields = {name: str(value) for name, value in report.items() if value is not None}
         return OpenStream(location, **fields)
-    except (ValueError, TypeError, AttributeError, KeyError):
+    except ValueError, TypeError, AttributeError, KeyError:
         return None
 
 

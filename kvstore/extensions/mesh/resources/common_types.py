@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.model.interface import SERVICE_NAME_CACHE_SIZE
 
-Labels: TypeAlias = Mapping[str, str]
+type Labels = Mapping[str, str]
 """The labels of an instance or proxy, or a label selector."""
 
 TLS_MODE: Final = ("security.istio.io/tlsMode", "istio")
@@ -111,7 +111,7 @@ def is_match(regex: str, value: str) -> bool:
     return re2.fullmatch(f"(?s){regex}", value) is not None
 
 
-Truth: TypeAlias = bool | None
+type Truth = bool | None
 """The result of a condition, or None if it is unknown."""
 
 

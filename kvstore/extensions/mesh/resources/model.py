@@ -36,7 +36,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.mesh.gateway_api.values import (
     BackendTlsPolicy,
@@ -102,7 +102,7 @@ LATER_KINDS: Final = frozenset((Kind.NAMESPACE, Kind.ENDPOINT_SLICE))
 Requests for all kinds omit the unreadable ones of these instead of failing."""
 
 
-Spec: TypeAlias = (
+type Spec = (
     VirtualService
     | DestinationRule
     | ServiceEntry
@@ -123,9 +123,6 @@ Spec: TypeAlias = (
     | BackendTlsPolicy
     | Namespace
 )
-SpecT = TypeVar("SpecT", bound=Spec, covariant=True)
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class Remark(NamedTuple):
@@ -140,7 +137,7 @@ _UNSTORED: Final = 2**63
 
 
 @dataclass(frozen=True, slots=True)
-class MeshResource(Generic[SpecT]):
+class MeshResource[SpecT: Spec]:
     """A parsed and validated resource."""
 
     kind: Kind
@@ -175,7 +172,7 @@ class MeshResource(Generic[SpecT]):
         return ", ".join(map(str, self.parts)) or f"{self.kind} {self.name}"
 
 
-AnyResource: TypeAlias = MeshResource[Spec]
+type AnyResource = MeshResource[Spec]
 
 
 def qualified_name(resource: AnyResource, other: AnyResource) -> str:
@@ -183,18 +180,20 @@ def qualified_name(resource: AnyResource, other: AnyResource) -> str:
     return str(resource if resource.parts or other.parts else resource.name)
 
 
-def by_age(resources: Iterable[MeshResource[SpecT]]) -> list[MeshResource[SpecT]]:
+def by_age[SpecT: Spec](resources: Iterable[MeshResource[SpecT]]) -> list[MeshResource[SpecT]]:
     """Returns the resources sorted oldest first."""
     return sorted(resources, key=lambda resource: resource.age)
 
 
-def of_kind(resources: Iterable[AnyResource], spec: type[SpecT]) -> list[MeshResource[SpecT]]:
+def of_kind[SpecT: Spec](
+    resources: Iterable[AnyResource], spec: type[SpecT]
+) -> list[MeshResource[SpecT]]:
     """Returns the resources whose spec has the given type, such as `VirtualService`."""
     found: list[Any] = [each for each in resources if isinstance(each.spec, spec)]
     return found
 
 
-def group_by_key(pairs: Iterable[tuple[K, V]]) -> dict[K, list[V]]:
+def group_by_key[K, V](pairs: Iterable[tuple[K, V]]) -> dict[K, list[V]]:
     """Groups the values of (key, value) pairs, preserving the order of keys and of values."""
     groups: dict[K, list[V]] = {}
     for key, value in pairs:

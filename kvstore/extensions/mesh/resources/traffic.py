@@ -662,7 +662,7 @@ class TrafficPolicy:
     tls: Annotated[ClientTls | None, _TLS, "encryption"] = None
     """None means mutual TLS with every instance that has an identity."""
     retry_budget: Annotated[RetryBudget | None, _RETRY_BUDGET, "limits concurrent retries"] = None
-    port_level_settings: Mapping[int, "TrafficPolicy"] = field(default_factory=dict)
+    port_level_settings: Mapping[int, TrafficPolicy] = field(default_factory=dict)
     """Policies for individual service ports. Each replaces the whole policy on its port."""
 
     @property

@@ -28,7 +28,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, ForwardRef, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, ForwardRef, NamedTuple, Protocol
 
 from kvstore.base.parsing.strict_yaml import DocumentError, SourceNode
 from kvstore.extensions.mesh.limits import PROBLEMS_MAX
@@ -37,7 +37,7 @@ from kvstore.extensions.mesh.names import Scope
 RESOURCE_VALUES_MAX: Final = 50_000
 """Maximum number of values in a resource, after expanding YAML aliases."""
 
-ReadValue: TypeAlias = tuple[Any, Any]
+type ReadValue = tuple[Any, Any]
 """The model value and the stored form."""
 
 _WORD_START: Final = re.compile(r"(?<!^)(?=[A-Z])")

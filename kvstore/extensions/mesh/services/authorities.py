@@ -160,7 +160,7 @@ def read_authority(certificates: str, key: bytes, now_s: float) -> Authority:
         raise BadAuthorityError(
             "the CA key is password-protected; decrypt it with: openssl pkey -in KEY -out NEW"
         ) from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise BadAuthorityError("cannot parse the CA key: not a PEM private key") from None
     if not isinstance(private, PrivateKey):
         raise BadAuthorityError("unsupported CA key type: expected an ECDSA or RSA key")

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvstore.base.async_interface import FairExecutor
 from kvstore.errors import Code, EtcdError
@@ -52,9 +52,9 @@ from kvstore.store.statemachine import UserPermissions
 _ROUTE_KINDS: Final = ("VirtualService", "Route", "Gateway")
 """The endings of the kinds that give a gateway routes."""
 
-CurrentResources: TypeAlias = Mapping[bytes, StoredKey | None]
+type CurrentResources = Mapping[bytes, StoredKey | None]
 """The current resources by key. None means that the resource does not exist."""
-NewValues: TypeAlias = Mapping[bytes, bytes | None]
+type NewValues = Mapping[bytes, bytes | None]
 """The new values by key. None deletes the resource."""
 
 

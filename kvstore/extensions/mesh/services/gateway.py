@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.quotas.changes import (
@@ -83,7 +83,6 @@ _CONTENDED: Final = EtcdError(
 )
 
 ClientUpdate = Callable[[Client], Client]
-T = TypeVar("T")
 
 _FLUSH_METHOD: Final = "gateway_counted"
 """The peer RPC that makes a member write its usage counters."""
@@ -487,7 +486,7 @@ def _plan_message(plan: Plan) -> pb.Plan:
     )
 
 
-async def _decoded(
+async def _decoded[T](
     store: AsyncKV,
     prefix: bytes,
     decode: Callable[[str, bytes], T],

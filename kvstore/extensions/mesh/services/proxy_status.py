@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks, Proxy
@@ -16,8 +16,7 @@ _ACKS_METHOD: Final = "mesh_gateway_acks"
 _RESPONSE_TIMEOUT_S: Final = 1.0
 """Timeout for another member's response."""
 
-T = TypeVar("T")
-LocalProxies: TypeAlias = Callable[[ServiceName | None], Sequence[Proxy]]
+type LocalProxies = Callable[[ServiceName | None], Sequence[Proxy]]
 
 
 class ProxyList(NamedTuple):
@@ -29,7 +28,7 @@ class ProxyList(NamedTuple):
     """Members that did not respond, so their proxies are missing."""
 
 
-async def _query_peer(
+async def _query_peer[T](
     node: Node, member: int, method: str, request: list[str], parse: Callable[[Any], T]
 ) -> list[T] | None:
     """Returns the parsed items of another member's response, or None if there is no valid one."""
@@ -38,7 +37,7 @@ async def _query_peer(
         return [parse(each) for each in response]
     except EtcdError as error:
         detach(error)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass  # the response is from an incompatible version
     return None
 

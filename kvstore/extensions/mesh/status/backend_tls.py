@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.gateway_api.conditions import ACCEPTED, RESOLVED
@@ -30,7 +30,7 @@ from kvstore.extensions.mesh.status.gateways import UNVERIFIED
 _ANCESTORS_MAX: Final = 16
 """The specification's limit."""
 
-GatewaysByBackend: TypeAlias = Mapping[str, Mapping[ResourceName, MeshResource[KubernetesGateway]]]
+type GatewaysByBackend = Mapping[str, Mapping[ResourceName, MeshResource[KubernetesGateway]]]
 
 
 def gateways_by_backend(context: StatusContext) -> GatewaysByBackend:

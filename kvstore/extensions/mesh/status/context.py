@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.mesh.gateway_api.backend_existence import backend_exists, not_found_message
 from kvstore.extensions.mesh.gateway_api.conditions import ResourceCondition
@@ -31,7 +31,7 @@ TRUE: Final = "True"
 FALSE: Final = "False"
 UNKNOWN: Final = "Unknown"
 
-Status: TypeAlias = dict[str, Any]
+type Status = dict[str, Any]
 """A `status` in JSON types, except that each `conditions` is a list of `StatusCondition`."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvstore.extensions.mesh.gateway_api.values import (
     BackendTlsPolicy,
@@ -30,7 +30,7 @@ from kvstore.extensions.mesh.status.summary import sections
 
 _MESSAGE_CHARS_MAX: Final = 2_000
 
-_Transitions: TypeAlias = dict[tuple[str, str], tuple[str, str]]
+_Transitions = dict[tuple[str, str], tuple[str, str]]
 """Each condition's status and last transition time, by section and type."""
 
 

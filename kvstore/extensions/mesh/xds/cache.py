@@ -18,7 +18,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection, Container, Generator, Iterable
 from itertools import chain
-from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.extensions.mesh.envoy.names import INBOUND
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
@@ -34,8 +34,7 @@ from kvstore.model.interface import ServiceName
 
 _LOG = logging.getLogger(__name__)
 _UNBUILT: Final = BuildResult(None)
-Key = TypeVar("Key")
-Steps: TypeAlias = Generator[None, None, BuildResult]
+type Steps = Generator[None, None, BuildResult]
 
 
 class ResourceBuilder(Protocol):
@@ -413,7 +412,7 @@ def _has_endpoints(entry: CacheEntry, result: BuildResult) -> bool:
     return entry.reference.type is ResourceType.ENDPOINTS or result.basis.endpoints
 
 
-def _move(
+def _move[Key](
     entry: CacheEntry,
     index: dict[Key, dict[CacheEntry, None]],
     old: frozenset[Key],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 
@@ -24,7 +24,7 @@ class VisibleResource(Protocol):
         """The encoded size of the resource."""
 
 
-Lookup: TypeAlias = Callable[[Reference], VisibleResource | None]
+type Lookup = Callable[[Reference], VisibleResource | None]
 """Looks up a resource, returning None if it has not been built yet."""
 
 

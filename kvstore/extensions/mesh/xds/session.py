@@ -22,7 +22,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.xds.ack_state import ABSENT, AckState
@@ -52,9 +52,9 @@ _ROUTING_TYPES: Final = (ResourceType.LISTENER, ResourceType.ROUTES)
 """The types that route traffic to clusters."""
 _NOTHING: Final[frozenset[Reference]] = frozenset()
 
-OwnListeners: TypeAlias = Callable[[], Iterable[Reference]]
+type OwnListeners = Callable[[], Iterable[Reference]]
 """Returns the listeners intended for a client, whether or not it names them."""
-DropCallback: TypeAlias = Callable[[Iterable[Reference]], None]
+type DropCallback = Callable[[Iterable[Reference]], None]
 """Receives the resources that the client no longer needs."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
@@ -22,8 +22,6 @@ from kvstore.store.statemachine.znodes import (
     TreeView,
     Znode,
 )
-
-T = TypeVar("T")
 
 _SLICE_ITEMS: Final = 100
 """The nodes or instances that are processed without yielding to the event loop."""
@@ -127,6 +125,6 @@ def is_imported(entry: CatalogEntry) -> bool:
     )
 
 
-def take(items: set[T]) -> list[T]:
+def take[T](items: set[T]) -> list[T]:
     """Removes and returns one batch."""
     return [items.pop() for _ in range(min(len(items), _SLICE_ITEMS))]

@@ -68,7 +68,7 @@ class Preflight:
         try:
             await self._probe.connect()
             self._can_probe = True
-        except (SourceError, AccessDeniedError):  # the ensemble may require a login
+        except SourceError, AccessDeniedError:  # the ensemble may require a login
             await self._probe.close()
         there_s = self._probe.granted_timeout_s
         here_s = min(

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from hpack.exceptions import HPACKDecodingError
 from hpack.huffman_table import decode_huffman
@@ -26,7 +26,6 @@ from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 Field = tuple[bytes, bytes]
 """(name, value)"""
 
-T = TypeVar("T")
 
 _STATIC: tuple[Field, ...] = tuple(HeaderTable.STATIC_TABLE)
 _STATIC_COUNT: Final = len(_STATIC)
@@ -44,7 +43,7 @@ def _compression_error(reason: str) -> Http2Error:
     return Http2Error(ErrorCode.COMPRESSION_ERROR, reason)
 
 
-class HeaderDecoder(Generic[T]):
+class HeaderDecoder[T]:
     """Decodes the header blocks of one connection, in the order received.
 
     `interpret` converts a header list into the caller's representation, and its result is cached.

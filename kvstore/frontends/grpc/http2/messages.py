@@ -79,7 +79,7 @@ class MessageReader:
             raise EtcdError(Code.INTERNAL, text)
         if length > self._limit:
             raise too_large(length, self._limit)
-        return PREFIX_BYTES + length
+        return PREFIX_BYTES + int(length)
 
     def clear(self) -> None:
         """Discards the buffered bytes."""

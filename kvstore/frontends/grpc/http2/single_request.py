@@ -10,7 +10,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.base.network.request_budget import SMALL_BYTES
 from kvstore.errors import STOPPED, Code, EtcdError
@@ -36,8 +36,6 @@ from kvstore.frontends.grpc.http2.responses import trailers_only
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 from kvstore.frontends.grpc.slow_calls import HEAD_BYTES, record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
-
-T = TypeVar("T")
 
 DEADLINE_EXCEEDED: Final = EtcdError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _NO_MESSAGE: Final = EtcdError(Code.INTERNAL, "grpc: request ended without a complete message")
@@ -220,7 +218,7 @@ class _SingleRequest(Call, ABC):
         self._context.table.received_bytes += len(message)
         self._run()
 
-    def _start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _start_task[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = self._task = asyncio.get_running_loop().create_task(work)
         self._watch_deadline()
         return task

@@ -94,7 +94,7 @@ def _leader_key(request: pb.ProclaimRequest | pb.ResignRequest) -> pb.LeaderKey:
     return request.leader
 
 
-async def _leader_values(store: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse, None]:
+async def _leader_values(store: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse]:
     """Yields one leader's values until its key is deleted. Waits for a leader if there is none."""
     response = await store.range(queue.oldest(prefix))
     if response.kvs:

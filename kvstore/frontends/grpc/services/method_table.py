@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from kvstore.frontends.grpc.authentication import Authenticator
 from kvstore.frontends.grpc.authorization import RULES
@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from kvstore.security.secret_encryption import SecretCipher
 
 
-T = TypeVar("T")
+class _Service(Protocol):
+    def register(self, table: MethodTable) -> None: ...
 
 
 class Parts:
@@ -42,11 +43,11 @@ class Parts:
     def __init__(self, *parts: object) -> None:
         self._by_class = {type(each): each for each in parts}
 
-    def add(self, part: T) -> T:
+    def add[T](self, part: T) -> T:
         self._by_class[type(part)] = part
         return part
 
-    def get(self, kind: type[T]) -> T | None:
+    def get[T](self, kind: type[T]) -> T | None:
         """Returns the object of this class, or None if the extension that adds it is off."""
         part = self._by_class.get(kind)
         return part if isinstance(part, kind) else None
@@ -100,7 +101,7 @@ def build_api(
     if registry is not None:
         members = MemberBarrier(node)
         serve_position(node)
-    for service in (
+    services: tuple[_Service, ...] = (
         KVService(node, interceptors),
         WatchService(node, interceptors),
         LeaseService(node, interceptors),
@@ -116,7 +117,8 @@ def build_api(
         health,
         *(() if registry is None else (RegistryApi(registry, interceptors),)),
         ReflectionService(interceptors.authenticator),
-    ):
+    )
+    for service in services:
         service.register(table)
     table.authenticate = interceptors.authenticator.authenticate
     node.kv.enable_early_responses(table.flush_responses)

@@ -141,7 +141,7 @@ class _WatchSession:
             # The stream was opened while authentication was disabled.
             try:
                 self._principal = self._authenticator.find(self._writer)
-            except (LoginNotAppliedError, EtcdError):
+            except LoginNotAppliedError, EtcdError:
                 self._principal = None
         permissions = self._authenticator.auth.watch_permissions(self._principal)
         if permissions is not None and permissions.error == INVALID_AUTH_TOKEN:

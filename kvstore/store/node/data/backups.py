@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
@@ -131,8 +131,7 @@ def _read_index(runtime: BackupSource, *, applied: bool) -> asyncio.Future[EtcdE
 
 _LOG = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Pack = Callable[[memoryview, int], Sequence[T]]
+type Pack[T] = Callable[[memoryview, int], Sequence[T]]
 """Builds messages from a chunk of a backup and the number of remaining bytes.
 
 It is called sequentially in a thread, because hashing takes as long as all the other work.
@@ -183,7 +182,7 @@ class Backups:
         self.time_marks: _MarkRecorder | None = None
         """The source of the time marks that backups include, if this member records them."""
 
-    async def messages(
+    async def messages[T](
         self, chunk: int, pack: Pack[T], warn: Warn | None = None
     ) -> AsyncIterator[T]:
         """Streams a backup of all acknowledged writes, or calls `warn` first if it may be stale.
@@ -283,7 +282,7 @@ class Backups:
             _LOG.warning("cannot spool the rest of a backup to a file: %s", error)
 
 
-def _pack_stream(stream: SnapshotStream, chunk: int, pack: Pack[T]) -> Iterator[Sequence[T]]:
+def _pack_stream[T](stream: SnapshotStream, chunk: int, pack: Pack[T]) -> Iterator[Sequence[T]]:
     """Yields the messages that `pack` builds from a stream."""
     remaining = stream.size_bytes
     data = b""

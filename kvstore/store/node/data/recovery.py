@@ -236,7 +236,7 @@ def _trusted_machine(files: MemberFiles, *, quick: bool = False) -> StateMachine
         _distrust_after_crashes(files)
         files.verify_store(quick=quick)
         machine = StateMachine(files.open_store(), files.machine_config)
-    except (DiskError, StoreFullError, IncompatibleStoreError):
+    except DiskError, StoreFullError, IncompatibleStoreError:
         # These errors do not indicate corruption, and a rebuilt store would hit them too.
         raise
     except StorageError as error:

@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 from itertools import product
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from mypy_extensions import mypyc_attr
 
@@ -46,7 +46,7 @@ from kvstore.store.node.results import LeaseTimes
 from kvstore.store.statemachine import Job, StateView
 from kvstore.store.statemachine.features import AUTH
 
-_KeepAlives: TypeAlias = "dict[int, list[Done[int]]]"
+type _KeepAlives = "dict[int, list[Done[int]]]"
 """The callbacks of single keep-alives, by lease ID."""
 _MAX_LEASE_ID = (1 << 63) - 1
 _RECONFIRM_FRACTION = 0.75

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from kvstore.errors import TIMEOUT, TOO_MANY_REQUESTS, EtcdError, detach
 from kvstore.store.node.callbacks import Done
@@ -28,9 +28,7 @@ from kvstore.store.node.limits import (
 )
 from kvstore.store.statemachine import Job, Principal, StateMachine, StateView
 
-T = TypeVar("T")
-
-Reading: TypeAlias = Callable[[StateView], Job[T]]
+type Reading[T] = Callable[[StateView], Job[T]]
 """A function that starts a read on a view."""
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgpack
 
@@ -75,8 +75,8 @@ class CloseSession(NamedTuple):
     epoch: int
 
 
-Request: TypeAlias = Writes | OpenSession | MoveSession | CloseSession
-_Table: TypeAlias = tuple[tuple[Any, list[str]], ...]
+type Request = Writes | OpenSession | MoveSession | CloseSession
+type _Table = tuple[tuple[Any, list[str]], ...]
 
 # The position of a class in its tuple is persisted. Each letter is the type of a field: see
 # `_field`. Compiled code would allocate a letter each time that it indexes a string.

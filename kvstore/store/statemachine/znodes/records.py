@@ -171,7 +171,7 @@ def _read_acl(encoded: bytes) -> tuple[Acl, ...]:
     try:
         entries = msgpack.unpackb(encoded, use_list=False, max_array_len=ACL_ENTRIES_MAX)
         acl = tuple([Acl(*entry) for entry in entries])
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return ()
     for entry in acl:
         if tuple(map(type, entry)) != (int, str, str) or entry.perms != int32(entry.perms):

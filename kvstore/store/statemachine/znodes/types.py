@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 ANY_VERSION: Final = -1
 
@@ -197,7 +197,7 @@ class Import(NamedTuple):
     """Unless 0, the import fails with BAD_VERSION if the node was written after this revision."""
 
 
-Operation: TypeAlias = Create | Delete | SetData | SetAcl | Check | Reap | Import
+type Operation = Create | Delete | SetData | SetAcl | Check | Reap | Import
 
 
 class OpResult(NamedTuple):

@@ -147,7 +147,7 @@ class PageVerifier:
         self._database(_FREE_LIST, free_list)
         known = self._seen
         if self._unchanged and known.count(0) == self._skipped_overflow_pages:
-            known = bytearray(map(or_, known, self._unchanged))
+            known = bytearray(map(or_, known, self._unchanged, strict=False))
         if not self.problems and (0 in known or self._seen.count(0) < self._skipped_overflow_pages):
             self._report(f"page {known.find(0)}", "it is neither free nor in use")
         for name in () if self._unchanged else self._tables:
@@ -356,7 +356,7 @@ class PageVerifier:
             (transaction,), (count,) = _NUMBER.unpack(key), _NUMBER.unpack_from(value)
             _require(transaction <= self._transaction and 8 * count < len(value), "invalid entry")
             pages = struct.unpack_from(f"={count}Q", value, 8)
-            _require(all(map(lt, pages[1:], pages)), "free pages are out of order")
+            _require(all(map(lt, pages[1:], pages, strict=False)), "free pages are out of order")
             for number in pages:
                 self._claim(number)
         else:
@@ -413,4 +413,4 @@ def _require_filled(page: bytes, offsets: list[int], used_bytes: int) -> None:
 
 def _require_order(keys: list[bytes], low: bytes, high: bytes | None) -> None:
     in_range = low <= keys[0] and (high is None or keys[-1] < high)
-    _require(in_range and all(map(lt, keys, keys[1:])), "keys are out of order")
+    _require(in_range and all(map(lt, keys, keys[1:], strict=False)), "keys are out of order")

@@ -182,7 +182,9 @@ class LmdbReadTxn:
             return self._last_long_keys(spec, stop, max_keys)
 
         # Validate the whole batch with one checksum and one ordering check.
-        in_order = (stop is None or keys[0] < stop) and all(map(gt, keys, islice(keys, 1, None)))
+        in_order = (stop is None or keys[0] < stop) and all(
+            map(gt, keys, islice(keys, 1, None), strict=False)
+        )
         records = spec.crc_reset.join(starmap(add, items))
         if _extend(seed, records) != RESIDUE or not in_order:
             for _ in self._scan_reverse(spec, keys[-1], stop):

@@ -190,7 +190,7 @@ def _read_pages(
             same = b""
             if changed <= max_changed:
                 known, found = before[len(sums) : len(sums) + len(pages)], list(map(crc32, pages))
-                same = bytes(map(eq, known, found))
+                same = bytes(map(eq, known, found, strict=False))
                 sums.extend(found)
             same = same.ljust(len(pages), b"\0")
             unchanged += same

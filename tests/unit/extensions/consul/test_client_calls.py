@@ -28,7 +28,7 @@ def accepts(call: Call, data: Any) -> bool:
     """Returns whether the response has what the client needs."""
     try:
         return call.accepts(data)
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return False
 
 

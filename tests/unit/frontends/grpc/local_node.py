@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import AsyncMock
 
 from kvstore import errors
@@ -33,8 +33,6 @@ from kvstore.store.statemachine.membership import Member
 from kvstore.store.watch.hub import WatchHub
 from raft.types import Entry, EntryKind
 from tests.support.memory_store import MemoryStore
-
-T = TypeVar("T")
 
 TICK_S = 0.02
 MEMBER_ID = 0x8E9E05C52164694D
@@ -257,7 +255,7 @@ class LocalNode:
 
         self._read(reading, done)
 
-    async def read_async(self, start: Callable[[StateView], Job[T]], *, linearizable: bool) -> T:
+    async def read_async[T](self, start: Callable[[StateView], Job[T]], *, linearizable: bool) -> T:
         with self.machine.view() as view:
             return run(start(view))
 

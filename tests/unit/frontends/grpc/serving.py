@@ -7,14 +7,12 @@ import importlib.util
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.frontends.grpc.http2.transport import Http2Transport
-
-T = TypeVar("T")
 
 MAX_REQUEST_BYTES = 1_572_864
 UNLIMITED = (
@@ -44,11 +42,11 @@ class LoopThread:
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Awaits a coroutine on the loop."""
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(20)
 
-    def call(self, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Calls a function on the loop."""
 
         async def work() -> T:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -23,7 +23,6 @@ from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster
 from tests.unit.store.node.nodes import put
 
-T = TypeVar("T")
 ONE = InstanceName(*PAYMENT, "payment-1")
 OTHER = ServiceName("default", "search")
 
@@ -32,7 +31,7 @@ def slow(number: int = 1, **fields: Any) -> Instance:
     return payment(number, ttl_s=20, grace_s=30, **fields)
 
 
-async def soon(work: Awaitable[T]) -> T:
+async def soon[T](work: Awaitable[T]) -> T:
     return await asyncio.wait_for(work, 5)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.store.statemachine import (
@@ -52,7 +52,6 @@ LEASES = (11, 12, 13, -14)
 VALUES = (b"", b"1", b"two", b"\0\xff" * 40)
 USERS = ("root", "ann", "bo\u0130")
 HASH = "JDJiJDA0JA=="
-T = TypeVar("T")
 
 
 class Log:
@@ -68,7 +67,7 @@ class Log:
         while len(self.entries) < ENTRIES:
             getattr(self, f"_{self._pick(_KINDS)}")()
 
-    def _pick(self, choice: Sequence[T]) -> T:
+    def _pick[T](self, choice: Sequence[T]) -> T:
         return choice[int(self._random() * len(choice))]
 
     def _chance(self, part: float) -> bool:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from kvstore.store.storage.disk import File
 from kvstore.store.storage.errors import DiskError
 
 SECTOR_BYTES = 512
 
-T = TypeVar("T")
 
 Choose = Callable[[int], int]
 """Maps n to an integer in [0, n)."""
@@ -163,7 +161,7 @@ class FakeDisk:
         self._unsynced_names.append(change)
 
 
-def _surviving(unsynced: list[T], choose: Choose) -> list[T]:
+def _surviving[T](unsynced: list[T], choose: Choose) -> list[T]:
     """Chooses the unsynced operations that reached the device, preserving their order."""
     how = choose(4)
     if how == 0:

@@ -46,7 +46,7 @@ def begin_file(path: Path, major: int) -> None:
     """Creates an empty LMDB file with the engine of this major version."""
     try:
         lmdb.open(str(path), subdir=False, lib_version=major).close()
-    except (TypeError, lmdb.Error):
+    except TypeError, lmdb.Error:
         pytest.skip(f"the lmdb package {lmdb.__version__} has no engine {major}.x")
 
 

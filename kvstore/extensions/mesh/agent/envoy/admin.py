@@ -12,7 +12,7 @@ from datetime import datetime
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from kvstore.extensions.mesh.agent.envoy import limits
@@ -20,8 +20,7 @@ from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.policy.reauthorization import ActiveRules
 from kvstore.extensions.mesh.traffic_stats import STATS, Callee, RequestStats, read_stats
 
-T = TypeVar("T")
-SendRequest: TypeAlias = Callable[[str, str], Awaitable[str]]
+type SendRequest = Callable[[str, str], Awaitable[str]]
 """Takes a path and a method and returns the response body. Raises OSError or HTTPException."""
 _EDGE: Final = r"^(http\.edge.*\.downstream_rq|tcp\.edge.*\.downstream_cx)_(active|total)$"
 
@@ -176,7 +175,7 @@ class Admin:
     async def _numbers(self, pattern: str) -> dict[str, int]:
         return await self._read(_numbers, "/stats", format="json", filter=pattern)
 
-    async def _read(self, read: Callable[[Any], T], path: str, **query: str) -> T:
+    async def _read[T](self, read: Callable[[Any], T], path: str, **query: str) -> T:
         text = await self._call(f"{path}?{urlencode(query)}")
         try:
             return read(json.loads(text))

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvstore.agent.interface import AgentExit, ServiceConfig, StartError
 from kvstore.base.async_interface import cancel_and_wait
@@ -38,10 +38,10 @@ IDENTITY_RETRY_S: Final = 30.0
 """Retry interval for a certificate request that was rejected at startup."""
 IDLE_POLL_S: Final = 0.05
 
-UpdateRegistration: TypeAlias = Callable[[ServiceConfig], None]
+type UpdateRegistration = Callable[[ServiceConfig], None]
 """Receives the updated registration of the service."""
 
-BootstrapBuilder: TypeAlias = Callable[[str, str], Mapping[str, Any]]
+type BootstrapBuilder = Callable[[str, str], Mapping[str, Any]]
 """Builds the bootstrap configuration from the certificate directory (empty if none) and the admin
 socket path."""
 

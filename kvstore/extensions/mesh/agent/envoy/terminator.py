@@ -76,7 +76,7 @@ class ConnectionTerminator:
         ends = {ConnectionAddresses(each.near, each.far) for each in denied}
         try:
             await asyncio.to_thread(reset_connections, pid, ends)
-        except (ProcessLookupError, FileNotFoundError):
+        except ProcessLookupError, FileNotFoundError:
             return  # that Envoy has exited, which closed its connections
         except OSError as error:
             _LOG.warning(

@@ -67,7 +67,7 @@ def _ip(host: str) -> str:
         return host
     try:
         resolved = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         raise ConfigError(f"cannot resolve {host:.100} to an IP address") from None
     return str(resolved[0][4][0])
 

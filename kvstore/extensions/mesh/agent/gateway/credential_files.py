@@ -120,7 +120,7 @@ def _unsupported(chain: bytes, *, is_server: bool) -> str:
         leaf = x509.load_pem_x509_certificate(chain)
         extensions = {type(each.value) for each in leaf.extensions}
         has_name = bool(leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME))
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension):
+    except ValueError, x509.InvalidVersion, x509.DuplicateExtension:
         return ""  # This parser is stricter than Envoy's, so Envoy decides.
     if not _has_supported_key(leaf):
         return "has an unsupported key; use RSA with at least 2048 bits, P-256, P-384 or P-521"

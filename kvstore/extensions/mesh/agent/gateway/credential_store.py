@@ -12,14 +12,14 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.extensions.mesh.agent.gateway.credential_files import CredentialFiles
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse, is_directory_name
 from kvstore.extensions.mesh.gateway_reports import not_found, not_permitted
 
 _CERTIFICATE, _KEY, _CA, _CRL = "tls.crt", "tls.key", "ca.crt", "ca.crl"
-_Key: TypeAlias = tuple[CredentialUse, Path, Path | None]
+type _Key = tuple[CredentialUse, Path, Path | None]
 
 
 class CredentialStore:

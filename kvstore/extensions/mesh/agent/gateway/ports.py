@@ -110,7 +110,7 @@ def main_port(value: bytes) -> int:
         ports = application_ports(dict(data["ports"]), dict(data.get("metadata") or {}))
         name, number = next(iter(ports.items()))
         return int(number) if protocol_of(name) in _NO_HTTP else 0
-    except (ValueError, LookupError, TypeError, StopIteration, AttributeError):
+    except ValueError, LookupError, TypeError, StopIteration, AttributeError:
         return 0
 
 

@@ -11,7 +11,7 @@ import threading
 from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.agent.interface import AgentExit, MeshConfig, ServiceConfig, StartError
 from kvstore.base.async_interface import ConnectionListener
@@ -198,7 +198,6 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 # event loop, and sockets created on that loop belong to the namespace.
 
 
-T = TypeVar("T")
 _MIGRATE: Final = Path("/proc/sys/net/ipv4/tcp_migrate_req")
 _UNPRIVILEGED_PORTS: Final = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 
@@ -232,7 +231,7 @@ class NetworkNamespace:
             raise failed(error.strerror or str(error)) from None
         await self.run(run_tools(commands))
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine inside the namespace and returns its result."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 

@@ -88,7 +88,7 @@ class Resolver:
     async def _respond(self, wire: bytes, reply: Callable[[bytes], None], *, by_tcp: bool) -> None:
         try:
             query = dns.message.from_wire(wire)
-        except (dns.exception.DNSException, ValueError, IndexError):
+        except dns.exception.DNSException, ValueError, IndexError:
             return
         try:
             response = await self._resolve_mesh(query) or await self._forward(wire, by_tcp=by_tcp)

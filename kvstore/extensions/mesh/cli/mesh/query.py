@@ -110,7 +110,7 @@ def _claims(pairs: Iterable[str]) -> dict[str, Any]:
         is_json = value.startswith(("[", "{")) or name in ("exp", "nbf", "iat")
         try:
             claims[name] = json.loads(value) if is_json else value
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise bad_args(f"--claim: invalid JSON {value!r:.100} for {name:.100}") from None
     if "iss" not in claims:
         raise bad_args("--claim: the token has no issuer; add --claim iss=ISSUER")

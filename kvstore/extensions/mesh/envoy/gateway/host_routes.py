@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from itertools import count
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
@@ -49,7 +49,7 @@ _AT_SLASH: Final = r"/\(*\0|\0\)*(\\?/(?![?*{])|\$)|(?<!\\)\.\*\)*\0\)*$"
 """Matches a regular expression without alternatives in which NUL marks a place next to a slash, or
 at the end of the path."""
 
-PatternIndex: TypeAlias = dict[str, list[StringMatch]]
+type PatternIndex = dict[str, list[StringMatch]]
 """Path patterns by each prefix of their `letters`, and by all of them followed by `$`."""
 
 

@@ -68,7 +68,7 @@ def test_accepts_only_what_hpack_accepts(blocks: list[bytes]) -> None:
         # hpack also accepts misplaced table size updates and longer integers.
         try:
             expected = tuple((bytes(n), bytes(v)) for n, v in theirs.decode(block, raw=True))
-        except (HPACKError, IndexError):
+        except HPACKError, IndexError:
             expected = None
         try:
             got = ours.read(block)
