@@ -1,11 +1,10 @@
 # The image of a kvstore member. The multi-stage build keeps compilers and caches out of it.
-FROM python:3.11-slim AS build
+FROM python:3.14-slim AS build
 # 1 for the compiled build, as in releases, or 0 for pure Python, which is the default of docker-compose.yml.
 ARG KVSTORE_COMPILE=1
-# python3-dev is needed for base images that use Debian's Python.
 RUN case "$KVSTORE_COMPILE" in \
       0) ;; \
-      1) apt-get update -q && apt-get install -y -q --no-install-recommends gcc libc6-dev python3-dev ;; \
+      1) apt-get update -q && apt-get install -y -q --no-install-recommends gcc libc6-dev ;; \
       *) echo "invalid KVSTORE_COMPILE=$KVSTORE_COMPILE: use 0 for pure Python or 1 to compile" >&2; exit 1 ;; \
     esac
 WORKDIR /src
@@ -27,7 +26,7 @@ RUN build=source \
  && /opt/kvstore/bin/kvstore --version | tee /dev/stderr | grep -q "^Build: $build" \
  && /opt/kvstore/bin/pip uninstall -q -y setuptools pip
 
-FROM python:3.11-slim
+FROM python:3.14-slim
 COPY --from=build /opt/kvstore /opt/kvstore
 # OpenShift runs the image as an arbitrary user in group 0.
 RUN useradd --system --uid 10001 --home-dir /var/lib/kvstore --create-home kvstore \

@@ -52,7 +52,7 @@ test-integration: setup-dev ## Run the other regular tests (see `nightly` for th
 test-compiled: compiled ## Run the tests of the compiled modules against the compiled build (a few minutes); accepts QUICK=1
 	@scripts/test-compiled
 
-test-pythons: setup-dev ## Run tests with every installed Python from 3.11 to 3.14 (30 minutes each)
+test-pythons: setup-dev ## Run tests in a fresh environment for each supported Python (30 minutes each)
 	@scripts/test-pythons
 
 test-long: setup-dev ## Run the tests marked slow: long campaigns and check perf (over an hour)

@@ -18,14 +18,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: |
-            3.14
-            3.13
-            3.12
-            3.11
+          python-version-file: .python-version
       - name: Compare the tag with the version
         run: test "$GITHUB_REF_NAME" = "v$(python -c 'import kvstore; print(kvstore.__version__)')"
-      - run: PYTHON=python3.11 make release
+      - run: make release
       - uses: actions/upload-artifact@v4
         with:
           name: release

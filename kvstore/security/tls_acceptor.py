@@ -33,17 +33,10 @@ _HANDSHAKE = 0x16
 
 def peer_chain(tls: ssl.SSLObject) -> list[bytes]:
     """Returns the remote side's verified chain as DER, or just its leaf if that is unavailable."""
-    # Before Python 3.13, only the underlying `_sslobj` exposes the chain.
-    source: Any = tls if hasattr(tls, "get_verified_chain") else getattr(tls, "_sslobj", None)
-    found = source.get_verified_chain() if hasattr(source, "get_verified_chain") else None
-    if found:
-        return [each if isinstance(each, bytes) else _der(each) for each in found]
+    if chain := tls.get_verified_chain():
+        return chain
     own = tls.getpeercert(binary_form=True)
     return [] if own is None else [own]
-
-
-def _der(certificate: Any) -> bytes:
-    return ssl.PEM_cert_to_DER_cert(certificate.public_bytes())
 
 
 def check_names(certificate: Mapping[str, Any], settings: TlsSettings) -> None:

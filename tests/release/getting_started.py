@@ -22,7 +22,7 @@ from tests.support.time_limits import until
 _CLIENT = "pip install -q ./kvstore_client-*.whl"
 _PATH = "PATH=/opt/venv/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 INSTALL = {
-    "compiled-wheel": "pip install -q ./kvstore-*-cp311-*.whl",
+    "compiled-wheel": "pip install -q ./kvstore-*-cp314-*.whl",
     "pure-wheel": "pip install -q ./kvstore-*-none-any.whl",
     "debian": f"apt-get install -y -q ./kvstore_*.deb; {_CLIENT}",
     "archive": "tar -C /opt -xf kvstore-*-linux-*.tar.gz; "
@@ -50,7 +50,7 @@ def test_getting_started(artifact, tmp_path):
     options = "-d", "--network=host", "--pid=host", f"--env={_PATH}", "--workdir=/release"
     volumes = f"--volume={ROOT}/dist/release:/release:ro", f"--volume={tmp_path}:{tmp_path}"
     with ExitStack() as stack:
-        container = docker("run", *options, *volumes, "python:3.11-slim", "sleep", "1h")
+        container = docker("run", *options, *volumes, "python:3.14-slim", "sleep", "1h")
         stack.callback(docker, "rm", "-f", container)
         docker("exec", container, "bash", "-ec", f"python3 -m venv /opt/venv; {INSTALL[artifact]}")
         # Unlike `docker exec`, nsenter lets signals reach the command.

@@ -125,12 +125,9 @@ STAGES = (
     _long("sim-zookeeper", f"tests/sim -k '{_ZOOKEEPER_SEEDS}'"),
     _long("other", "--ignore=tests/{compat,process,sim}")._replace(inputs=_SUITE),
     *map(_nightly, nightly.STAGES),
+    _pythons("python-3.14", "PYTHONS=python3.14"),
     *(
-        _pythons(f"python-{version}", f"PYTHONS=python{version}")
-        for version in ("3.11", "3.12", "3.13", "3.14")
-    ),
-    *(
-        _pythons(f"{age}-dependencies", f"PYTHONS=python3.11 RESOLUTION={which}")
+        _pythons(f"{age}-dependencies", f"PYTHONS=python3.14 RESOLUTION={which}")
         for age, which in (("oldest", "lowest-direct"), ("newest", "highest"))
     ),
     _pytest("compose", f"{_DOCKER} -k 'not unmodified_images'", _ENGINE),

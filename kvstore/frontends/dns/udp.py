@@ -22,7 +22,6 @@ from kvstore.frontends.dns.time_budget import Scheduler
 
 _LOG = logging.getLogger(__name__)
 _ANCILLARY_BYTES = 128
-_IP_PKTINFO = 8  # Linux value; the socket module lacks this constant in Python 3.11
 _WILDCARDS = ("0.0.0.0", "::")
 
 
@@ -135,4 +134,4 @@ def _enable_pktinfo(bound: socket.socket) -> None:
         if bound.family == socket.AF_INET6:
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
         else:
-            bound.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+            bound.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)

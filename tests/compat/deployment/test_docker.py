@@ -20,7 +20,7 @@ from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(300)]
 
-IMAGE = "python:3.11-slim"
+IMAGE = "python:3.14-slim"
 SERVER_SCRIPT = """
 import http.server, signal, sys, threading, time
 server = http.server.ThreadingHTTPServer(("", 8000), http.server.SimpleHTTPRequestHandler)

@@ -31,12 +31,6 @@ def test_another_etcd_client_can_be_imported_in_the_same_process(order: tuple[st
 
 
 def test_generated_code_is_up_to_date() -> None:
-    if importlib.util.find_spec("grpc_tools") is None:
-        pytest.skip("grpcio-tools 1.72 is not installed")
-    from importlib.metadata import version
-
-    if not version("grpcio-tools").startswith("1.72."):
-        pytest.skip("other versions of grpcio-tools generate different code")
     done = subprocess.run(
         [sys.executable, str(ROOT / "protos" / "generate.py"), "--check"],
         capture_output=True,
