@@ -19,10 +19,13 @@ jobs:
     steps:
       - run: |
           apt-get update -q
-          apt-get install -y -q ca-certificates git make procps xz-utils
+          apt-get install -y -q ca-certificates git libatomic1 make procps xz-utils
           git config --system --add safe.directory '*'
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # the upgrade tests run earlier commits
           persist-credentials: false
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: .ci/run

@@ -30,16 +30,16 @@ jobs:
           apt-get update -q
           apt-get install -y -q ca-certificates git make procps python3-venv xz-utils
           git config --system --add safe.directory '*'
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # the upgrade tests run earlier commits
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: make release-check STAGES="${{ matrix.stages }}"
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: counts-${{ strategy.job-index }}
           path: build/release-check
