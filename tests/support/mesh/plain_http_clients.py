@@ -35,10 +35,8 @@ _PYTHON = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().
 _PERL = "use HTTP::Tiny; print HTTP::Tiny->new->get($ARGV[0])->{content}"
 _NODE = "fetch(process.argv[1]).then(it => it.text()).then(console.log)"
 _JAVA = """
-public class Ask {
-  public static void main(String[] words) throws Exception {
-    System.out.println(new String(new java.net.URL(words[0]).openStream().readAllBytes()));
-  }
+void main(String[] words) throws IOException {
+  IO.println(new String(URI.create(words[0]).toURL().openStream().readAllBytes()));
 }
 """
 _GO = """

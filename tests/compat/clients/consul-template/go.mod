@@ -1,5 +1,5 @@
 module templates
 
-go 1.26
+go 1.27
 
 require github.com/hashicorp/consul-template v0.41.1

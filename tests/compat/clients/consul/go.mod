@@ -1,5 +1,5 @@
 module unchanged
 
-go 1.26
+go 1.27
 
-require github.com/hashicorp/consul/api v1.34.5
+require github.com/hashicorp/consul/api v1.35.0

@@ -1,5 +1,5 @@
 module etcdutl
 
-go 1.26
+go 1.27
 
-require go.etcd.io/etcd/etcdutl/v3 v3.7.1
+require go.etcd.io/etcd/etcdutl/v3 v3.7.5

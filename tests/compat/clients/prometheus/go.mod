@@ -1,5 +1,5 @@
 module discovery
 
-go 1.26.7
+go 1.27
 
-require github.com/prometheus/prometheus v0.316.0
+require github.com/prometheus/prometheus v0.317.0

@@ -1,6 +1,6 @@
 module traefik
 
-go 1.26
+go 1.27
 
 // The versions that Traefik 3.7.13 uses.
 require (

@@ -1,5 +1,5 @@
 module unchanged
 
-go 1.26
+go 1.27
 
-require google.golang.org/grpc v1.83.2
+require google.golang.org/grpc v1.86.0

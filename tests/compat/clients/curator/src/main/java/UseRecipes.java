@@ -1,5 +1,3 @@
-import java.io.BufferedReader;
-import java.io.InputStreamReader;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
@@ -95,7 +93,7 @@ public class UseRecipes {
     }
     awaitProgress(contests, workers);
     System.out.println("kill the leader");
-    new BufferedReader(new InputStreamReader(System.in)).readLine();
+    IO.readln();
     awaitProgress(contests, workers);
     stopping = true;
     for (Future<?> worker : workers) worker.get(60, TimeUnit.SECONDS);

@@ -74,7 +74,7 @@ public class UseJetcd {
         .withSortField(GetOption.SortTarget.KEY).withSortOrder(GetOption.SortOrder.DESCEND).build();
     var found = done(kv.get(bytes("many/"), some));
     want("count", found.getCount(), 10L);
-    want("last key", found.getKvs().get(0).getKey().toString(), "many/9");
+    want("last key", found.getKvs().getFirst().getKey().toString(), "many/9");
 
     var txn = done(kv.txn()
         .If(new Cmp(bytes("greeting"), Cmp.Op.EQUAL, CmpTarget.value(bytes("again"))))
@@ -82,7 +82,7 @@ public class UseJetcd {
         .Else(Op.put(bytes("won"), bytes("no"), PutOption.DEFAULT))
         .commit());
     want("transaction succeeded", txn.isSucceeded(), true);
-    want("value written in the transaction", done(kv.get(bytes("won"))).getKvs().get(0).getValue().toString(), "yes");
+    want("value written in the transaction", done(kv.get(bytes("won"))).getKvs().getFirst().getValue().toString(), "yes");
     DeleteOption all = DeleteOption.builder().isPrefix(true).build();
     want("deleted keys", done(kv.delete(bytes("many/"), all)).getDeleted(), 10L);
   }

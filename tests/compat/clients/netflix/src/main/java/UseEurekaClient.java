@@ -5,6 +5,7 @@ import com.netflix.appinfo.providers.EurekaConfigBasedInstanceInfoProvider;
 import com.netflix.config.ConfigurationManager;
 import com.netflix.discovery.DefaultEurekaClientConfig;
 import com.netflix.discovery.DiscoveryClient;
+import com.netflix.discovery.shared.transport.jersey3.Jersey3TransportClientFactories;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
@@ -46,7 +47,8 @@ public class UseEurekaClient {
     };
     var manager =
         new ApplicationInfoManager(here, new EurekaConfigBasedInstanceInfoProvider(here).get());
-    var client = new DiscoveryClient(manager, new DefaultEurekaClientConfig());
+    var transport = Jersey3TransportClientFactories.getInstance();
+    var client = new DiscoveryClient(manager, new DefaultEurekaClientConfig(), transport);
     manager.setInstanceStatus(InstanceStatus.UP);
     Callable<Boolean> discovered = () -> client.getInstancesByVipAddress("netflix", false).size() == 1;
     until("the client discovers itself", discovered);

@@ -1,5 +1,3 @@
-import java.io.BufferedReader;
-import java.io.InputStreamReader;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
@@ -59,7 +57,7 @@ public class UseSolr {
     index(client, "orders", 0, 10);
 
     System.out.println("kill the leader");
-    new BufferedReader(new InputStreamReader(System.in)).readLine();
+    IO.readln();
     CollectionAdminRequest.createCollection("refunds", "shop", 1, 2).process(client);
     index(client, "refunds", 0, 10);
     index(client, "orders", 10, 20);
