@@ -58,7 +58,11 @@ class EtcdBinaries(NamedTuple):
     restore_tool: str
 
 
-@pytest.fixture(params=["debian", pytest.param("newest", marks=pytest.mark.slow)], scope="module")
+# The first test with the newest etcd builds it.
+NEWEST = pytest.param("newest", marks=[pytest.mark.slow, pytest.mark.timeout(1_800)])
+
+
+@pytest.fixture(params=["debian", NEWEST], scope="module")
 def binaries(request: pytest.FixtureRequest) -> EtcdBinaries:
     if request.param == "debian":
         return EtcdBinaries("etcd", "etcdctl")

@@ -23,7 +23,7 @@ from tests.support.tools import require
 from tests.unit.store.backup.test_importing import write_bumped_twice
 from tests.unit.store.statemachine.etcd import etcdctl
 
-pytestmark = [pytest.mark.compat, pytest.mark.slow]
+pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 
 @pytest.fixture
