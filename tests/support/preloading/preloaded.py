@@ -42,6 +42,7 @@ _enabled = True
 _member_owner: int | None = None
 """In a preloaded member, the PID of the test process that is charged for its CPU time."""
 _waitpid = os.waitpid
+_waitid = os.waitid
 _connections: dict[int, socket.socket] = {}
 """By PID, the connection on which the preloader will send a command's exit code."""
 _children: list[subprocess.Popen[Any]] = []
@@ -164,6 +165,7 @@ def install() -> None:
     """Makes `subprocess` use the preloader."""
     subprocess.Popen = _Preloaded  # type: ignore[misc]
     os.waitpid = _wait_for_command
+    os.waitid = _wait_without_reaping
 
 
 def start() -> str:
@@ -214,6 +216,16 @@ def _wait_for_command(pid: int, options: int) -> tuple[int, int]:
         return 0, 0
     _connections.pop(pid).close()
     return pid, code << 8 if code >= 0 else -code
+
+
+def _wait_without_reaping(kind: int, pid: int, options: int) -> os.waitid_result | None:
+    """Replaces `os.waitid`, with which asyncio waits for an exit before it calls `os.waitpid`."""
+    connection = _connections.get(pid)
+    if connection is None or options != os.WEXITED | os.WNOWAIT:
+        return _waitid(kind, pid, options)
+    with suppress(OSError):  # The command may have been reaped in the meantime.
+        connection.recv(1, socket.MSG_PEEK)
+    return None
 
 
 def install_copying() -> None:
