@@ -102,4 +102,5 @@ class Outliers:
         now = self._clock()
         if now >= self._last_until:  # fast path: no instance is ejected
             return frozenset()
-        return frozenset(id for id, record in self._records.items() if record.until > now)
+        records = self._records
+        return frozenset(id for id, record in records.items() if record.until > now)

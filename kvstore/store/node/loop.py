@@ -393,12 +393,14 @@ class MemberLoop:
             self._delegate.fetch(fetch)
 
     def _write(self, persist: Persist, batch: WalBatch) -> None:
+        wal = self.wal
+        sync = self._fsync
         recorder = self.core.recorder
         traced = None if recorder is None else recorder.writing(persist.entries)
 
         def write() -> tuple[float, float]:
             began = time.perf_counter()
-            self.wal.write(batch, self._fsync)
+            wal.write(batch, sync)
             return began, time.perf_counter()
 
         def report(times: Any, error: BaseException | None) -> None:
@@ -473,8 +475,10 @@ class MemberLoop:
             kind = StopKind.LOG
         elif isinstance(error, StorageError | OSError):
             kind = StopKind.DISK
+        elif isinstance(error, UnknownCommandError):
+            kind = StopKind.OUTDATED
         else:
-            kind = StopKind.OUTDATED if isinstance(error, UnknownCommandError) else StopKind.BUG
+            kind = StopKind.BUG
         trace = None if kind is StopKind.OUTDATED else error
         _LOG.critical("stopping after a fatal error: %s", error, exc_info=trace)
         self._fail(StopReason(kind, str(error) or repr(error)))

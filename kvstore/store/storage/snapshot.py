@@ -161,7 +161,9 @@ class _TempSnapshot:
         self._file: File | None = disk.create(self._temp_path)
         # The buffer is page-aligned, as direct I/O requires.
         self._buffer = memoryview(mmap.mmap(-1, THROTTLED_WRITE_BYTES))
-        self._filled = self._position = self._synced = 0
+        self._filled = 0
+        self._position = 0
+        self._synced = 0
         self._published = False
         disk_point("snapshot.begun", self._temp_path)
 
@@ -280,7 +282,8 @@ class SnapshotReceiver(_TempSnapshot):
 
     def finish(self) -> tuple[Path, SnapshotHeader]:
         """Like `SnapshotWriter.finish`, but also verifies that this is the announced snapshot."""
-        return self._path, self._publish()
+        header = self._publish()
+        return self._path, header
 
 
 def raw_chunks(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:

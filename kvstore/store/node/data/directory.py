@@ -412,7 +412,8 @@ class MemberFiles:
 
     def move_store_aside(self) -> None:
         """Renames an unusable store, keeping it for inspection."""
-        if (aside := self._layout.quarantine_store(self.disk, "aside")) is not None:
+        aside = self._layout.quarantine_store(self.disk, "aside")
+        if aside is not None:
             _LOG.warning("the store was moved to %s", aside)
 
     def require_data_device(self) -> None:
@@ -640,6 +641,10 @@ class MemberFiles:
         """Removes old snapshots (see `snapshot.prune`), and returns the remaining ones."""
         snapshot.prune(self.disk, self.snapshot_dir, keep, newest)
         return self.snapshots()
+
+    def discard(self, path: Path) -> None:
+        """Removes a received snapshot that is not needed."""
+        self.disk.unlink(path)
 
     # ---- shutdown --------------------------------------------------------------------------
 

@@ -178,12 +178,11 @@ class DiskMonitor:
                 _LOG.warning("the disk has recovered")
 
     def _is_stalled(self) -> bool:
-        core, started = self._runtime.core, self._query_started_at
-        return (
-            (started is not None and core.clock() - started > self._runtime.timing.disk_stall_s)
-            or core.raft.disk_stalled
-            or core.applier.commit_stalled
+        core, timeout_s = self._runtime.core, self._runtime.timing.disk_stall_s
+        timed_out = (
+            self._query_started_at is not None and core.clock() - self._query_started_at > timeout_s
         )
+        return timed_out or core.raft.disk_stalled or core.applier.commit_stalled
 
     # ---- reacting --------------------------------------------------------------------------
 
@@ -284,9 +283,8 @@ class DiskMonitor:
     # ---- notifying peers -------------------------------------------------------------------
 
     async def _notify_peers(self, problem: str) -> None:
-        await asyncio.gather(
-            *(self._notify_peer(member, problem) for member in self._runtime.connected_members)
-        )
+        others = self._runtime.connected_members
+        await asyncio.gather(*(self._notify_peer(member, problem) for member in others))
 
     async def _notify_peer(self, member_id: int, problem: str) -> None:
         request = [self._runtime.member_id, problem in self._reported]

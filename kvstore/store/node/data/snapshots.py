@@ -415,7 +415,7 @@ class Snapshots:
         raft = self._runtime.core.raft
         for file in self._retained:
             if file.index > raft.commit_index and raft.pending_snapshot is None:
-                self._files.disk.unlink(file.path)
+                self._files.discard(file.path)
                 self.rescan()
 
     async def prepare(self, meta: SnapshotMeta, path: Path) -> None:
@@ -434,9 +434,10 @@ class Snapshots:
     def received(self, message: InstallSnapshot, path: Path) -> None:
         """Passes a received and verified snapshot to Raft, and discards it if Raft does not need
         it."""
-        runtime, meta = self._runtime, message.meta
+        runtime = self._runtime
         runtime.core.receive([message])
         runtime.loop.turn_now()
+        meta = message.meta
         if runtime.core.raft.pending_snapshot == meta:
             self._retained = [*self._retained, SnapshotFile(meta.index, meta.term, path)]
             return
@@ -452,7 +453,7 @@ class Snapshots:
         when the snapshot has since been received again and accepted.
         """
         if all(path != file.path for file in self._retained):
-            self._files.disk.unlink(path)
+            self._files.discard(path)
 
     def rescan(self) -> None:
         """Lists the snapshot files, at startup and after one has been installed."""

@@ -145,12 +145,9 @@ class LeaseCalls:
         read, because reusing a confirmation relies on clocks.
         """
         core = self._core
-        if (
-            not core.is_leader
-            or core.applier.machine.auth.enabled
-            or self._disk_monitor.fenced
-            or self._node.stopped
-        ):
+        if not core.is_leader or core.applier.machine.auth.enabled:
+            return 0
+        if self._disk_monitor.fenced or self._node.stopped:
             return 0
         ttl_s = core.try_renew(lease_id)
         if ttl_s:

@@ -324,9 +324,8 @@ class Maintenance:
             await asyncio.sleep(DEAD_SCAN_DELAY_S if is_busy else DEAD_SCAN_CHECK_S)
 
     def _is_store_usable(self) -> bool:
-        return (
-            not (self.disk.fenced or self._runtime.core.jobs.paused) and self._node.leader_id != 0
-        )
+        node = self._node
+        return bool(node.leader_id) and not (self.disk.fenced or self._runtime.core.jobs.paused)
 
     def _is_down(self, member_id: int) -> bool:
         is_connected = member_id in self._node.cluster.connected_members

@@ -206,12 +206,13 @@ class LongKeys:
         self, node: bytes, head: bytes, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Like `ascend`, in descending order."""
+        engine = self._engine
         stack: list[_Level] = []
         heads = [head]
         node, lower, upper = self._descend_chain(node, heads, *_bounds(head, start, stop))
         at, bound_pointer = _last_below(node, upper)
         while True:
-            found = self._engine.wrap(True, at)
+            found = engine.wrap(True, at)
             if found is not None and found[0].startswith(node):
                 key, value = found
                 rest = key[ID_BYTES:]

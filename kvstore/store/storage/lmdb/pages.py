@@ -314,7 +314,8 @@ class PageVerifier:
             size, flag, key_size = unpack(page, at)
             key, start = body[at : at + key_size], at + key_size + (key_size & padding)
             end = start + (reference_bytes if flag == _BIG_VALUE else size)
-            used_bytes, flags = used_bytes + (end - at + 1 & -2), flags | flag
+            used_bytes += (end - at + 1) & ~1  # rounded up to an even size
+            flags |= flag
             keys.append(key)
             records.append(key + body[start:end])
             if key_size == self._pointer_bytes:

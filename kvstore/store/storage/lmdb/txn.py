@@ -168,7 +168,10 @@ class LmdbReadTxn:
             cursor = self.raw.cursor(spec.root)
             if stop is not None:
                 _check_around(spec, seed, cursor, stop)
-            found = cursor.last() if stop is None or not cursor.set_range(stop) else cursor.prev()
+            if stop is None or not cursor.set_range(stop):
+                found = cursor.last()
+            else:
+                found = cursor.prev()
             items = list(islice(cursor.iterprev(), max_keys)) if found else []
             any_long = spec.tail is not None and self.raw.stat(spec.tail)["entries"] > 0
         except lmdb.Error as error:

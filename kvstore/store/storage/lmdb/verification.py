@@ -67,11 +67,10 @@ def verify_content(
     A running member passes `stop`, which cancels the check with CopyCanceledError.
     """
     databases = database_names(tables)
-    problem = (
-        _first_problem(path, databases)
-        if stop is None or path.stat().st_size <= _IN_THREAD_BYTES
-        else _in_subprocess(_ALL, path, databases, stop)
-    )
+    if stop is None or path.stat().st_size <= _IN_THREAD_BYTES:
+        problem = _first_problem(path, databases)
+    else:
+        problem = _in_subprocess(_ALL, path, databases, stop)
     if problem:
         raise StoreCorruptError(path, *problem)
 
