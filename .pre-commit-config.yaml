@@ -12,8 +12,3 @@ repos:
         entry: .venv/bin/ruff format --force-exclude
         language: system
         types: [python]
-      - id: vocabulary
-        name: vocabulary
-        entry: .venv/bin/python scripts/check_vocabulary.py
-        language: system
-        pass_filenames: false

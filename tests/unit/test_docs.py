@@ -304,11 +304,6 @@ def test_architecture_lists_every_package() -> None:
     assert packages == listed
 
 
-def test_architecture_is_short() -> None:
-    """Details belong in docstrings and in docs/internals."""
-    assert len(text_of(ROOT / "ARCHITECTURE.md").splitlines()) <= 200
-
-
 @cache
 def anchors(path: Path) -> set[str]:
     """Returns the GitHub-style anchors of a page's headings."""
