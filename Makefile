@@ -3,6 +3,7 @@ PY := .venv/bin/python
 DATA ?= ./data
 
 COUNTS ?= ./counts
+LOGS ?= $(CURDIR)-release-check
 SEED ?= 1
 PROFILE ?= long
 REPORT = $(PY) -m tests.sim.report $(COUNTS) --html $(COUNTS)/report.html
@@ -39,9 +40,9 @@ try-wheel: wheel ## Install the wheel into a fresh environment and smoke-test it
 release: setup-dev ## Build and test all release artifacts in dist/release, for every installed Python (30 minutes)
 	@scripts/release
 
-release-check: setup-dev ## Run or resume every check of a release (many hours); accepts STAGES and MINUTES
+release-check: setup-dev ## Run or resume every check of a release (many hours); accepts STAGES, MINUTES and LOGS
 	@scripts/install-test-tools
-	$(PY) -m tests.release.gate $(if $(MINUTES),--minutes $(MINUTES)) $(STAGES)
+	$(PY) -m tests.release.check --logs "$(LOGS)" $(if $(MINUTES),--minutes $(MINUTES)) $(STAGES)
 
 test: setup-dev ## Run the quick tests of every suite; PAUSES=10 pauses tests and members about every 10 s
 	@TIER=$(if $(BOTH_TIERS),all,quick) scripts/test

@@ -37,9 +37,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make release-check STAGES="${{ matrix.stages }}"
+      - run: make release-check LOGS=/tmp/release-check STAGES="${{ matrix.stages }}"
       - if: always()
         uses: actions/upload-artifact@v4
         with:
           name: counts-${{ strategy.job-index }}
-          path: build/release-check
+          path: /tmp/release-check

@@ -44,7 +44,7 @@ TABLES = {
     REFERENCE / "eureka-api.md": "Limits",
     REFERENCE / "zookeeper-api.md": "Limits",
 }
-"""The heading of each page's table. The release check finds a test's pages by their file names."""
+"""The heading of each page's table."""
 LIMITS_OF = {"Compressed bodies": "Body of a Consul request"}
 """Rows that refer to another limit."""
 NOT_SIZES = {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from tests.sim.campaigns import stages as nightly
@@ -11,8 +10,8 @@ from tests.sim.campaigns import stages as nightly
 class Stage(NamedTuple):
     """A Bash command that runs in the checkout.
 
-    `$STATE` is a directory for its progress on the current code, `$UNTIL` the Unix time after which
-    it should start no further test, and `$MINUTES` the time until then.
+    `$STATE` is a directory for its progress on this commit, `$UNTIL` the Unix time after which it
+    should start no further test, and `$MINUTES` the time until then.
     """
 
     name: str
@@ -21,17 +20,7 @@ class Stage(NamedTuple):
     """For a resumable stage, its `Progress` file in `$STATE`."""
     needs: tuple[str, ...] = ()
     """Keys of `PREREQUISITES`."""
-    inputs: tuple[str, ...] = ()
-    """Git pathspecs whose change invalidates a result, whatever the commit's trailer claims.
 
-    They include the stage's own tests. The gate adds the test modules that those import.
-    """
-
-
-COMMON_INPUTS = ("tests/conftest.py", "tests/release/stages.py")
-"""The inputs of every stage."""
-SIMULATED = ("raft", "kvstore/store", "kvstore/registry")
-"""The product code that is an input of the simulator's stages."""
 
 PREREQUISITES = {
     "a Docker engine": "docker info",
@@ -45,32 +34,13 @@ _FORMATS = "tests/process/upgrades/test_stored_data.py"
 _ETCD = "tests/props/test_machine_against_etcd.py"
 _ZOOKEEPER_SEEDS = "zookeeper or znodes or failed_a_campaign"
 _ENGINE = ("a Docker engine",)
-_SUITE = ("tests", "benchmarks")
-_NOT_IMPORTED = {
-    "tests/sim": SIMULATED,
-    "tests/soak": ("tests/soak",),
-    "tests/": ("tests/data",),
-    _FORMATS: ("tests/stored",),
-}
-"""Further inputs of the tests under a path."""
-
-
-def _inputs(words: Iterable[str]) -> tuple[str, ...]:
-    """Returns the inputs of a stage that runs the tests among these arguments."""
-    tests = [each for each in words if each.startswith("tests/")]
-    extra = (it for path, more in _NOT_IMPORTED.items() for it in more if _overlap(path, tests))
-    return (*tests, *extra)
-
-
-def _overlap(path: str, tests: Iterable[str]) -> bool:
-    return any(each.startswith(path) or path.startswith(each) for each in tests)
 
 
 def _pytest(name: str, arguments: str, needs: tuple[str, ...] = ()) -> Stage:
     resuming = '-p tests.support.runner.pieces --progress="$STATE/progress" --until="$UNTIL"'
     # Status 5 means that no test was left. The progress file then decides.
     command = f"python -m pytest -q --timeout 1800 {resuming} {arguments} || [ $? = 5 ]"
-    return Stage(name, command, "progress", needs, _inputs(arguments.split()))
+    return Stage(name, command, "progress", needs)
 
 
 def _long(name: str, paths: str) -> Stage:
@@ -87,33 +57,22 @@ def _nightly(stage: nightly.Stage) -> Stage:
     # With a time limit, the simulator would run new seeds until that time.
     limit = "" if stage is nightly.SEEDS else '--minutes "$MINUTES"'
     command = f'python -m tests.sim.nightly --counts "$STATE" {limit} {stage.name}'
-    inputs = _inputs(["tests/sim"] if stage is nightly.SEEDS else stage.tests)
-    return Stage(stage.name, command, f"{stage.name}/{nightly.PROGRESS}", inputs=inputs)
+    return Stage(stage.name, command, f"{stage.name}/{nightly.PROGRESS}")
 
 
 def _differential(name: str, options: str, secured: str) -> Stage:
     command = f"python -m tests.compat.{name}_differential {options}"
-    inputs = _inputs([f"tests/compat/{name}_differential"])
-    return Stage(f"{name}-differential", f"{command}; {command} {secured}", inputs=inputs)
+    return Stage(f"{name}-differential", f"{command}; {command} {secured}")
 
 
 def _pythons(name: str, variables: str) -> Stage:
-    inputs = _inputs(["tests/unit", "tests/golden", "tests/process"])
-    return Stage(name, f"{variables} scripts/test-pythons", inputs=("scripts/*pythons", *inputs))
+    return Stage(name, f"{variables} scripts/test-pythons")
 
 
 STAGES = (
-    Stage(
-        "ci",
-        'git clone -q . "$STATE/clone"; "$STATE/clone/.ci/run"; rm -rf "$STATE/clone"',
-        inputs=(".",),
-    ),
-    Stage("workflows", "actionlint", inputs=(".",)),
-    Stage(
-        "compiled",
-        'git clone -q . "$STATE/clone"; CC=gcc make -C "$STATE/clone" test-compiled',
-        inputs=(*_SUITE, "scripts/test-compiled"),
-    ),
+    Stage("ci", 'git clone -q . "$STATE/clone"; "$STATE/clone/.ci/run"; rm -rf "$STATE/clone"'),
+    Stage("workflows", "actionlint"),
+    Stage("compiled", 'git clone -q . "$STATE/clone"; CC=gcc make -C "$STATE/clone" test-compiled'),
     _pytest("upgrades", _UPGRADES),
     _pytest("formats", _FORMATS),
     _pytest("etcd-differential", _ETCD),
@@ -123,7 +82,7 @@ STAGES = (
     _long("process", "tests/process"),
     _long("sim", f"tests/sim -k 'not ({_ZOOKEEPER_SEEDS})'"),
     _long("sim-zookeeper", f"tests/sim -k '{_ZOOKEEPER_SEEDS}'"),
-    _long("other", "--ignore=tests/{compat,process,sim}")._replace(inputs=_SUITE),
+    _long("other", "--ignore=tests/{compat,process,sim}"),
     *map(_nightly, nightly.STAGES),
     _pythons("python-3.14", "PYTHONS=python3.14"),
     *(
@@ -138,6 +97,5 @@ STAGES = (
         "make release; "
         ".venv/bin/python -m pytest -q --timeout 900 tests/release/getting_started.py",
         needs=_ENGINE,
-        inputs=_inputs(["tests/release/getting_started.py"]),
     ),
 )
