@@ -1,4 +1,4 @@
-"""Regression tests for the bugs found by fuzzing, which tests/sim/FOUND.md lists."""
+"""Regression tests for the bugs found by fuzzing."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
 """Runs the long test stages within a time limit, and resumes interrupted stages on the next run.
 
 `python -m tests.sim.nightly --minutes 90` spends half of the time on new simulator seeds. The other
-stages share the rest, starting with the one whose last full run is oldest. If stages are named,
-only those run. Without `--minutes`, every stage runs to completion.
+stages share the rest, starting with the unfinished ones and those that finished longest ago. If
+stages are named, only those run. Without `--minutes`, every stage runs to completion.
 
-Each stage stores its progress and counters in its own directory under `--counts`. Full runs are
-recorded in tests/sim/NIGHTLY.md. Any failure fails the whole run.
+Each stage stores its progress and counters in its own directory under `--counts`. Any failure
+fails the whole run.
 """
 
 from __future__ import annotations
@@ -22,11 +22,10 @@ from pathlib import Path
 import pytest
 
 from tests.props import example_counts
-from tests.sim.campaigns import counts, full_runs
+from tests.sim.campaigns import counts
 from tests.sim.campaigns.campaign import Campaign
 from tests.sim.campaigns.pool import Job, run_jobs
 from tests.sim.campaigns.stages import PROGRESS, SEEDS, STAGES, Stage
-from tests.support import builds
 from tests.support.runner import nightly_seeds
 from tests.support.runner.pieces import Progress, note
 from tests.support.time_limits import QUIET
@@ -78,33 +77,6 @@ _PYTEST = (sys.executable, "-m", "pytest", "-q", "--timeout", "0")
 _PYTEST += ("-p", "tests.support.runner.pieces")
 
 
-def _commit() -> str:
-    """Describes the code under test: the commit, any uncommitted changes, and the build."""
-    git = ("git", "-C", str(full_runs.PAGE.parent))
-    head = subprocess.run([*git, "rev-parse", "--short=8", "HEAD"], capture_output=True, text=True)
-    code = ("--", ":/kvstore", ":/raft", ":/tests")
-    changed = subprocess.run([*git, "diff", "--quiet", "HEAD", *code]).returncode
-    name = (head.stdout.strip() or "unknown") + " and changes" * bool(changed)
-    return name + ", compiled" * (builds.chosen() == "compiled")
-
-
-def _finish(stage: Stage, directory: Path) -> None:
-    """Records a full run if the stage is complete."""
-    progress = Progress.read(directory / PROGRESS)
-    if not progress.whole:
-        return
-    commits, skipped = progress.commits, len(progress.named("skipped"))
-    tests = len(progress.ended) - skipped if stage.tests else 0
-    run = full_runs.FullRun(
-        stage=stage.name,
-        day=time.strftime("%Y-%m-%d"),
-        commit=" to ".join(dict.fromkeys((commits[0], commits[-1]))),
-        minutes=f"{progress.minutes / stage.processes:.0f}",
-        tried=stage.summary(counts.read(directory), tests, skipped),
-    )
-    full_runs.record(run)
-
-
 # ---- fresh seeds --------------------------------------------------------------------------------
 
 
@@ -125,7 +97,6 @@ def _jobs(*, endless: bool) -> Iterator[Job]:
 def _seeds(directory: Path, until: float) -> bool:
     """Runs new seeds until the deadline, or up to the quotas if there is none. Returns True if all
     pass."""
-    began, commit = time.time(), _commit()
     shutil.rmtree(directory, ignore_errors=True)
     os.environ[counts.VARIABLE] = str(directory)
     campaigns = {profile: Campaign(profile) for profile in _MIX}
@@ -137,12 +108,11 @@ def _seeds(directory: Path, until: float) -> bool:
         if time.time() > until:
             break
     reports.close()
-    ended = {"commit": commit, "at": time.time(), "seconds": (time.time() - began) / len(campaigns)}
     results = {profile: _evaluate(campaign) for profile, campaign in campaigns.items()}
     note(directory / PROGRESS, planned=[*results])
     for profile, result in results.items():
         if result != _TOO_FEW:
-            note(directory / PROGRESS, test=profile, outcome=result, **ended)
+            note(directory / PROGRESS, test=profile, outcome=result, at=time.time())
     return "failed" not in results.values()
 
 
@@ -179,16 +149,7 @@ def _tests(stage: Stage, directory: Path, until: float) -> bool:
     }
     if stage.processes == 1:
         more[QUIET] = "1"
-    options = (
-        "--progress",
-        file,
-        "--until",
-        until,
-        "--commit",
-        _commit(),
-        "--shared",
-        run_directory,
-    )
+    options = ("--progress", file, "--until", until, "--shared", run_directory)
     command = [*_PYTEST, *map(str, options), *stage.tests]
     running = [
         subprocess.Popen(command, env={**os.environ, **more}) for _ in range(stage.processes)
@@ -200,13 +161,18 @@ def _tests(stage: Stage, directory: Path, until: float) -> bool:
     return codes <= {pytest.ExitCode.OK}
 
 
-def _select_stages(names: list[str]) -> list[Stage]:
-    """Returns the named stages, or all stages ordered by their last full run, oldest first."""
+def _finished_at(stage: Stage, counts_directory: Path) -> float:
+    """Returns the Unix time at which the stage finished, or 0 if it has tests left."""
+    progress = Progress.read(counts_directory / stage.name / PROGRESS)
+    return max(each["at"] for each in progress.ended.values()) if progress.whole else 0
+
+
+def _select_stages(names: list[str], counts_directory: Path) -> list[Stage]:
+    """Returns the named stages, or all stages ordered by when they finished, oldest first."""
     if names:
         return [stage for name in names for stage in STAGES if stage.name == name]
-    last = full_runs.last_runs()
     others = [stage for stage in STAGES if stage is not SEEDS]
-    others.sort(key=lambda stage: last[stage.name].day if stage.name in last else "")
+    others.sort(key=lambda stage: _finished_at(stage, counts_directory))
     return [SEEDS, *others]
 
 
@@ -228,7 +194,7 @@ def main(arguments: list[str] | None = None) -> int:
     began = time.time()
     until = began + 60 * options.minutes
     all_passed = True
-    for stage in _select_stages(options.stages):
+    for stage in _select_stages(options.stages, options.counts):
         directory = (options.counts / stage.name).resolve()
         if stage is SEEDS:
             share = 1 if options.stages == [SEEDS.name] else _SEEDS_SHARE
@@ -237,7 +203,6 @@ def main(arguments: list[str] | None = None) -> int:
             passed = _tests(stage, directory, until)
         else:
             continue
-        _finish(stage, directory)
         print(f"{stage.name}: {Progress.read(directory / PROGRESS)}", flush=True)
         if not passed:
             print(f"{stage.name} FAILED", flush=True)

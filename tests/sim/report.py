@@ -1,9 +1,9 @@
 """Renders the recorded campaign counters as text and HTML.
 
 `python -m tests.sim.report COUNTS [--html PAGE] [--title …]` reads the directory that a campaign
-wrote (`KVSTORE_COUNTS`, see `counts`). The report starts with each nightly stage's last full run
-and current progress. It shows only recorded data, and puts the amount of testing next to each
-failure count. The page is self-contained, with inline SVG plots.
+wrote (`KVSTORE_COUNTS`, see `counts`). The report starts with each nightly stage's progress. It
+shows only recorded data, and puts the amount of testing next to each failure count. The page
+is self-contained, with inline SVG plots.
 
 Each campaign gets a summary table. Three kinds are plotted instead: `faults.…` (faults fired, by
 kind), `points…` (hits per fault point) and `mutants…` (seeds needed to detect an injected bug).
@@ -20,7 +20,7 @@ import subprocess
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from tests.sim.campaigns import counts, full_runs
+from tests.sim.campaigns import counts
 from tests.sim.campaigns.stages import PROGRESS, STAGES
 from tests.support.runner.pieces import Progress
 
@@ -70,16 +70,8 @@ def _tables(recorded: Counts) -> Iterable[tuple[str, list[tuple[str, str]]]]:
 
 
 def stages(directory: Path) -> list[tuple[str, str]]:
-    """Returns each nightly stage's name, with its progress and last full run."""
-    last = full_runs.last_runs()
-    rows = []
-    for stage in STAGES:
-        state, run = Progress.read(directory / stage.name / PROGRESS), last.get(stage.name)
-        full = "never completed"
-        if run:
-            full = f"last full run {run.day} on {run.commit}, {run.minutes} min, {run.tried}"
-        rows.append((stage.name, f"{state}; {full}"))
-    return rows
+    """Returns each nightly stage's name and progress."""
+    return [(each.name, str(Progress.read(directory / each.name / PROGRESS))) for each in STAGES]
 
 
 def environment() -> list[str]:

@@ -1,9 +1,8 @@
-"""Tests that the nightly runner resumes interrupted stages and records full runs."""
+"""Tests that the nightly runner resumes interrupted stages."""
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 import time
@@ -12,9 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.sim import nightly, report
-from tests.sim.campaigns import full_runs
-from tests.sim.campaigns.full_runs import FullRun, last_runs
-from tests.sim.campaigns.stages import PROGRESS, STAGES, Stage
+from tests.sim.campaigns.stages import PROGRESS, STAGES
+from tests.support.builds import ROOT
 from tests.support.runner import nightly_seeds, pieces
 from tests.support.runner.pieces import Progress
 
@@ -36,7 +34,6 @@ def test_without_a_tool():
 def test_of_another_stage():
     raise AssertionError
 """
-RUN = FullRun("fuzz", "2026-12-01", "1234abcd", "7", "12 tests: 5,000 inputs")
 
 
 def run(directory: Path, *more: str) -> Progress:
@@ -47,10 +44,10 @@ def run(directory: Path, *more: str) -> Progress:
         [
             *(sys.executable, "-m", "pytest", "-q"),
             *("-p", "tests.support.runner.pieces", "-c/dev/null"),
-            *(f"--rootdir={directory}", f"--progress={file}", "--commit=abc"),
+            *(f"--rootdir={directory}", f"--progress={file}"),
             *("-k", "not of_another_stage", directory / "test_three.py", *more),
         ],
-        cwd=full_runs.PAGE.parents[2],
+        cwd=ROOT,
         env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         check=False,
         capture_output=True,
@@ -69,7 +66,6 @@ def test_passed_tests_are_not_run_again(tmp_path: Path) -> None:
     assert (tmp_path / "ran").read_text() == "abcb"
     assert second.whole
     assert len(second.ended) == 4
-    assert second.commits == ["abc"]
 
 
 def test_no_test_starts_after_the_deadline(tmp_path: Path) -> None:
@@ -100,43 +96,24 @@ def test_tests_claimed_by_a_parallel_run_do_not_block_module_teardown(tmp_path: 
 def test_truncated_lines_and_expired_results_are_ignored(tmp_path: Path) -> None:
     file = tmp_path / PROGRESS
     pieces.note(file, planned=["old", "new", "cut"])
-    ended = {"outcome": "passed", "seconds": 60, "commit": "abc"}
-    pieces.note(file, test="old", at=time.time() - 8 * 86_400, **ended)
-    pieces.note(file, test="new", at=time.time(), **ended)
+    pieces.note(file, test="old", at=time.time() - 8 * 86_400, outcome="passed")
+    pieces.note(file, test="new", at=time.time(), outcome="passed")
     with file.open("a") as lines:
         lines.write('{"test": "cut", "at": 99')
     progress = Progress.read(file)
     assert progress.left == ["cut", "old"]
-    assert progress.minutes == 1
 
 
-def test_full_run_replaces_the_previous_row(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text(full_runs.PAGE.read_text())
-    before = last_runs(page)
-    full_runs.record(RUN, page)
-    assert last_runs(page) == {**before, "fuzz": RUN}
-    full_runs.record(RUN._replace(minutes="8"), page)
-    assert last_runs(page)["fuzz"].minutes == "8"
-    rows = re.compile(r"^\| \w+ \| 2.*\n", re.MULTILINE)
-    assert rows.sub("", page.read_text()) == rows.sub("", full_runs.PAGE.read_text())
-
-
-def test_every_row_names_a_stage() -> None:
-    assert {*last_runs()} <= {stage.name for stage in STAGES}
-
-
-def test_stage_with_the_oldest_full_run_is_scheduled_first(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    page = tmp_path / "page.md"
-    page.write_text(full_runs.PAGE.read_text())
+def test_unfinished_stages_run_first_and_then_the_least_recently_finished(tmp_path: Path) -> None:
+    ages_s = {"space": 200, "fuzz": 300}
     for stage in STAGES:
-        full_runs.record(RUN._replace(stage=stage.name, day="2026-12-02"), page)
-    full_runs.record(RUN, page)
-    monkeypatch.setattr(full_runs, "last_runs", lambda: last_runs(page))
-    assert [stage.name for stage in nightly._select_stages([])][:2] == ["seeds", "fuzz"]
-    assert [stage.name for stage in nightly._select_stages(["logs", "fuzz"])] == ["logs", "fuzz"]
+        file = tmp_path / stage.name / PROGRESS
+        pieces.note(file, planned=["t0", "t1"] if stage.name == "soak" else ["t0"])
+        pieces.note(file, test="t0", outcome="passed", at=time.time() - ages_s.get(stage.name, 0))
+    order = [stage.name for stage in nightly._select_stages([], tmp_path)]
+    assert order[:4] == ["seeds", "soak", "fuzz", "space"]
+    named = nightly._select_stages(["logs", "fuzz"], tmp_path)
+    assert [stage.name for stage in named] == ["logs", "fuzz"]
 
 
 def test_no_two_nights_share_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,26 +124,13 @@ def test_no_two_nights_share_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     assert seeds == [*range(100, 112)]
 
 
-def test_stage_summary_sums_matching_counters() -> None:
-    stage = Stage("x", ("tests",), {"bugs": r"M\d+", "recoveries": "recoveries"})
-    recorded = {"mutants": {"M1": 3, "M20": 41}, "sweep": {"recoveries": 1200, "M": 5}}
-    assert stage.summary(recorded) == "44 bugs, 1,200 recoveries"
-    assert stage.summary(recorded, 12, 2) == "12 tests, 2 more skipped: 44 bugs, 1,200 recoveries"
-    assert Stage("x", ("tests",)).summary(recorded, 12) == "12 tests"
-
-
-def test_report_shows_the_progress_of_each_stage(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(full_runs, "last_runs", lambda: {"fuzz": RUN})
-    ended = {"outcome": "passed", "seconds": 60, "commit": "abc", "at": time.time()}
+def test_report_shows_the_progress_of_each_stage(tmp_path: Path) -> None:
     for stage, outcomes in {"fuzz": ["passed"], "logs": ["passed", "failed"]}.items():
-        pieces.note(tmp_path / stage / PROGRESS, planned=["t0", "t1"])
+        file = tmp_path / stage / PROGRESS
+        pieces.note(file, planned=["t0", "t1"])
         for number, outcome in enumerate(outcomes):
-            pieces.note(
-                tmp_path / stage / PROGRESS, test=f"t{number}", **{**ended, "outcome": outcome}
-            )
+            pieces.note(file, test=f"t{number}", outcome=outcome, at=time.time())
     states = dict(report.stages(tmp_path))
-    assert states["fuzz"].startswith("stopped after 1 of 2; last full run 2026-12-01 on 1234")
-    assert states["logs"] == "FAILED: t1; never completed"
-    assert states["crashes"] == "not started; never completed"
+    assert states["fuzz"] == "stopped after 1 of 2"
+    assert states["logs"] == "FAILED: t1"
+    assert states["crashes"] == "not started"

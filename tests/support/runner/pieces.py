@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections import Counter
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
@@ -32,7 +31,7 @@ class Progress:
     planned: frozenset[str] = frozenset()
     """All tests of the campaign."""
     ended: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """Results of the finished tests: `outcome`, `seconds`, `commit` and `at`."""
+    """Results of the finished tests: `outcome` and `at`."""
 
     @classmethod
     def read(cls, path: Path) -> Progress:
@@ -73,17 +72,6 @@ class Progress:
             return f"FAILED: {', '.join(failed)}"
         return f"stopped after {len(self.ended)} of {len(self.planned)}"
 
-    @property
-    def minutes(self) -> float:
-        """The total duration of the finished tests."""
-        return sum(each["seconds"] for each in self.ended.values()) / 60
-
-    @property
-    def commits(self) -> list[str]:
-        """The commits that the tests ran on, oldest first."""
-        in_order = sorted(self.ended.values(), key=lambda each: float(each["at"]))
-        return list(dict.fromkeys(each["commit"] for each in in_order))
-
 
 def note(path: Path, **what: Any) -> None:
     """Appends a record: either the test list (`planned`) or the result of one `test`."""
@@ -98,9 +86,7 @@ class _ProgressPlugin:
     def __init__(self, path: Path, options: Any) -> None:
         self._path = path
         self._until: float = options.until
-        self._commit: str = options.commit
         self._shared: Path | None = options.shared
-        self._seconds: Counter[str] = Counter()
         self._outcomes: dict[str, str] = {}
 
     @pytest.hookimpl(trylast=True)
@@ -116,14 +102,10 @@ class _ProgressPlugin:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Records a test's result. Called after setup, call and teardown."""
         name = report.nodeid
-        self._seconds[name] += report.duration  # type: ignore[assignment]  # it adds floats, too
         if self._outcomes.get(name, "passed") == "passed":
             self._outcomes[name] = report.outcome
         if report.when == "teardown":
-            took = round(self._seconds[name], 1)
-            outcome = self._outcomes[name]
-            at = int(time.time())
-            note(self._path, test=name, outcome=outcome, seconds=took, commit=self._commit, at=at)
+            note(self._path, test=name, outcome=self._outcomes[name], at=int(time.time()))
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(
@@ -159,7 +141,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--shared", type=Path, metavar="DIR", help="directory in which parallel runs claim tests"
     )
-    group.addoption("--commit", default="unknown", help="commit to record with the results")
 
 
 def pytest_configure(config: pytest.Config) -> None:
