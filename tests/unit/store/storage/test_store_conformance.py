@@ -6,6 +6,9 @@ copies, background commits, sizes, and full, failing or closed stores.
 
 from __future__ import annotations
 
+import mmap
+import re
+
 import pytest
 
 from kvstore.store.storage.store import Store
@@ -310,5 +313,6 @@ def test_one_megabyte_value(store: Store, table: str) -> None:
 
 def test_store_reports_its_engine(store: Store) -> None:
     assert store.engine.name == ("memory" if isinstance(store, MemoryStore) else "lmdb")
-    assert store.engine == store.engine
+    assert re.fullmatch(r"\d+(\.\d+)*", store.engine.version)
+    assert store.engine.page_bytes == (4096 if isinstance(store, MemoryStore) else mmap.PAGESIZE)
     store.sync()
